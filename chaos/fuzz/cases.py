@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from chaos.fuzz import arguments, fixtures, lua
 from chaos.fuzz.calls import Generator
+from raftkv.access.scripts import as_unrestricted
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
 from raftkv.machine import batch, blocked_clients, memory, quarantine
@@ -62,7 +63,7 @@ class Step(NamedTuple):
 
 
 def group_of(kind: int, database: int, commands: Sequence[Argv]) -> Group:
-    return Group(kind, database, len(commands), encode_commands(commands))
+    return Group(kind, database, len(commands), encode_commands([*map(as_unrestricted, commands)]))
 
 
 class CaseGenerator:

@@ -2,7 +2,8 @@
 
 The commands that a script calls are known only when it runs, which happens on every replica. The client's node
 therefore wraps the script in RAFT.AS together with the user's current rules, so that the log entry holds everything the
-check needs. HOOK.ADD is wrapped in the same way, and keeps the rules for the hook.
+check needs. HOOK.ADD is wrapped in the same way, and keeps the rules for the hook. From cluster version
+10 it is wrapped for unrestricted users too, so that missing rules are an error.
 """
 
 from __future__ import annotations
@@ -13,19 +14,21 @@ from typing import Final
 
 from raftkv.access.permissions import Rights
 from raftkv.access.rules import extend_selector, format_selector
-from raftkv.access.users import Selector
+from raftkv.access.users import EVERYTHING, Selector
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Command, Context, command, lookup
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.versions import V9
+from raftkv.versions import LATEST, V9
 
 AS: Final = b"RAFT.AS"
 SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL", b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
 _HOOK_ADD: Final = b"HOOK.ADD"
 NEED_RIGHTS: Final = SCRIPTS | {_HOOK_ADD}
 """The commands that run Lua code, now or later, with the permissions of their user."""
+ALL_RULES: Final = format_selector(EVERYTHING)
+"""The rules of an unrestricted user."""
 _CANNOT: Final = {
     "command": "run this command or subcommand",
     "key": "access at least one of the keys mentioned in the command arguments",
@@ -38,9 +41,26 @@ def wrap_script(argv: Argv, rights: Rights, caller: bytes) -> Argv:
     return [AS, _encode_rights(rights), caller, *argv] if argv[0].upper() in NEED_RIGHTS else argv
 
 
+def as_unrestricted(argv: Argv, version: int = LATEST) -> Argv:
+    """Return the form in which a command of an unrestricted user enters the log of a cluster at ``version``.
+
+    Version 9 would take the explicit rules for a restriction. In earlier ones, HOOK.ADD can run only after an upgrade.
+    """
+    return [AS, ALL_RULES, b"", *argv] if version != V9 and argv[0].upper() == _HOOK_ADD and len(argv) > 2 else argv
+
+
 def unwrap_script(argv: Argv) -> Argv:
     """Return the command as the client sent it, without the RAFT.AS wrapper."""
     return argv[3:] if argv[0] == AS and len(argv) > 5 and argv[3].upper() in NEED_RIGHTS else argv
+
+
+def no_rights_error() -> CommandError:
+    """Return the error for a command that should have been wrapped in RAFT.AS."""
+    return CommandError(
+        "the command did not run, because it does not carry its user's permissions. That can happen while the user or "
+        "the cluster version changes; send it again",
+        code="NOPERM",
+    )
 
 
 @lru_cache(maxsize=1024)

@@ -38,8 +38,9 @@ def _parse_numbers(words: Argv, ranges: dict[bytes, tuple[int, int]]) -> dict[by
     return options
 
 
-def _rule_prefix(argv: Argv) -> list[KeyPrefix]:
-    return [KeyPrefix(argv[1], "access")]
+def _keep_access(argv: Argv) -> list[KeyPrefix]:
+    """A call with a limit may lower it, which discards versions."""
+    return [KeyPrefix(argv[1], "access delete" if len(argv) > 2 else "access")]
 
 
 @command(
@@ -54,7 +55,7 @@ def _rule_prefix(argv: Argv) -> list[KeyPrefix]:
     summary="Record the versions of the keys with a prefix, for at most AGE (default 1 day) and within BYTES (default "
     "64 MiB). For an existing rule, change the given limits.",
     acl_categories="admin",
-    key_prefixes=_rule_prefix,
+    key_prefixes=_keep_access,
     events=no_events,
 )
 def keep(ctx: Context, argv: Argv) -> Reply:
@@ -82,7 +83,7 @@ def keep(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N versions",
     summary="Remove a history rule and its versions. Returns 1 if the rule existed.",
     acl_categories="admin",
-    key_prefixes=_rule_prefix,
+    key_prefixes=lambda argv: [KeyPrefix(argv[1], "access delete")],
     events=no_events,
 )
 def drop(ctx: Context, argv: Argv) -> Reply:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any, Final
 
+from raftkv.access.scripts import ALL_RULES, no_rights_error
 from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
@@ -17,7 +18,7 @@ from raftkv.hooks.failures import FAILURES_MAX
 from raftkv.hooks.hook import AFTER, BEFORE, CHECK, LUA, Hook, Phase
 from raftkv.hooks.table import find_hook, find_table, list_hooks, put_hook, remove_hook
 from raftkv.protocol.replies import OK, Reply
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 
 _COMMON: Final[dict[str, Any]] = {"group": "hooks", "since": "raftkv 0.1.0", "version": V9}
 _PHASES: Final[dict[bytes, Phase]] = {b"BEFORE": BEFORE, b"CHECK": CHECK, b"AFTER": AFTER}
@@ -58,6 +59,16 @@ def _find_function(ctx: Context, name: bytes, phase: Phase) -> Function:
     return function
 
 
+def _creator_rules(ctx: Context) -> bytes | None:
+    """Return the rules for a new hook, or None if its user is unrestricted. Raises CommandError if they are missing."""
+    if ctx.caller is not None:
+        return None if ctx.version >= V10 and ctx.caller.rules == ALL_RULES else ctx.caller.rules
+    # Shards have one route for HOOK.ADD, the catalog, and its orders may come from a shard that is not upgraded yet.
+    if ctx.version >= V10 and ctx.keyspace.slot_states is None:
+        raise no_rights_error()
+    return None
+
+
 @command(
     "HOOK.ADD",
     arity=-5,
@@ -81,8 +92,7 @@ def hook_add(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("the phase of a hook is BEFORE, CHECK or AFTER")
     commands = _parse_commands(ctx, argv[5 + _replaces(argv) :], phase)
     function = _find_function(ctx, function_name, phase)
-    rules = None if ctx.caller is None else ctx.caller.rules
-    hook = Hook(LUA, name, pattern, phase, function.program.digest, function.library, commands, rules)
+    hook = Hook(LUA, name, pattern, phase, function.program.digest, function.library, commands, _creator_rules(ctx))
     if old is not None and old != hook and not _replaces(argv):
         raise CommandError(f"the {old} already exists with another definition; add REPLACE to change it")
     put_hook(ctx, hook)

@@ -13,6 +13,7 @@ from typing import Final
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.workloads.numbered import CounterWorkload, commands_of
+from raftkv.access.scripts import as_unrestricted
 from raftkv.commands.registry import Argv
 
 LIMIT: Final = 4
@@ -47,7 +48,7 @@ class HookWorkload(CounterWorkload):
         if any(known.floor for known in self.known.values()):
             return commands
         load = [b"FUNCTION", b"LOAD", b"REPLACE", LIBRARY.encode()]
-        return [*commands_of(UNBIND, key), load, *commands_of(BIND, key), *commands]
+        return [*commands_of(UNBIND, key), load, *map(as_unrestricted, commands_of(BIND, key)), *commands]
 
     def check(self, member: SimMember, key: bytes, number: int, /) -> None:
         found = [member.query(read, member.machine.stamp_ms) for read in commands_of(READ, key)]

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from raftkv.access.passwords import same_secret
 from raftkv.access.permissions import Refusal, rights_of
 from raftkv.access.rules import NAME_BYTES_MAX
-from raftkv.access.scripts import wrap_script
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
@@ -205,17 +204,9 @@ class AccessControl(Component):
         if isinstance(error, DeniedError):
             self._refused(client, error.context, *error.refusal)
 
-    def attach_rights(self, client: Client, argv: Argv) -> Argv:
-        """Return the data command ``argv`` in the form in which to propose it to the log.
-
-        If the command is a script and the client's ACL user is restricted, the result also carries that user's
-        permissions.
-        """
-        return (
-            argv
-            if client.rights is None
-            else wrap_script(argv, client.rights, b"%b:%d" % (self._process_token, client.id))
-        )
+    def caller_name(self, client: Client) -> bytes:
+        """Return the name by which :meth:`refused_in_script` finds the client."""
+        return b"%b:%d" % (self._process_token, client.id)
 
     @contain("listener")
     def refused_in_script(self, caller: bytes, reason: str, what: bytes) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.commands.registry import Argv, Command, lookup
@@ -22,6 +22,10 @@ class ResolvedCommand:
     wrapped: ResolvedCommand | CommandError | None = None
     """For RAFT.SESSION RUN, the command that it wraps, or the error from looking that command up. The error is raised
     later, so that other errors take precedence.
+    """
+    authorized: Argv = field(init=False, repr=False, compare=False)
+    """The command as it is to run, with its user's rights. It is unset until the command has passed its ACL check
+    (:mod:`raftkv.server.connections.authorization`).
     """
 
     def unwrap(self) -> ResolvedCommand:

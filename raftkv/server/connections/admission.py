@@ -17,6 +17,7 @@ from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, 
 from raftkv.server.commands.connection import selects_branch
 from raftkv.server.commands.memory_settings import is_shared
 from raftkv.server.commands.topology import is_cluster_node
+from raftkv.server.connections.authorization import authorize
 from raftkv.server.connections.cluster_wide import is_cluster_wide
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE
@@ -41,12 +42,13 @@ _CLUSTER_WIDE_COMMANDS: Final = frozenset(
 def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> None:
     """Raise a RaftKVError if the client may not run the command now."""
     command, argv = resolved.command, resolved.argv
-    node.access.check(client, command, argv)
+    authorize(node, client, resolved)
     if client.rights is not None and resolved.wrapped is not None:
-        wrapped = resolved.unwrap()
-        node.access.check(client, wrapped.command, wrapped.argv)
+        authorize(node, client, resolved.unwrap())
         if not owns_session(client, argv[2]):
             raise AuthError("the session does not belong to this user: open a new one", code=SessionError.code)
+    elif isinstance(resolved.wrapped, ResolvedCommand):
+        authorize(node, client, resolved.wrapped)
     if client.in_subscribed_mode and command.full_name not in _ALLOWED_WHILE_SUBSCRIBED:
         raise CommandError(
             f"Can't execute '{command.full_name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "

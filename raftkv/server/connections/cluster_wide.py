@@ -19,4 +19,4 @@ def is_cluster_wide(node: ConnectionHost, client: Client, command: Command) -> b
 def run_cluster_wide(connection: ReplySequencer, resolved: ResolvedCommand) -> Any:
     """Return an awaitable of the reply to a cluster-wide command."""
     node, client = connection.node, connection.client
-    return node.catalog.run(client.db, node.access.attach_rights(client, resolved.argv))
+    return node.catalog.run(client.db, resolved.authorized)

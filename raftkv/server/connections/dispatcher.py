@@ -235,9 +235,9 @@ class Dispatcher(ReplySequencer):
     def _start_batch(self, kind: int, first: ResolvedCommand, batch: list[Argv], raw: bytes | None) -> None:
         client, counts = self.client, None
         client.socket_state.last_command = first.command.full_name if len(batch) == 1 else batch[-1][0]
-        if client.rights is not None:
+        if client.rights is not None or first.authorized is not first.argv:
             counts = Counter([argv[0] for argv in batch])
-            batch[0] = self.node.access.attach_rights(client, first.argv)
+            batch[0] = first.authorized
             raw = raw if batch[0] is first.argv else None
         is_tracked = client.tracking is not None and client.tracking.should_track_next() and kind == READ
         request_type = PendingTrackedRead if is_tracked else PendingResolvedPipeline
@@ -327,7 +327,7 @@ class Dispatcher(ReplySequencer):
         self._kind = WRITE
         request = PendingSessionRequest(self, resolved, session_request, mute=self._muted())
         self._requests.append(request)
-        self.writer.submit(request)
+        self.send(WRITE, request)
 
     async def _finish_later(self, resolved: ResolvedCommand, started: float, result: Awaitable[Reply]) -> None:
         try:

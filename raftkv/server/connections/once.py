@@ -12,6 +12,7 @@ from raftkv.machine.idempotency import idempotent_group
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections.authorization import authorize
 from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer
 from raftkv.server.connections.single_slot import submit_group
 
@@ -36,9 +37,9 @@ def exec_once(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     if any(item.command.scope != "data" or item.command.group == "scripting" for item in queue):
         raise CommandError("the transaction of RAFT.ONCE may hold data commands only, and no scripts")
     for item in queue:  # the permissions may have changed since the commands were queued
-        node.access.check(client, item.command, item.argv)
+        authorize(node, client, item)
     _, name, fingerprint = resolved.argv
-    commands = [item.argv for item in queue]
+    commands = [item.authorized for item in queue]
 
     def show_to_monitors(result: Reply) -> Reply:
         if node.account.monitors.clients:

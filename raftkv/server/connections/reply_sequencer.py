@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import dropwhile, islice
 from typing import Any, Final, TypeAlias
 
-from raftkv.access.scripts import unwrap_script
+from raftkv.access.scripts import no_rights_error, unwrap_script
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import READ, Lane
@@ -32,6 +32,7 @@ from raftkv.server.client_state import (
     may_hold_errors,
     slot_of_result,
 )
+from raftkv.server.connections.authorization import lacks_rights
 from raftkv.server.connections.held_replies import HeldReplies, HeldRequest
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.reply_writer import ReplyWriter
@@ -126,7 +127,13 @@ class ReplySequencer(ReplyWriter):
         self._requests.append(request)
         if self.node.account.monitors.clients:
             self.node.account.monitors.submitted(self.client, request.commands)
-        if kind == READ:
+        self.send(kind, request)
+
+    def send(self, kind: int, request: PendingRequest) -> None:
+        """Pass a request to the READ or WRITE path, unless it would escape the restrictions of its user."""
+        if self.client.rights is not None and lacks_rights(request):
+            request.fail(no_rights_error())
+        elif kind == READ:
             self.reader.add(request)
         else:
             self.writer.submit(request)

@@ -10,6 +10,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError, RaftKVError
+from raftkv.fast.plain import WRITE
 from raftkv.machine.batch import OPEN, PLAIN, SESSION_ID_BYTES, Group
 from raftkv.machine.batch import SessionRequest as Run
 from raftkv.protocol.decoder import ReplyParser
@@ -73,7 +74,7 @@ def session_open(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply
     ttl_ms = connection.node.settings.session_ttl_s * 1000
     group = Group(OPEN, 0, 0, b"", numbers=(ttl_ms,))
     done = connection.defer_reply(resolved, lambda identity: _signed(connection.client, identity))
-    connection.writer.submit(PendingGroup(group, [], connection.client.proto, done))
+    connection.send(WRITE, PendingGroup(group, [], connection.client.proto, done))
     return PENDING
 
 
@@ -104,7 +105,7 @@ def session_run(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     if timeout_ms is not None:
         run_blocking(connection, inner, timeout_ms, run)
         return PENDING
-    argv = node.access.attach_rights(client, inner.argv)
+    argv = inner.authorized
     return SessionRequest(argv, Group(PLAIN, client.db, 1, encode_command(argv), run=run))
 
 

@@ -7,6 +7,7 @@ from functools import partial
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
+from raftkv.fast.plain import WRITE
 from raftkv.machine.batch import Group
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, slot_of_result
@@ -18,7 +19,7 @@ def submit_group(connection: ReplySequencer, group: Group, commands: list[Argv],
     """Submit a group of commands for one slot. ``done`` receives its result, or the redirect."""
 
     def start(finished: Applied) -> None:
-        connection.writer.submit(PendingGroup(group, commands, connection.client.proto, finished))
+        connection.send(WRITE, PendingGroup(group, commands, connection.client.proto, finished))
 
     SlotFollower(connection, start, done, in_session=group.run is not None).run()
 

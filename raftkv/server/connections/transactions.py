@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError, RaftKVError
+from raftkv.fast.plain import READ
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
 from raftkv.machine.shards.guard import CrossSlotError, SlotError
 from raftkv.protocol.decoder import ReplyParser
@@ -21,6 +22,7 @@ from raftkv.server.client_state import CHANNEL, SHARD, PendingRequest, ResolvedC
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
+from raftkv.server.connections.authorization import authorize
 from raftkv.server.connections.held_replies import keys_of
 from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer, track_reads
 from raftkv.server.connections.single_slot import SlotFollower, submit_group
@@ -67,7 +69,7 @@ class _ReadOnlyTransaction(PendingRequest):
 
 def _read_atomically(connection: ReplySequencer, commands: list[Argv], done: Applied) -> None:
     def start(finished: Applied) -> None:
-        connection.reader.add(_ReadOnlyTransaction(commands, connection.client.db, finished))
+        connection.send(READ, _ReadOnlyTransaction(commands, connection.client.db, finished))
 
     SlotFollower(connection, start, done).run()
 
@@ -89,10 +91,8 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
     if not queue and not watches:
         return []
     commands = [item.command for item in queue]
-    access = connection.node.access
-    if client.rights is not None:  # the permissions may have changed since the commands were queued
-        for item in queue:
-            access.check(client, item.command, item.argv)
+    for item in queue:  # the permissions may have changed since the commands were queued
+        authorize(connection.node, client, item)
     refusal = connection.node.routing.refusal(*commands)
     if refusal is not None and not is_completed_retry(connection, run):
         raise CommandError(f"Transaction discarded because of: {refusal}", code="EXECABORT")
@@ -113,7 +113,7 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
         command.scope == "data" or command.name == "SELECT" or (publishes and command.name in _PUBLISHES)
         for command in commands
     ]
-    data = [access.attach_rights(client, item.argv) for item in compress(queue, replicated)]
+    data = [item.authorized for item in compress(queue, replicated)]
     if run is not None and len(data) < len(queue):
         raise CommandError("a session's transaction may hold data commands only")
 

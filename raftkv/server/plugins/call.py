@@ -148,7 +148,7 @@ class Attempt:
         if invocation.writes and not failure:
             await self._wait_until_unpaused(invocation.writes[0].command)
         failure = failure or next(filter(None, map(self._denial, invocation.writes)), None)
-        writes = [] if failure else [node.access.attach_rights(client, write.argv) for write in invocation.writes]
+        writes = [] if failure else [write.argv for write in invocation.writes]
         reply = encode(failure, 2) if failure else invocation.reply
         if not writes and session is None and invocation.reads <= 1:  # one read is linearizable by itself
             return failure or Raw(reply)

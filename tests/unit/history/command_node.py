@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from random import Random
 
+from raftkv.access.scripts import as_unrestricted
 from raftkv.errors import CommandError
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
-from raftkv.versions import LATEST
+from raftkv.versions import LATEST, V9
 from tests.unit.commands.json_nodes import to_argv
 
 
@@ -32,7 +33,9 @@ class Node:
         return self.machine.apply(self.index + 1, header(self.now_ms, version) + encode_group(group))[0]
 
     def apply(self, *commands, kind=PLAIN, database=0, watches=(), **entry):
-        raw = encode_commands([*map(to_argv, commands)])
+        raw = encode_commands(
+            [as_unrestricted(to_argv(command), max(V9, entry.get("version", LATEST))) for command in commands]
+        )
         return self.apply_group(Group(kind, database, len(commands), raw, watches), **entry)
 
     def write(self, command, **options):

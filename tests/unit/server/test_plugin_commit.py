@@ -19,7 +19,6 @@ SET = [b"SET", b"k", b"v"]
 def test_a_call_that_began_before_client_pause_commits_after_it():
     node = Mock(settings=Settings(), clock=SystemClock())
     node.routing = Routing(node.settings, node.clock, Mock(), node.machine, str)
-    node.access.attach_rights = lambda _client, argv: argv
     client = Mock(db=0, proto=2, deselected=None)
     attempt = Attempt(node, client, CallRequest(b"plugin", b"function", [b"k"], [], read_only=False, session=None))
     attempt.invocation.writes.append(ResolvedCommand(lookup(SET), SET))
