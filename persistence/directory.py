@@ -5,6 +5,7 @@
     DIR/lock        flock'ed by the process that uses the directory; holds its process id
     DIR/identity    one line of JSON: format version, node id, cluster id, disk id, log id, checksum;
                     also the target cluster id while the directory moves to another cluster
+    DIR/refused     the id of a member that knows this node with another disk; only in a directory that it refused
     DIR/log/        see persistence.wal
     DIR/snapshots/  see persistence.snapshots
     DIR/damaged-N/  a corrupt log and its snapshots that were moved aside, with their former identity
@@ -41,6 +42,7 @@ IDENTITY_BYTES_MAX = 64 << 10
 _LOG_ID = re.compile("([0-9a-f]{16})?")
 IDENTITY, LOCK, LOG, SNAPSHOTS = "identity", "lock", "log", "snapshots"
 _IDENTITY_PART = IDENTITY + ".part"
+REFUSED = "refused"
 DAMAGED = "damaged-"
 REPORT_FILE = "report.json"
 REPAIRS_MAX = 16
@@ -258,6 +260,17 @@ class DataDirectory:
         """
         if salt != self.log_salt:
             self._set_identity(self.identity._replace(log_id=f"{salt:016x}" if salt else ""))
+
+    @property
+    def refused_by(self) -> str:
+        """The member that :meth:`record_refusal` recorded, or an empty string. Raises OSError."""
+        path = join(self.path, REFUSED)
+        return _read_file(path, self._files).decode(errors="replace") if self._files.exists(path) else ""
+
+    def record_refusal(self, peer: str) -> None:
+        """Durably record the first member that knows this node with another disk. Raises OSError."""
+        if not self.refused_by:
+            write_file(self.path, REFUSED, peer.encode(), self._files)
 
     def set_aside(self, new_disk_id: str, notes: bytes) -> str:
         """Move the log and snapshots to a ``damaged-N`` directory, and return that directory's path. The data directory

@@ -126,6 +126,12 @@ class ReplicationStatus:
     """Whether this node is waiting to join under the id of a member that has a different data directory."""
     repairing: str = ""
     """A description of what this node is waiting for after disk corruption; empty if no repair is in progress."""
+    incarnation: str = ""
+    """The random ID that tells this cluster from others with its cluster id; empty until known to be committed."""
+    incarnation_conflict: str = ""
+    """A description of the peers that belong to another incarnation; empty if there are none."""
+    bootstrapping: str = ""
+    """A description of the founders that a new cluster is waiting for; empty if there are none."""
     configuration_index: int = 0
     """The log index of the latest configuration; 0 for the bootstrap configuration."""
     changing: bool = False

@@ -181,6 +181,18 @@ class SettingsSchema:
         "Start as a new node and wait to be added to a running cluster (raftkv cluster add). Requires that cluster's "
         "cluster_id. Ignored once the node has been added.",
     )
+    bootstrap: Literal["majority", "all"] = _setting(
+        "majority",
+        Choice(("majority", "all")),
+        "How many of the nodes in peers must be up to found a new cluster. With all, nodes that lost their data cannot "
+        "found an empty cluster while a member with data is down. Ignored once the cluster exists.",
+    )
+    shard_only: bool = _setting(
+        False,
+        YesNo(),
+        "Refuse commands for data while this node's group is not a shard. Set it on the nodes of every added shard, so "
+        "that they accept no writes before they are added or after their directories are emptied.",
+    )
     cluster_id: str = _setting(
         "",
         Name(r"[A-Za-z0-9_.-]{1,64}", "1 to 64 characters of A-Z a-z 0-9 _ . -", optional=True),

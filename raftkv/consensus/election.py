@@ -17,6 +17,8 @@ This module works around these pysyncobj defects (consensus.md 4, 7d, 9):
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from raftkv.consensus.core import Core
 from raftkv.consensus.transport.messages import PreVote, PreVoteGranted, RequestVote, TermNotice, TimeoutNow, Vote
 
@@ -37,6 +39,10 @@ class ElectionGuard:
         self.leader_timed_out = False
         """Whether the last message from the leader is older than the maximum election timeout."""
         self.elections = 0
+        self.is_barred: Callable[[], bool] = lambda: False
+        """Returns whether this node must not become the leader, whatever votes it gets."""
+        self.needs_all_voters: Callable[[], bool] = lambda: False
+        """Returns whether a campaign needs the pre-vote of every voter instead of a majority."""
 
     # ------------------------------------------------------------ time
     def on_leader_contact(self) -> None:
@@ -121,6 +127,8 @@ class ElectionGuard:
         core = self._core
         wanted = self._pre_vote_term
         granted = self._pre_votes.intersection(core.peers)
+        if self.is_barred() or (self.needs_all_voters() and len(granted) < len(core.peers)):
+            return
         if wanted == core.term + 1 and core.is_voter and not core.engine.is_leader and core.is_majority(len(granted)):
             self._pre_vote_term = 0
             self._campaign()
@@ -167,7 +175,7 @@ class ElectionGuard:
     def on_vote(self, peer: str, message: Vote) -> None:
         """Pass a vote to pysyncobj, at most once per voter and term, so that duplicates are not counted."""
         vote = (message.term, peer)
-        if peer in self._core.peers and vote not in self._votes:
+        if peer in self._core.peers and vote not in self._votes and not self.is_barred():
             self._votes = {vote for vote in self._votes if vote[0] >= message.term} | {vote}
             self._core.deliver(peer, {"type": "response_vote", "term": message.term})
 

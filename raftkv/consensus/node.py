@@ -485,10 +485,23 @@ class RaftNode:
             replaces="" if own is None else own.replaces,
             place_taken=replica.membership.place_taken,
             repairing="" if core.halted else replica.membership.repairing,
+            incarnation=replica.membership.incarnation,
+            incarnation_conflict=replica.membership.incarnation_conflict,
+            bootstrapping=self._bootstrapping(),
             configuration_index=configuration.index,
             changing=replica.membership.busy,
             cut=self.links.severed,
             peers={member.node_id: self._peer_status(member) for member in configuration.members if member is not own},
+        )
+
+    def _bootstrapping(self) -> str:
+        replica = self.replica
+        if not replica.membership.awaits_founders() or replica.leader_id or replica.core.halted:
+            return ""
+        missing = ", ".join(peer for peer in replica.core.peers if not self.links.connected(peer))
+        return missing and (
+            f"this node has no data, and a new cluster needs every founder (bootstrap = all): start {missing}. "
+            "If the cluster had data, see the quorum loss runbook"
         )
 
     def _saving_s(self) -> float:

@@ -208,6 +208,8 @@ class Replica:
         membership.propose = self.propose
         membership.transfer_leadership = lambda: self.transfer.start("", _ignore_error)
         membership.on_voters = self.reads.voters_changed
+        self.election.is_barred = membership.missed_founding
+        self.election.needs_all_voters = membership.awaits_founders
         self.reads.on_remote_read = self._on_remote_read
 
     def _on_control_entry(self, index: int, payload: bytes) -> None:

@@ -24,6 +24,7 @@ from persistence.records import ENTRY, Record
 from persistence.snapshots import SnapshotInfo, SnapshotStore
 from persistence.wal import Log
 from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration, unwrap
+from raftkv.consensus.membership.incarnation import NO_ANCESTRY, Ancestry, shorten
 from raftkv.consensus.repair.integrity import UnsoundError, check_intact, open_intact_log
 from raftkv.errors import InvariantError, RaftKVError
 from raftkv.util.setting_types import split_address
@@ -70,6 +71,8 @@ class Diagnosis:
     members: tuple[KnownMember, ...]
     addresses: dict[str, str]
     """The addresses of the other members, from all readable configurations."""
+    ancestry: Ancestry = NO_ANCESTRY
+    """The incarnation in the newest readable configuration, if that lists this disk."""
 
     @property
     def other_voters(self) -> tuple[str, ...]:
@@ -125,6 +128,7 @@ def _diagnosis(
     found.sort(key=lambda item: (item[0], item[1].index))
     latest = found[-1][1] if found else Configuration()
     own = directory.node_id
+    disks = [member.disk for member in latest.members]
     return Diagnosis(
         path=directory.path,
         node_id=own,
@@ -143,6 +147,7 @@ def _diagnosis(
             for member in held.members
             if member.address and member.node_id != own
         },
+        ancestry=Ancestry(latest.incarnation, disks=shorten(disks)) if directory.disk_id in disks else NO_ANCESTRY,
     )
 
 
@@ -228,6 +233,13 @@ class StoppedNode:
 
     def __exit__(self, *_: object) -> None:
         self._directory.close()
+
+
+def former_ancestry(directory: DataDirectory) -> Ancestry:
+    """Return the incarnation of the damaged data that was last moved aside, if its report is readable."""
+    with suppress(OSError, ValueError, TypeError, KeyError):
+        return Ancestry.decode(json.loads(directory.damage_report())["ancestry"])
+    return NO_ANCESTRY
 
 
 def known_members(directory: DataDirectory) -> dict[str, str]:

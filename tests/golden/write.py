@@ -678,6 +678,7 @@ READERS = {
     "entries": read_archived,
     "abort": lambda path: explain(path.read_bytes(), 9),
     "catalog": read_catalog_orders,
+    "configuration": lambda path: msgspec.json.decode(msgspec.json.encode(Configuration.decode(path.read_bytes(), 9))),
     "manifest": lambda path: msgspec.to_builtins(manifest.read_manifest(path)),
     "progress": read_progress,
     "orders": read_shard_orders,
@@ -767,6 +768,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"abort-{aborts.VERSION}", lambda path: path.write_bytes(aborts.AbortRecord(7, Position(1, 2)).encode())
     yield f"catalog-{V7}", write_catalog_orders
     yield f"catalog-{V9}", write_extended_copy
+    founded = Configuration(MEMBERS.members, removed=("d0",), incarnation="0123456789abcdef" * 2)
+    yield "configuration-10", lambda path: path.write_bytes(founded.encode())
     yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest
     yield f"progress-{apply_progress.VERSION}", write_progress
     yield f"eventual-{raftkv.eventual.disk_format.VERSION}", write_eventual

@@ -116,10 +116,16 @@ def make_sharded(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
 
 
 def wait_for_version(cluster: Cluster) -> None:
-    """A new cluster serves a moment before it raises its version, which it does only while all members are up."""
+    """A new cluster serves a moment before it raises its version, which it does only while all members are up.
+    It then commits its incarnation ID.
+    """
 
     def raised() -> bool:
-        return all((cluster.status(place) or {}).get("cluster_version") == str(LATEST) for place in cluster.running)
+        statuses = (cluster.status(place) or {} for place in cluster.running)
+        return all(
+            status.get("cluster_version") == str(LATEST) and status["incarnation"] and status["changing"] == "0"
+            for status in statuses
+        )
 
     wait_until(raised, "the cluster version is raised")
 

@@ -51,6 +51,8 @@ class Register:
     """
 
     members: tuple[tuple[str, str, str], ...]
+    incarnation: str = ""
+    """The incarnation ID for a cluster that has none yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,8 @@ class Configuration:
     index: int = 0
     removed: tuple[str, ...] = ()
     """The disk ids of removed members, newest last."""
+    incarnation: str = ""
+    """The cluster's random ID, from cluster version 10 (:mod:`raftkv.consensus.membership.incarnation`)."""
 
     @classmethod
     def of(cls, members: Iterable[Member | str]) -> Configuration:
@@ -102,7 +106,7 @@ class Configuration:
         """Return a configuration whose only member is ``node_id``, for recovery from permanent quorum loss.
 
         The data directory ids of all other members are recorded as removed, so those nodes cannot rejoin with their old
-        data.
+        data. The incarnation ID is dropped, so the node commits a new one.
         """
         own = self.get(node_id)
         if own is None or own.disk not in ("", disk):
@@ -176,7 +180,7 @@ class Configuration:
 
     def _registered(self, change: Register) -> Configuration:
         reported = {node_id: (disk, address) for node_id, disk, address in change.members}
-        return self._with(
+        return replace(self, incarnation=self.incarnation or change.incarnation)._with(
             replace(
                 member,
                 disk=member.disk or reported[member.node_id][0],
@@ -221,7 +225,9 @@ class Configuration:
         """Encode the configuration as a log entry payload. ``index`` is omitted, because it equals the index of that
         entry.
         """
-        body = {"members": [asdict(member) for member in self.members], "removed": list(self.removed)}
+        body: dict[str, object] = {"members": [asdict(member) for member in self.members], "removed": self.removed}
+        if self.incarnation:
+            body["incarnation"] = self.incarnation
         return bytes([CONFIGURATION]) + json.dumps(body, separators=(",", ":"), sort_keys=True).encode()
 
     @classmethod
@@ -235,7 +241,9 @@ class Configuration:
             removed = tuple(body["removed"])
             if {*map(type, removed)} - {str}:
                 raise TypeError("a removed disk id is not a string")
-            return cls(members, index, removed)
+            if not isinstance(incarnation := body.get("incarnation", ""), str):
+                raise TypeError("the incarnation ID is not a string")
+            return cls(members, index, removed, incarnation)
         except (ValueError, TypeError, KeyError, IndexError, RecursionError) as error:
             msg = f"entry {index} is not a configuration: {error!r}"
             raise InvariantError(msg) from error

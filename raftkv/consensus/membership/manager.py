@@ -14,7 +14,8 @@ This module works around these pysyncobj defects (consensus.md 7a to 7e):
 * A follower that missed an addition refuses the new leader. Any node that knows the cluster secret may now connect.
   Each data directory has a random *disk id*. A node is refused if its disk id belongs to a removed member, or differs
   from the disk id registered for that node (as after a wipe). A node that reports the id of its corrupted former disk
-  is readmitted (:mod:`raftkv.consensus.membership.readmission`).
+  is readmitted (:mod:`raftkv.consensus.membership.readmission`). A node of a separately founded cluster is refused
+  (:mod:`raftkv.consensus.membership.incarnation`).
 
 A leader never removes itself: it transfers leadership, and the next leader removes it. So a leader is always a voter.
 """
@@ -23,16 +24,25 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, Literal
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.membership.configuration import CONFIGURATION, Change, Configuration, Member, Readmit, Register
+from raftkv.consensus.membership.incarnation import (
+    FOREIGN_INCARNATION,
+    NO_ANCESTRY,
+    Ancestry,
+    describe_conflict,
+    shorten,
+)
 from raftkv.consensus.membership.readmission import Readmission, is_former
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.replicator import Promote, Remove
 
 if TYPE_CHECKING:
+    from persistence.directory import DataDirectory
     from raftkv.consensus.journal import WriteAheadLog
     from raftkv.consensus.replication import Replication
 
@@ -42,11 +52,11 @@ TRANSFER_RETRY_TIMEOUTS: Final = 5
 Each attempt blocks writes for at most one election timeout.
 """
 
-Refusal = Literal["", "removed", "foreign disk", "repairing"]
+Refusal = Literal["", "removed", "foreign disk", "foreign incarnation", "repairing"]
 """The reason why a peer is not admitted; empty if it is."""
 
-PLACE_TAKEN_S: Final = 5.0
-"""How long a joining node remembers being refused because its node id belongs to a member with another data directory.
+CONFLICT_S: Final = 5.0
+"""How long a node reports that a peer is of another incarnation, or knows this node with another data directory.
 
 While the conflict lasts, the refusal is repeated within this time.
 """
@@ -73,14 +83,22 @@ class _PeerHandshake:
     address: str
     index: int = 0
     former: tuple[str, ...] = ()
+    ancestry: Ancestry = NO_ANCESTRY
     outdated: bool = False
-    """Whether the peer's node id was reassigned after this handshake. If so, the peer must handshake again before its
-    disk id and address are registered.
+    """Whether the peer's node id was reassigned after this handshake, or the link was refused after all. If so, the
+    peer must handshake again before its disk id and address are registered.
     """
 
 
 class Membership:
     """Derives this node's configuration from the log, admits peers, and makes membership changes on the leader."""
+
+    needs_all_founders = False
+    """Whether the first election needs the pre-vote of every voter. A voter with data grants none to an empty node, so
+    a majority that lost its data cannot found the cluster again.
+    """
+    former_ancestry = NO_ANCESTRY
+    """What was still readable in this node's damaged data, so that only its own incarnation repairs it."""
 
     def __init__(
         self,
@@ -101,6 +119,9 @@ class Membership:
         self.disk = disk
         self._waits_to_join = waits_to_join
         self._place_taken_until = 0.0
+        self._foreign_until: dict[str, float] = {}
+        self._incarnation_index = -1
+        """The index of the entry that introduced the incarnation ID, if this process has applied it."""
         self._base = Configuration()
         self._changes: list[Configuration] = []
         """The configurations in the log entries that follow ``_base``, in log order."""
@@ -125,6 +146,9 @@ class Membership:
         """Returns whether a member that is being replaced may be removed now. Polled until it returns True."""
         self.on_readmission_blocked: Callable[[str], None] = _ignore_peer
         """Called with the reason why a member cannot be readmitted."""
+        self._record_refusal: Callable[[str], None] = _ignore_peer
+        self.new_incarnation: Callable[[], str] = lambda: ""
+        """Returns a random incarnation ID, or an empty string while the cluster version is too low for one."""
 
     # ------------------------------------------------------------ current configuration
     @property
@@ -160,6 +184,59 @@ class Membership:
         return self.latest.index if self._core.is_voter else 0
 
     @property
+    def _committed(self) -> Configuration:
+        """The latest configuration that the log proves to be committed, even before it is replayed. A change is
+        proposed only after the previous one is committed.
+        """
+        return self._changes[-2] if len(self._changes) > 1 else self._base
+
+    @property
+    def _is_listed(self) -> bool:
+        """Whether the latest configuration lists this node. Until then, a joining node may be replaying entries from
+        before a recovery, which belong to an earlier incarnation.
+        """
+        own = self.latest.get(self._core.node_id)
+        return own is not None and (own.disk == self.disk or not (own.disk or self._waits_to_join))
+
+    @property
+    def incarnation(self) -> str:
+        """The cluster's incarnation ID; empty until this node's log or snapshot proves that it is committed."""
+        latest = self.latest.incarnation
+        is_proven = latest == self._committed.incarnation and self.index != self._incarnation_index
+        return latest if is_proven and self._is_listed else ""
+
+    @property
+    def ancestry(self) -> Ancestry:
+        """What this node tells its peers about its incarnation."""
+        disks = {member.disk for member in self.latest.members if member.disk}
+        if not disks or not self._is_listed:
+            return self.former_ancestry
+        return Ancestry(
+            self.latest.incarnation, bool(self.incarnation), shorten({*disks, self.disk}), self._committed.index > 0
+        )
+
+    @property
+    def incarnation_conflict(self) -> str:
+        """A description of the peers of another incarnation, with the remedy; empty if there are none."""
+        now = self._core.monotonic()
+        peers = sorted(peer for peer, until in self._foreign_until.items() if now < until)
+        return describe_conflict(peers) if peers else ""
+
+    def awaits_founders(self) -> bool:
+        """Return whether this node would found the cluster, and may do so only together with every other founder."""
+        return self.needs_all_founders and self.index == 0
+
+    def missed_founding(self) -> bool:
+        """Return whether this node lacks the first configuration entry or the incarnation ID, although a peer knows
+        it to be committed. Only voters that lost their data could elect this node then.
+        """
+        return any(self._is_behind(handshake.ancestry) for handshake in self._handshakes.values())
+
+    def _is_behind(self, peer: Ancestry) -> bool:
+        lacks_id = peer.is_committed and not self.incarnation and peer.incarnation != self.latest.incarnation
+        return lacks_id or (peer.is_founded and self.index == 0)
+
+    @property
     def repairing(self) -> str:
         """A description of what this node is waiting for after disk corruption; empty if no repair is in progress."""
         core = self._core
@@ -190,7 +267,7 @@ class Membership:
         before = self.latest
         self._changes.append(Configuration.decode(payload, index))
         for member in self.latest.members:
-            if member.node_id != self._core.node_id and _is_new_incarnation(before.get(member.node_id), member):
+            if member.node_id != self._core.node_id and _is_new_node(before.get(member.node_id), member):
                 if handshake := self._handshakes.get(member.node_id):
                     # The id belonged to a different node before. Keep the record, because that node's link may still be
                     # open.
@@ -217,7 +294,9 @@ class Membership:
 
     def on_applied(self, index: int, payload: bytes) -> Configuration:
         """Apply the committed configuration entry ``index`` and discard earlier configurations."""
-        self._applied = Configuration.decode(payload, index)
+        before, self._applied = self._applied, Configuration.decode(payload, index)
+        if self._applied.incarnation not in {"", before.incarnation}:
+            self._incarnation_index = index
         if index > self._base.index:
             self._base = self._applied
             self._changes = [configuration for configuration in self._changes if configuration.index > index]
@@ -243,18 +322,24 @@ class Membership:
             self.on_change(self.latest)
 
     # ------------------------------------------------------------ peer admission
-    def on_handshake(self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...]) -> Refusal:
+    def on_handshake(
+        self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...], ancestry: Ancestry = NO_ANCESTRY
+    ) -> Refusal:
         """Record the handshake of an authenticated peer. Return why :meth:`admit` refuses the peer, or an empty string
         to admit it.
         """
-        verdict = self.admit(peer, disk, index, former)
+        verdict = self.admit(peer, disk, index, former, ancestry)
         if verdict == "repairing":
             self._readmission.request(Readmit(peer, disk, former, address))
+        elif verdict == FOREIGN_INCARNATION:
+            self._on_foreign(peer)
         elif not verdict:
-            self.record_peer(peer, disk, address, index, former)
+            self.record_peer(peer, disk, address, index, former, ancestry)
         return verdict
 
-    def admit(self, peer: str, disk: str, index: int, former: tuple[str, ...] = ()) -> Refusal:
+    def admit(
+        self, peer: str, disk: str, index: int, former: tuple[str, ...] = (), ancestry: Ancestry = NO_ANCESTRY
+    ) -> Refusal:
         """Decide whether to accept a connection from a node that claims to be ``peer``. Return the reason for refusing
         it, or an empty string to admit it.
 
@@ -262,10 +347,12 @@ class Membership:
         A removed node is refused only once its removal is committed. A member is refused if the latest configuration,
         committed or not, lists a different disk id for it. The disk id is not compared if the peer has a newer
         configuration than the local node. In that case, a log entry that the local node lacks may have registered the
-        peer's disk id.
+        peer's disk id. Indexes are comparable only within one incarnation, so that is checked first.
         """
         if disk and disk in self._applied.removed:
             return "removed"
+        if self._is_foreign(ancestry):
+            return FOREIGN_INCARNATION
         latest = self.latest
         known = latest.get(peer)
         if known is None or not disk or known.disk == disk or index > latest.index:
@@ -274,12 +361,27 @@ class Membership:
             return "repairing"
         return "foreign disk" if known.disk else ""
 
+    def _is_foreign(self, ancestry: Ancestry) -> bool:
+        # A leader that is behind is founding the cluster a second time, or is about to step down.
+        return self.ancestry.conflicts_with(ancestry) or (self._core.is_leader and self._is_behind(ancestry))
+
+    def _on_foreign(self, peer: str) -> None:
+        """Report the conflict, but keep running: otherwise a stray node could stop a healthy cluster."""
+        self._core.count("foreign_incarnations")
+        self._foreign_until[peer] = self._core.monotonic() + CONFLICT_S
+        self.revoke_handshake(peer)
+
+    def revoke_handshake(self, peer: str) -> None:
+        """Keep the disk id of ``peer`` from being registered, because the link was refused after its admission."""
+        if handshake := self._handshakes.get(peer):
+            self._handshakes[peer] = replace(handshake, outdated=True)
+
     def _recheck_peers(self) -> None:
         """Check again whether each connected peer may be admitted. A connection can stay open across membership
         changes, so the decision made at the handshake may be outdated.
         """
         for peer, handshake in list(self._handshakes.items()):
-            verdict = self.admit(peer, handshake.disk, handshake.index, handshake.former)
+            verdict = self.admit(peer, handshake.disk, handshake.index, handshake.former, handshake.ancestry)
             # A removed node must learn of its removal over its link, unless another node has taken its id.
             if not verdict or (verdict == "removed" and self.latest.get(peer) is None):
                 self.rejected_peers.discard(peer)
@@ -295,13 +397,33 @@ class Membership:
             self._core.halt(
                 f"this node was removed from the cluster (reported by {peer}); its data directory may be deleted"
             )
+        elif reason == FOREIGN_INCARNATION:
+            self._on_foreign(peer)
         elif reason == "foreign disk" and self._waits_to_join:
-            self._place_taken_until = self._core.monotonic() + PLACE_TAKEN_S
+            self._place_taken_until = self._core.monotonic() + CONFLICT_S
         elif reason == "foreign disk" and self.latest.index == 0:
             self._core.halt(
                 f"{peer} knows this node with another data directory: its data was wiped or replaced, so it cannot "
-                "rejoin as the same member; remove it from the cluster and add it again, or add a node with a new id"
+                "rejoin as the same member; remove it from the cluster and add it again, or add a node with a new id. "
+                "Start it with --join. If a majority lost its data, first run raftkv recover on a node that has it"
             )
+            self._record_refusal(peer)
+        elif reason == "foreign disk":
+            self.revoke_handshake(peer)
+
+    def persist_refusal(self, directory: DataDirectory) -> None:
+        """Halt if a member has ever refused the empty ``directory``, and record any such refusal there from now on.
+
+        Otherwise wiped nodes would found the cluster again by restarting while that member is down.
+        """
+
+        def record(peer: str) -> None:
+            with suppress(OSError):  # the node has halted, and tries again at the next refusal
+                directory.record_refusal(peer)
+
+        self._record_refusal = record
+        if not self._waits_to_join and (peer := directory.refused_by):
+            self.on_refused(peer, "foreign disk")
 
     @property
     def place_taken(self) -> bool:
@@ -310,12 +432,21 @@ class Membership:
         """
         return self._core.monotonic() < self._place_taken_until
 
-    def record_peer(self, peer: str, disk: str, address: str, index: int = 0, former: tuple[str, ...] = ()) -> None:
+    def record_peer(
+        self,
+        peer: str,
+        disk: str,
+        address: str,
+        index: int = 0,
+        former: tuple[str, ...] = (),
+        ancestry: Ancestry = NO_ANCESTRY,
+    ) -> None:
         """Record the details of an admitted peer."""
         self.rejected_peers.discard(peer)
+        self._foreign_until.pop(peer, None)
         self._readmission.forget(peer)
         if disk:
-            self._handshakes[peer] = _PeerHandshake(disk, address, index, former)
+            self._handshakes[peer] = _PeerHandshake(disk, address, index, former, ancestry)
 
     # ------------------------------------------------------------ changes, by the leader
     def change(self, change: Change, done: Done) -> None:
@@ -420,14 +551,17 @@ class Membership:
             if (
                 handshake is None
                 or handshake.outdated
+                or self._is_foreign(handshake.ancestry)
                 or (member.disk and member.disk != handshake.disk)
                 or handshake.disk in self.latest.removed
             ):
-                continue  # no handshake yet, or only one from an earlier incarnation
+                continue  # no handshake yet, or only one from another node with this id
             if not member.disk or (handshake.address and handshake.address != member.address):
                 updates.append((member.node_id, handshake.disk, handshake.address))
-        if updates:
-            self.change(Register(tuple(updates)), _ignored)
+        incarnation = "" if self.latest.incarnation else self.new_incarnation()
+        # A restart forgets the commit index. A second entry with the ID proves that the first one was committed.
+        if updates or incarnation or self.index == self._incarnation_index:
+            self.change(Register(tuple(updates), incarnation), _ignored)
 
     def _on_readmit_done(self, _result: object, error: RaftKVError | None) -> None:
         reason = "" if error is None or isinstance(error, BusyError) else error.message
@@ -485,7 +619,7 @@ def configurations(log: WriteAheadLog, covered: int) -> Iterator[Configuration]:
         yield Configuration.decode(payload, index)
 
 
-def _is_new_incarnation(old: Member | None, new: Member) -> bool:
+def _is_new_node(old: Member | None, new: Member) -> bool:
     """Return whether ``new`` is a different node than ``old``, or the same node after losing its data."""
     return old is None or (old.voter and not new.voter) or old.disk not in {"", new.disk}
 

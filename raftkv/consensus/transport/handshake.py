@@ -7,6 +7,7 @@ import json
 import struct
 from typing import Any, Final
 
+from raftkv.consensus.membership.incarnation import FOREIGN_INCARNATION, describe_conflict
 from raftkv.errors import RaftKVError
 from raftkv.versions import V1, V3
 
@@ -40,7 +41,8 @@ class NotAdmittedError(HandshakeError):
 
     def __init__(self, peer: str, verdict: str) -> None:
         problem = "is not part of the cluster" if verdict != REPAIRING else "replaces a damaged one"
-        super().__init__(f"node {peer!r} connected with a disk that {problem}: {verdict}")
+        message = f"node {peer!r} connected with a disk that {problem}: {verdict}"
+        super().__init__(describe_conflict([peer]) if verdict == FOREIGN_INCARNATION else message)
         self.verdict = verdict
 
     @property

@@ -22,10 +22,11 @@ import asyncio
 import hmac
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from random import Random
 from typing import Any, Final, Protocol, cast
 
+from raftkv.consensus.membership.incarnation import Ancestry
 from raftkv.consensus.transport.connectors import Connector, set_socket_options
 from raftkv.consensus.transport.handshake import (
     HANDSHAKE_S,
@@ -79,10 +80,15 @@ class NodeIdentity:
 class PeerAdmission(Protocol):
     """Decides which peers may connect. Implemented by :class:`raftkv.consensus.membership.manager.Membership`."""
 
-    def on_handshake(self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...]) -> str: ...
+    def on_handshake(
+        self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...], ancestry: Ancestry
+    ) -> str: ...
+    def revoke_handshake(self, peer: str) -> None: ...
     def on_refused(self, peer: str, reason: str) -> None: ...
     @property
     def voter_configuration_index(self) -> int: ...
+    @property
+    def ancestry(self) -> Ancestry: ...
 
 
 @dataclass(slots=True)
@@ -563,6 +569,7 @@ class Links:
             "disk": me.disk,
             "configuration": self.admission.voter_configuration_index,
             "former": me.former,
+            "ancestry": asdict(self.admission.ancestry),
             "speaks": V3_FLAGS,
             "supports": me.version,
             "limit": me.version_limit,
@@ -588,19 +595,23 @@ class Links:
 
     def _admit(self, peer: str, hello: dict[str, Any]) -> None:
         """Record the details in an authenticated peer's handshake. Raises HandshakeError if the peer was removed from
-        the cluster, has an unexpected data directory id, or does not support the current cluster version.
+        the cluster, has an unexpected disk id or incarnation, or does not support the current cluster version.
         """
         client, http, boot, address, disk = (
             str(hello.get(name, "")) for name in ("client", "http", "boot", "peer", "disk")
         )
         index = hello.get("configuration")
         former = tuple(map(str, reported)) if isinstance(reported := hello.get("former"), list) else ()
-        verdict = self.admission.on_handshake(peer, disk, address, index if isinstance(index, int) else 0, former)
+        ancestry = Ancestry.decode(hello.get("ancestry"))
+        verdict = self.admission.on_handshake(
+            peer, disk, address, index if isinstance(index, int) else 0, former, ancestry
+        )
         if verdict:
             raise NotAdmittedError(peer, verdict)
         version, limit = versions_of(hello)
         self.info[peer] = PeerInfo(client, http, boot, address, version, limit, hello.get("from_version_1") is True)
         if version < (needed := self.cluster_version()):
+            self.admission.revoke_handshake(peer)
             msg = f"node {peer!r} supports cluster version {version}, and this cluster is at {needed}: upgrade {peer}"
             raise HandshakeError(msg)
 

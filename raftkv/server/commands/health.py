@@ -67,7 +67,8 @@ async def health(context: ServerContext, _argv: Argv) -> Reply:
     failure = await _why_unavailable(node)
     status = node.replicator.status()
     unreached = [f"no link to {name}" for name, peer in sorted(status.peers.items()) if not peer.connected]
-    problems = list(filter(None, [failure, status.repairing, *alarm_texts(node), *unreached]))
+    membership = [status.repairing, status.incarnation_conflict, status.bootstrapping]
+    problems = list(filter(None, [failure, *membership, *alarm_texts(node), *unreached]))
     body = {
         "status": "unavailable" if failure else "degraded" if problems else "healthy",
         "problems": problems,

@@ -45,21 +45,23 @@ def raft_status(context: ServerContext, argv: Argv) -> Reply:
     if unknown is not None:
         raise CommandError(f"unknown field '{unknown.decode('utf-8', 'replace')[:64]}'")
     if b"client_addresses" in wanted and b"shard" in fields:  # or a client would take these for all the nodes
-        wanted = [*wanted, b"shard"]
+        wanted = [*wanted, b"shard", b"sharded_cluster", b"incarnation"]
     return {name: fields[name] for name in wanted} if wanted else fields
 
 
 def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
     """Return all status fields except the digest, which is expensive."""
     node = context.node
-    status = node.replicator.status()
+    status, shards = node.replicator.status(), node.machine.shards
     role, leader = status.role, status.leader_id
     if node.eventual is not None and context.client.db in node.eventual:
         role, leader = "leader", status.node_id  # every node accepts writes for this database, so clients need not move
     return {
         b"node": status.node_id.encode(),
         b"cluster": status.cluster_id.encode(),
-        **({} if node.machine.shards.number is None else {b"shard": node.machine.shards.number}),
+        **(
+            {} if shards.number is None else {b"shard": shards.number, b"sharded_cluster": shards.directory.id.encode()}
+        ),
         b"role": role.encode(),
         b"leader": node.client_address(leader).encode() if leader else b"",
         b"leader_id": leader.encode(),
@@ -89,6 +91,9 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"failed_index": status.failed_index,
         b"waiting_for": [item.encode() for item in status.waiting_for],
         b"repairing": status.repairing.encode(),
+        b"incarnation": status.incarnation.encode(),
+        b"incarnation_conflict": status.incarnation_conflict.encode(),
+        b"bootstrapping": status.bootstrapping.encode(),
         b"state_repair": int(node.integrity.repairing),
         b"digest_conflict": node.integrity.unresolved.encode(),
         b"bad_values": [value.encode() for value in node.integrity.bad_values],

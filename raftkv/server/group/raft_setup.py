@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from pathlib import Path
 
 from persistence.apply_progress import ApplyProgress
@@ -15,13 +16,13 @@ from raftkv.consensus.snapshots.compaction import CompactionPolicy
 from raftkv.consensus.snapshots.fork import ForkedWriter
 from raftkv.consensus.transport.connectors import Connector
 from raftkv.consensus.transport.links import NodeIdentity
-from raftkv.offline.repair import known_members
+from raftkv.offline.repair import former_ancestry, known_members
 from raftkv.replicator import Report
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.telemetry import logs
 from raftkv.util.clock import Clock
 from raftkv.util.setting_types import split_address
-from raftkv.versions import V4, V8
+from raftkv.versions import V4, V8, V10
 
 
 def make_replica(
@@ -92,6 +93,12 @@ def make_replica(
     )
     raft.links.routes, raft.links.connector = settings.peer_routes, connector
     raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
+    membership = raft.replica.membership
+    membership.needs_all_founders = settings.bootstrap == "all"
+    if directory.repairs:
+        membership.former_ancestry = former_ancestry(directory)
+    membership.persist_refusal(directory)
+    membership.new_incarnation = lambda: secrets.token_hex(16) if disk.machine.cluster_version >= V10 else ""
     return raft
 
 

@@ -251,7 +251,7 @@ async def _probe(node: Node, barriers: _Barriers) -> str:
             )
         return f"this node is not a member yet; add it through any member: raftkv cluster add {own}"
     if not status.leader_id:
-        return "no leader is known"
+        return status.incarnation_conflict or status.bootstrapping or "no leader is known"
     if not status.voter:
         return "this node is a learner: it is not ready for clients until it has caught up and been promoted"
     error = await barriers.run()

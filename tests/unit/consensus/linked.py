@@ -12,6 +12,7 @@ from random import Random
 
 import uvloop
 
+from raftkv.consensus.membership.incarnation import NO_ANCESTRY
 from raftkv.consensus.transport.links import MAGIC, PROTOCOL_VERSION, Links, NodeIdentity
 from raftkv.consensus.transport.messages import encode
 
@@ -55,7 +56,12 @@ class FakeAdmission:
     def __init__(self):
         self.verdicts, self.refusals, self.seen, self.voter_configuration_index = {}, [], [], 7
 
-    def on_handshake(self, peer, disk, address, index, former):
+    ancestry = NO_ANCESTRY
+
+    def revoke_handshake(self, peer):
+        pass
+
+    def on_handshake(self, peer, disk, address, index, former, _ancestry):
         assert index in {0, 7}  # the peer's reported index, or 0 if it sent none
         verdict = self.verdicts.get(disk, "")
         if not verdict:

@@ -88,8 +88,8 @@ def parse_state(status: dict[bytes, Any]) -> MemberState:
     # Alarms are replicated, so each member lists those of all members.
     own = status[b"node"] + b" "
     alarms = [_text(alarm.removeprefix(own)) for alarm in status[b"alarms"] if alarm.startswith(own)]
-    troubles = (b"halted", b"apply_paused", b"repairing", b"digest_conflict")
-    alarms += [_text(name.replace(b"_", b" ") + b": " + status[name]) for name in troubles if status[name]]
+    troubles = (b"halted", b"apply_paused", b"repairing", b"digest_conflict", b"incarnation_conflict", b"bootstrapping")
+    alarms += [_text(name.replace(b"_", b" ") + b": " + status[name]) for name in troubles if status.get(name)]
     return MemberState(
         role=status[b"role"].decode(),
         term=status[b"term"],

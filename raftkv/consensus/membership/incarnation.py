@@ -1,0 +1,76 @@
+"""Tells apart clusters that have the same cluster id but were founded separately. No I/O.
+
+If a majority of the founders restarts with empty data directories, it founds a second *incarnation* of the cluster.
+Terms and log indexes of two incarnations are unrelated, so Raft would let either overwrite the other. Nodes therefore
+exchange an :class:`Ancestry` in the handshake, and refuse a peer of another incarnation.
+
+From cluster version 10, the leader commits a random incarnation ID as part of the configuration. Two committed IDs
+settle the question. But a node may have data and no ID yet, or an ID that a later leader will truncate. Then the disk
+ids decide: the first configuration entry of any leader registers the disks of a majority, and a member's disk stays
+registered, so two members of one incarnation know a common disk. Separately founded clusters know none, because a
+refused peer is never registered.
+
+All of this derives from the log and the snapshot, so a restart changes no verdict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+FOREIGN_INCARNATION: Final = "foreign incarnation"
+"""The reason for refusing a peer of another incarnation."""
+DISK_DIGITS: Final = 16
+"""Disk ids are shortened to this length, so that those of the largest cluster fit into a handshake."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ancestry:
+    """What a node's log says about its incarnation. It is empty for a new node, and for a peer of an older release."""
+
+    incarnation: str = ""
+    """The ID in the node's latest configuration."""
+    is_committed: bool = False
+    """Whether that ID is known to be committed."""
+    disks: tuple[str, ...] = ()
+    """The disk ids of the node and of the members that it knows."""
+    is_founded: bool = False
+    """Whether any configuration entry is known to be committed."""
+
+    def conflicts_with(self, other: Ancestry) -> bool:
+        """Return whether the two nodes belong to different incarnations."""
+        if self.incarnation and self.incarnation == other.incarnation:
+            return False
+        if self.is_committed and other.is_committed:
+            return True
+        return bool(self.disks and other.disks) and set(self.disks).isdisjoint(other.disks)
+
+    @classmethod
+    def decode(cls, fields: object) -> Ancestry:
+        """Read the fields from a JSON object in a handshake or a damage report."""
+        if not isinstance(fields, dict) or not isinstance(disks := fields.get("disks"), list):
+            return NO_ANCESTRY
+        return cls(
+            str(fields.get("incarnation", "")),
+            fields.get("is_committed") is True,
+            tuple(map(str, disks)),
+            fields.get("is_founded") is True,
+        )
+
+
+NO_ANCESTRY: Final = Ancestry()
+
+
+def shorten(disks: Iterable[str]) -> tuple[str, ...]:
+    """Return disk ids in the form of :attr:`Ancestry.disks`."""
+    return tuple(sorted(disk[:DISK_DIGITS] for disk in disks if disk))
+
+
+def describe_conflict(nodes: Iterable[str]) -> str:
+    """Explain to an operator why this node and ``nodes`` refuse each other."""
+    return (
+        f"another incarnation of this cluster runs on {', '.join(nodes)}: nodes with empty data directories founded "
+        "the cluster again, and neither side follows the other. Stop the side without your data and delete nothing on "
+        "the other; if that has no majority, run raftkv recover there (see the quorum loss runbook)"
+    )

@@ -1,0 +1,92 @@
+"""A majority restarts with empty data directories. It must never replace the data of the remaining member."""
+
+from __future__ import annotations
+
+import json
+from shutil import rmtree
+
+import pytest
+
+from raftkv.versions import V9
+from tests.forks import FORKS
+
+
+def field(cluster, node, name):
+    return (cluster.status(node) or {}).get(name, "")
+
+
+def call(cluster, node, *command):
+    with cluster.connect(node) as connection:
+        return connection.call(*command)
+
+
+def lose_majority(cluster):
+    """Write a key, stop all nodes, and wipe the last two."""
+    call(cluster, 0, "SET", "kept", "1")
+    cluster.wait_converged()
+    cluster.stop(0)
+    cluster.kill(1, 2)
+    for node in (1, 2):
+        rmtree(cluster.members[node].data)
+
+
+def found_again(cluster):
+    cluster.start(1)
+    cluster.start(2)
+    call(cluster, cluster.leader(), "SET", "other", "1")
+
+
+@pytest.mark.parametrize("settings", [{}, {"max_cluster_version": V9}], ids=["with an ID", "without"])
+def test_the_survivor_refuses_the_new_cluster_and_can_be_recovered(make_cluster, wait_until, settings):
+    cluster = make_cluster(**settings)
+    old = field(cluster, 0, "incarnation")
+    assert len(old) == (0 if settings else 32)
+    lose_majority(cluster)
+    found_again(cluster)
+    for _ in range(2):
+        cluster.start(0)
+        wait_until(lambda: "runs on n2, n3" in field(cluster, 0, "incarnation_conflict"), "the survivor refuses")
+        assert [field(cluster, 0, name) for name in ("incarnation", "leader_id", "halted")] == [old, "", ""]
+        assert "runs on n1" in json.loads(call(cluster, 1, "HEALTH"))["problems"][0]
+        cluster.kill(0)
+    assert "raftkv recover" in cluster.log(0, 100)
+
+    cluster.kill(1, 2)
+    done = FORKS.run(
+        "recover",
+        "--data",
+        str(cluster.members[0].data),
+        "--force-new-cluster",
+        "--cluster-id",
+        "again",
+        "--yes-i-accept-data-loss",
+    )
+    assert done.returncode == 0, done.stderr
+    cluster.extra_args[0] = ["--cluster-id", "again"]
+    cluster.start(0)
+    assert call(cluster, cluster.leader(), "MGET", "kept", "other") == [b"1", None]
+    if old:
+        assert wait_until(lambda: field(cluster, 0, "incarnation"), "a new ID") != old
+
+
+def test_a_damaged_survivor_is_not_repaired_from_the_new_cluster(cluster, wait_until):
+    call(cluster, 0, "SAVE")
+    lose_majority(cluster)
+    rmtree(cluster.members[0].data / "log")
+    found_again(cluster)
+    cluster.start(0)
+    wait_until(lambda: "runs on n2, n3" in field(cluster, 0, "incarnation_conflict"), "the survivor refuses")
+    assert field(cluster, 0, "repairing")
+
+
+def test_wiped_founders_wait_for_the_survivor_and_remember_its_refusal(make_cluster, wait_until):
+    cluster = make_cluster(bootstrap="all")
+    lose_majority(cluster)
+    cluster.start(1)
+    cluster.start(2)
+    wait_until(lambda: "start n1." in field(cluster, 1, "bootstrapping"), "it names the missing founder")
+    cluster.start(0)
+    wait_until(lambda: all(field(cluster, node, "halted") for node in (1, 2)), "both are refused")
+    cluster.kill(0, 1, 2)
+    cluster.start(1)
+    wait_until(lambda: "n1 knows this node with another" in field(cluster, 1, "halted"), "it stays halted")
