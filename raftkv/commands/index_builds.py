@@ -2,15 +2,34 @@
 
 from __future__ import annotations
 
+from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Context
 from raftkv.documents.collection import Collection
+from raftkv.documents.indexes import JsonCollection
 from raftkv.errors import CommandError
-from raftkv.store.index_builds import advance_build
+from raftkv.store.index_builds import advance_build, finish_pending, is_pending
+from raftkv.versions import V10
 
 
 def require_complete(ctx: Context, collection: Collection) -> None:
-    """Finish the build of ``collection``, or raise CommandError if the caller will run the read again after it."""
-    if collection.build is not None and ctx.can_await_index:
-        ctx.awaited_index = collection
-        raise CommandError("the index is still being built")
+    """Finish the build of ``collection``. Raise CommandError if it does not fit in memory, or if the caller will run
+    the read again after the build.
+    """
+    if ctx.can_await_index:
+        if collection.is_paused:
+            raise CommandError(pause_reason(collection), code="OOM")
+        if collection.build is not None:
+            ctx.awaited_index = collection
+            raise CommandError("the index is still being built")
+    elif ctx.version >= V10 and is_pending(ctx.keyspace, ctx.db_index, collection) and not finish_pending(ctx.keyspace):
+        raise CommandError(pause_reason(collection), code="OOM")
     advance_build(ctx.db, collection)
+
+
+def pause_reason(collection: Collection) -> str:
+    """Return why an index cannot be completed, with the remedies."""
+    drop = "JSON.INDEX DEL" if isinstance(collection, JsonCollection) else "FT.DROPINDEX (without DD)"
+    return (
+        f"the build of index '{printable_arg(collection.name)}' is paused at maxmemory; raise maxmemory or delete data "
+        f"to resume it, or drop the index with {drop}"
+    )

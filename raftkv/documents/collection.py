@@ -97,7 +97,13 @@ class Build:
     """The hash slots that remain to be listed. None until the build begins."""
     keys: list[bytes] = field(default_factory=list)
     """The keys that have been listed, but not yet added."""
+    outdated: list[bytes] = field(default_factory=list)
+    """The keys that may still have the entries of an earlier value. They are updated first, and need no free memory."""
+    deferred_at_bytes: int = 0
+    """The size of the collection when updates were last deferred."""
     examined: int = 0
+    is_paused: bool = False
+    """Whether this node has no memory to continue."""
 
 
 class Collection(ABC):
@@ -107,12 +113,13 @@ class Collection(ABC):
     writes and a build can reach the keys in any order.
     """
 
-    def __init__(self, prefixes: tuple[bytes, ...], *, on_json: bool) -> None:
+    def __init__(self, name: bytes, prefixes: tuple[bytes, ...], *, on_json: bool) -> None:
+        self.name = name
         self.prefixes = prefixes
         self.on_json = on_json
         self.keys = sorted_list()
         self.build: Build | None = None
-        """Set while existing documents may be missing. Nothing replicated may then depend on the contents."""
+        """Set while existing documents may be missing or outdated. Nothing replicated may then depend on them."""
         self._members: dict[bytes, bytes] = {}
         """The interned keys, so that all index entries of a document share one key object."""
 
@@ -128,6 +135,26 @@ class Collection(ABC):
     def memory(self) -> int:
         """The approximate size of the collection and its indexes in bytes, excluding the documents."""
         return self.document_bytes
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether this node has paused the build at ``maxmemory``."""
+        return self.build is not None and self.build.is_paused
+
+    @property
+    @abstractmethod
+    def fingerprint(self) -> int:
+        """A hash of the definition, by which the log refers to the collection."""
+
+    def defer_key(self, key: bytes, *, exists: bool) -> None:
+        """Leave the update of a changed key to the build, and start one if necessary."""
+        build = self.build = self.build or Build(slots=[])
+        if key in self:
+            build.outdated.append(key)
+        else:
+            self.update_key(key, None)  # it may be listed as invalid
+            if exists:
+                build.keys.append(key)
 
     @abstractmethod
     def update_key(self, key: bytes, value: Any) -> None:

@@ -9,7 +9,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any, Final, NamedTuple, Self, TypeAlias
+
+from msgspec import msgpack
+from xxhash import xxh3_64_intdigest
 
 from raftkv.documents.budget import WorkBudget
 from raftkv.documents.collection import NAME_BYTES_MAX, RANKS, Build, Collection, SortedIndex, is_indexable
@@ -65,14 +69,18 @@ class Index(SortedIndex):
 class JsonCollection(Collection):
     """A collection of JSON.INDEX: the documents whose keys start with ``prefix``, with one index per path."""
 
-    def __init__(self, prefix: bytes, paths: Iterable[Path] = ()) -> None:
-        super().__init__((prefix,), on_json=True)
+    def __init__(self, name: bytes, prefix: bytes, paths: Iterable[Path] = ()) -> None:
+        super().__init__(name, (prefix,), on_json=True)
         self.prefix = prefix
         self.indexes = [Index(path) for path in paths]
 
     @property
     def document_bytes(self) -> int:
         return super().document_bytes + sum([index.memory for index in self.indexes])
+
+    @property
+    def fingerprint(self) -> int:
+        return xxh3_64_intdigest(msgpack.encode([self.name, self.prefix, [index.path.given for index in self.indexes]]))
 
     def index_on(self, segments: Segments) -> Index | None:
         """Return the index on a parsed path, regardless of how the path was spelled, or None."""
@@ -88,7 +96,7 @@ class JsonCollection(Collection):
             index.update_key(key, box)
 
     def emptied(self) -> Self:
-        return type(self)(self.prefix, [index.path for index in self.indexes])
+        return type(self)(self.name, self.prefix, [index.path for index in self.indexes])
 
 
 class Collections:
@@ -98,6 +106,8 @@ class Collections:
         self.by_name: dict[bytes, JsonCollection] = {}
         self.search_indexes: dict[bytes, SearchIndex] = {}
         self.all: list[Collection] = []
+        self.defers = False
+        """Whether changed keys are left to the builds."""
         self._prefixes: tuple[bytes, ...] = ()
         """The prefixes of all collections, used to skip unrelated keys quickly."""
 
@@ -111,7 +121,11 @@ class Collections:
         for key in keys:
             if key.startswith(self._prefixes) and (value := value_at(key)) is not UNCHANGED:
                 for collection in self.all:
-                    if key.startswith(collection.prefixes):
+                    if not key.startswith(collection.prefixes):
+                        continue
+                    if self.defers:
+                        collection.defer_key(key, exists=value is not None)
+                    else:
                         collection.update_key(key, value)
 
     def clear_entries(self) -> None:
@@ -125,7 +139,7 @@ class Collections:
         collection = self._add_path(definition) if isinstance(definition, Definition) else self._add_search(definition)
         if collection is None:
             return False
-        collection.build = Build()
+        collection.build = replace(collection.build or Build(), slots=None, keys=[], examined=0)
         self._relist()
         return True
 
@@ -135,7 +149,7 @@ class Collections:
             raise CommandError("the path of an index has only names, positions and *, as in $.orders[*].total")
         if max(len(definition.collection), len(definition.prefix)) > NAME_BYTES_MAX:
             raise CommandError(f"the name and the prefix of a collection have at most {NAME_BYTES_MAX} bytes")
-        collection = self.by_name.get(definition.collection) or JsonCollection(definition.prefix)
+        collection = self.by_name.get(definition.collection) or JsonCollection(definition.collection, definition.prefix)
         if collection.prefix != definition.prefix:
             raise CommandError(
                 f"this collection has the prefix '{collection.prefix.decode(errors='replace')}'; use another name, or "

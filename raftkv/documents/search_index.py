@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Self
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
+from xxhash import xxh3_64_intdigest
 
 from raftkv.documents.collection import Collection
 from raftkv.documents.fields import InvalidValueError, field_index, source_of
@@ -50,10 +51,15 @@ class SearchIndex(Collection):
         """Raises CommandError if the definition is invalid."""
         self.definition = definition
         self.schema = schema = parse_schema(definition.name, definition.arguments)
-        super().__init__(schema.prefixes, on_json=schema.on_json)
+        super().__init__(definition.name, schema.prefixes, on_json=schema.on_json)
         self.fields = {field.name: field_index(field, schema) for field in schema.fields}
         self.failures: dict[bytes, tuple[bytes, str]] = {}
         """The documents that are left out, each with its first invalid field and the reason."""
+        self._fingerprint = xxh3_64_intdigest(msgpack.encode(definition.parts))
+
+    @property
+    def fingerprint(self) -> int:
+        return self._fingerprint
 
     @property
     def document_bytes(self) -> int:

@@ -6,7 +6,8 @@ not exist at that point. Trimming moves the horizon forward, one log entry at a 
 
 A new rule first scans the database for existing keys, a few slots in each entry. Until this *baseline* is complete, the
 horizon stays at the present. If the current values alone exceed the size limit, no point can be kept. The rule then
-*overflows*: it drops its versions and records nothing until it is given a new limit.
+*overflows*: it drops its versions and records nothing until it is given a new limit. At ``maxmemory`` the
+scan pauses instead, and keeps its progress (:mod:`raftkv.store.jobs`).
 
 The numbers here are part of what a log entry means, so changing one takes a new cluster version.
 """
@@ -46,7 +47,7 @@ TRIM_DELAY_MS: Final = 1000
 _LIST_VERSIONS_MAX: Final = 1000
 """A key with more versions keeps them in a deque, which is larger than a short list but drops its oldest in O(1)."""
 
-State: TypeAlias = Literal["baseline", "recording", "overflow"]
+State: TypeAlias = Literal["baseline", "paused", "recording", "overflow"]
 _INDEX: Final = attrgetter("index")
 _TIME: Final = attrgetter("time_ms")
 
@@ -94,6 +95,11 @@ class Rule:
         """Raise TOOOLD unless the rule can answer for ``point``."""
         if self.state == "baseline":
             raise _too_old("history starts once the existing keys are recorded; wait for HISTORY.INFO to say recording")
+        if self.state == "paused":
+            raise _too_old(
+                "history has not started, because recording the existing keys is paused at maxmemory; raise maxmemory "
+                "to resume it, or remove the rule with HISTORY.DROP"
+            )
         if self.state == "overflow":
             raise _too_old(
                 f"history stopped because the current values alone exceed its limit of {self.max_bytes} bytes; "
@@ -160,6 +166,11 @@ class Rule:
         if self.state == "overflow":
             self.state, self._slots_left = "baseline", SLOTS
 
+    def set_paused(self, *, paused: bool) -> None:
+        """Show in the state whether an unfinished baseline waits for memory."""
+        if self.state in {"baseline", "paused"}:
+            self.state = "paused" if paused else "baseline"
+
     def record_changes(self, database: Database, recorder: Recorder) -> None:
         """Add a version for each key that the entry has changed."""
         changed, self.changed = self.changed, {}
@@ -217,7 +228,7 @@ class Rule:
     def trim(self, index: int, now_ms: int) -> None:
         """Move the horizon as the limits require, at the end of entry ``index``. One call does a bounded part."""
         log = self._log
-        if self.state == "baseline":
+        if self.state in {"baseline", "paused"}:
             while log:
                 self._pass_entry()
             self.oldest_index, self.oldest_ms = index, now_ms
@@ -282,8 +293,8 @@ class Rule:
 
     @property
     def next_due_ms(self) -> int | None:
-        """When :meth:`scan` or :meth:`trim` next has work: 0 for now, None for never."""
-        if self.is_scanning or self.bytes > self.max_bytes:
+        """When :meth:`trim` next has work: 0 for now, None for never."""
+        if self.bytes > self.max_bytes:
             return 0
         return self._log[0].time_ms + self.age_ms + TRIM_DELAY_MS if self._log else None
 

@@ -126,15 +126,23 @@ class History(Extension):
             if rule.changed:
                 rule.record_changes(self.keyspace.databases[number], recorder)
 
+    @property
+    def _is_paused(self) -> bool:
+        limits = self.keyspace.job_limits
+        return limits is not None and limits.is_paused
+
     def housekeep(self, index: int, /) -> None:
-        recorder = Recorder(index, self.keyspace.now_ms, SCANNING_WORK)
+        recorder = Recorder(index, self.keyspace.now_ms, 0 if self._is_paused else SCANNING_WORK)
         for number, rule in self._all:
             if rule.is_scanning:
+                rule.set_paused(paused=self._is_paused)
                 rule.scan(self.keyspace.databases[number], recorder)
             rule.trim(index, recorder.time_ms)
 
     @property
     def next_due_ms(self) -> int | None:
+        if not self._is_paused and any(rule.is_scanning for _, rule in self._all):
+            return 0
         return min((due for _, rule in self._all if (due := rule.next_due_ms) is not None), default=None)
 
     # ------------------------------------------------------------ snapshots and digests
@@ -189,6 +197,7 @@ class History(Extension):
         return {
             "rules": len(self._all),
             "overflowed_rules": sum(rule.state == "overflow" for _, rule in self._all),
+            "paused_rules": sum(rule.state == "paused" for _, rule in self._all),
             "versions": sum(rule.versions for _, rule in self._all),
         }
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import freeing_work
 from raftkv.versions import V4
@@ -55,9 +56,13 @@ class Expiry:
         if version < V4:
             return sum(database.expire_due(KEYS_BEFORE_V4) for database in due)
         work = WORK_PER_ENTRY // len(due)
-        removed = sum(database.delete_all(_affordable(database, work)) for database in due)
+        removed = 0
         for database in due:
-            database.expire_due_fields(FIELDS_PER_ENTRY // len(due))
+            with deferred_indexing(database):
+                removed += database.delete_all(_affordable(database, work))
+        for database in due:
+            with deferred_indexing(database):
+                database.expire_due_fields(FIELDS_PER_ENTRY // len(due))
         if keyspace.overdue():
             self.has_backlog = True
             self._deadlines, self._field_deadlines = _deadlines(keyspace), _field_deadlines(keyspace)
@@ -73,10 +78,11 @@ class Expiry:
         fields = _field_deadlines(keyspace) - self._field_deadlines
         keyspace.cause = b"expired"
         for database in keyspace.overdue():
-            if removed < added:
-                removed += database.expire_due(added - removed)
-            if fields > 0:
-                fields -= database.expire_due_fields(fields)
+            with deferred_indexing(database):
+                if removed < added:
+                    removed += database.expire_due(added - removed)
+                if fields > 0:
+                    fields -= database.expire_due_fields(fields)
         return removed
 
 

@@ -11,6 +11,7 @@ Key sizes and access statistics differ between replicas, so apply must not depen
 ``FULL 1|0``                        start or stop refusing commands that may use memory
 ``CEILING revision [bytes NONE|ANY  set or remove the ceiling of :mod:`raftkv.machine.growth`, and which keys may be
 |EXPIRING]``                        evicted above it. Ignored under the same condition as ``EVICT``
+``JOBS limits``                     set or remove the limits of background jobs (:mod:`raftkv.store.jobs`), in msgpack
 ==================================  ====================================================================================
 """
 
@@ -31,14 +32,17 @@ from raftkv.machine.forced_eviction import choose_victims
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
 from raftkv.store.extensions import reclaim
+from raftkv.store.index_builds import all_indexes
+from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 
 MEMORY: Final = b"memory"
 NONE: Final = b"NONE"
 ANY: Final = b"ANY"
 EXPIRING: Final = b"EXPIRING"
+_decode_job_limits: Final = msgspec.msgpack.Decoder(JobLimits | None).decode
 
 
 def settings_group(values: Mapping[str, str]) -> Group:
@@ -78,6 +82,11 @@ def ceiling_group(revision: int, ceiling: int | None, evictable: bytes = NONE) -
     return control_group(MEMORY, b"CEILING", b"%d" % revision, *words)
 
 
+def jobs_group(limits: JobLimits | None) -> Group:
+    """Build the log record that sets the limits of background jobs. None removes them."""
+    return control_group(MEMORY, b"JOBS", msgspec.msgpack.encode(limits))
+
+
 class _Packed(msgspec.Struct, array_like=True):
     settings: dict[bytes, bytes]
     full: bool
@@ -86,6 +95,8 @@ class _Packed(msgspec.Struct, array_like=True):
 
     Omitted if there is no limit, as older nodes expect.
     """
+    job_limits: JobLimits | None = None
+    """Omitted if there are none, as is always the case below cluster version 10."""
 
 
 def _unpack(packed: bytes) -> _Packed:
@@ -101,6 +112,11 @@ def settings_in(packed: bytes) -> dict[bytes, bytes]:
     return _unpack(packed).settings
 
 
+def job_limits_in(packed: bytes) -> JobLimits | None:
+    """Like :func:`settings_in`, for the limits of background jobs."""
+    return _unpack(packed).job_limits
+
+
 class MemoryState:
     """The replicated memory state: settings, whether memory is full, and how many bytes commands may still add.
 
@@ -114,6 +130,7 @@ class MemoryState:
         """A hash of the settings, or 0 if there are none."""
         self.evictable = NONE
         """Which keys may be evicted during apply, when commands add more bytes than the leader has allowed."""
+        self.job_limits: JobLimits | None = None
         self.evicted_keys = 0
         """The number of keys that this process has evicted."""
         self.on_settings: Callable[[], None] = lambda: None
@@ -133,7 +150,8 @@ class MemoryState:
 
     @property
     def checksum(self) -> int:
-        return self.revision + self._runner.full + abs(self.headroom or 0)
+        jobs = 0 if self.job_limits is None else xxh3_64_intdigest(msgspec.msgpack.encode(self.job_limits))
+        return (self.revision ^ jobs) + self._runner.full + abs(self.headroom or 0)
 
     def apply(self, context: Context, args: Argv) -> Reply:
         match args:
@@ -147,6 +165,9 @@ class MemoryState:
                 return self._evict(context, keys) if revision == b"%d" % self.revision else 0
             case [b"RECLAIM", wanted] if context.version >= V9:
                 reclaim(context.keyspace, parse_int(wanted, low=0))
+                return context.index
+            case [b"JOBS", limits] if context.version >= V10:
+                self._set_job_limits(context.keyspace, limits)
                 return context.index
             case [b"FULL", b"0" | b"1" as full]:
                 context.out_of_memory = full == b"1"
@@ -165,6 +186,7 @@ class MemoryState:
                 self._set(self.settings | dict(zip(pairs[::2], pairs[1::2], strict=True)))
                 if self.revision != revision_before:
                     self._set_ceiling(None)  # the ceiling was derived from the old limit and policy
+                    self._drop_unused_job_limits(context.keyspace)
                 return context.index
         raise CommandError(f"no order about memory begins with {[word[:32] for word in args[:3]]}")
 
@@ -172,6 +194,17 @@ class MemoryState:
         self.settings = {name: value for name, value in sorted(settings.items()) if value}
         self.revision = xxh3_64_intdigest(msgspec.msgpack.encode(self.settings)) if self.settings else 0
         self.on_settings()
+
+    def _set_job_limits(self, keyspace: Keyspace, packed: bytes) -> None:
+        try:
+            self.job_limits = keyspace.job_limits = _decode_job_limits(packed)
+        except msgspec.DecodeError:
+            raise CommandError("the limits of background jobs cannot be read") from None
+
+    def _drop_unused_job_limits(self, keyspace: Keyspace) -> None:
+        """Remove the limits with the last setting, unless a job could run away before the leader renews them."""
+        if not (self.settings or keyspace.extensions or all_indexes(keyspace)):
+            self.job_limits = keyspace.job_limits = None
 
     def _set_ceiling(self, ceiling: int | None, evictable: bytes = NONE) -> None:
         self.evictable = evictable
@@ -203,14 +236,16 @@ class MemoryState:
 
     def packed(self) -> bytes:
         growth = self._runner.growth
-        if growth.ceiling is not None:
-            return msgspec.msgpack.encode(
-                _Packed(self.settings, self.full, (growth.ceiling, growth.grown, self.evictable))
-            )
+        ceiling = None if growth.ceiling is None else (growth.ceiling, growth.grown, self.evictable)
+        if self.job_limits is not None:
+            return msgspec.msgpack.encode(_Packed(self.settings, self.full, ceiling, self.job_limits))
+        if ceiling is not None:
+            return msgspec.msgpack.encode((self.settings, self.full, ceiling))
         return msgspec.msgpack.encode((self.settings, self.full)) if self.settings or self.full else b""
 
-    def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
+    def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         state = _unpack(packed)
+        self.job_limits = keyspace.job_limits = state.job_limits
         self._runner.set_full(full=state.full)
         ceiling, self._runner.growth.grown, evictable = state.growth or (None, 0, NONE)
         self._set_ceiling(ceiling, evictable)

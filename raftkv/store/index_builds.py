@@ -2,13 +2,16 @@
 
 From cluster version 8 on, the command that defines an index does not fill it. Each node does that in short steps
 between log entries, while writes update the index directly. Whatever is replicated must not depend on that progress, so
-a logged command that needs the entries finishes the build first.
+a logged command that needs the entries finishes the build first, within the limits of :mod:`raftkv.store.jobs`.
+
+The same builds take over the index updates of expiry and slot moves, which can change many documents in one entry.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +32,8 @@ SAMPLE_BYTES: Final = 256 * 1024
 replays.
 """
 _BUILD_BYTES_PER_KEY: Final = 4096
+_STEP_KEYS: Final = 512
+"""The size of a step during apply. It changes at most about 2 MiB of entries."""
 
 
 def add_index(keyspace: Keyspace, database: Database, definition: AnyDefinition) -> bool:
@@ -68,20 +73,95 @@ def advance_build(database: Database, collection: Collection, keys_max: int = sy
         return
     if build.slots is None:
         build.slots = [*database.used_slots()]
-    while build.slots and len(build.keys) < keys_max:
-        build.keys += database.bucket(build.slots.pop())
-    start = max(0, len(build.keys) - keys_max)
-    keys = build.keys[start:]
-    done, bytes_max = len(keys), collection.document_bytes + keys_max * _BUILD_BYTES_PER_KEY
+    if build.outdated:
+        keys_max -= _update_last(database, collection, build.outdated, keys_max)
+    if not build.outdated:
+        while build.slots and len(build.keys) < keys_max:
+            build.keys += database.bucket(build.slots.pop())
+        build.examined += _update_last(database, collection, build.keys, keys_max)
+    if not (build.slots or build.keys or build.outdated):
+        collection.build = None
+
+
+def _update_last(database: Database, collection: Collection, queue: list[bytes], keys_max: int) -> int:
+    """Update up to ``keys_max`` keys from the end of ``queue``, remove them from it, and return their number."""
+    start = max(0, len(queue) - keys_max)
+    keys = queue[start:]
+    done, before = len(keys), collection.document_bytes
     for key, value in _documents(database, collection, keys):
         collection.update_key(key, value)
-        if collection.document_bytes > bytes_max:
+        if abs(collection.document_bytes - before) > keys_max * _BUILD_BYTES_PER_KEY:
             done = keys.index(key) + 1
             break
-    del build.keys[start : start + done]  # only now, because reading a cold value can fail
-    build.examined += done
-    if not (build.slots or build.keys):
-        collection.build = None
+    del queue[start : start + done]  # only now, because reading a cold value can fail
+    return done
+
+
+@contextmanager
+def deferred_indexing(database: Database, *, takes_step: bool = True) -> Iterator[None]:
+    """Leave the index updates of the block to the background builds. With ``takes_step``, the indexes that were
+    complete take one step at once, so that a small change makes no query wait.
+    """
+    collections = database.collections
+    if collections is None:
+        yield
+        return
+    complete = [collection for collection in collections.all if collection.build is None]
+    for collection in collections.all:
+        _keep_pace(database, collection)
+    collections.defers = True
+    try:
+        yield
+    finally:
+        collections.defers = False
+    for collection in complete if takes_step else ():
+        advance_build(database, collection, max(1, _STEP_KEYS // len(complete)))
+    for collection in collections.all:
+        if collection.build is not None:
+            collection.build.deferred_at_bytes = collection.document_bytes
+
+
+def _keep_pace(database: Database, collection: Collection) -> None:
+    """Remove as many outdated entries as writes have added, so that no write rate makes them pile up."""
+    build = collection.build
+    while build is not None and build.outdated and collection.document_bytes > build.deferred_at_bytes:
+        _update_last(database, collection, build.outdated, 1)
+
+
+def all_indexes(keyspace: Keyspace) -> list[tuple[int, Collection]]:
+    """Return the collections of all databases, each after its database number."""
+    return [
+        (number, collection)
+        for number, database in enumerate(keyspace.databases)
+        if database.collections is not None
+        for collection in database.collections.all
+    ]
+
+
+def is_pending(keyspace: Keyspace, number: int, collection: Collection) -> bool:
+    """Return whether memory is limited, and the leader has yet to log that a collection of database ``number`` fits."""
+    limits = keyspace.job_limits
+    return limits is not None and (number, collection.fingerprint) not in limits.admitted
+
+
+def finish_pending(keyspace: Keyspace) -> bool:
+    """Complete all pending indexes, or return False as soon as they exceed their logged limit.
+
+    An index without outdated entries only grows as it is built. So the result says whether the complete indexes fit,
+    and is the same on every replica, whatever its progress.
+    """
+    assert keyspace.job_limits is not None
+    pending = [(keyspace[number], item) for number, item in all_indexes(keyspace) if is_pending(keyspace, number, item)]
+    for database, collection in pending:
+        if collection.build is not None:
+            _update_last(database, collection, collection.build.outdated, sys.maxsize)
+    room = keyspace.job_limits.pending_bytes_max - sum([collection.memory for _, collection in pending])
+    for database, collection in pending:
+        while room >= 0 and collection.build is not None:
+            before = collection.memory
+            advance_build(database, collection, min(_STEP_KEYS, 1 + room // _BUILD_BYTES_PER_KEY))
+            room -= collection.memory - before
+    return room >= 0
 
 
 def finish_builds(database: Database) -> None:
@@ -91,10 +171,15 @@ def finish_builds(database: Database) -> None:
 
 
 def _documents(database: Database, collection: Collection, keys: Iterable[bytes]) -> Iterator[tuple[bytes, Any]]:
-    """Return the documents among ``keys``, including expired ones. No other value is read."""
+    """Return those of ``keys`` that have a prefix of the collection, each with its document, even if that has expired,
+    or with None. No other value is read.
+    """
     name, prefixes = JSON.name if collection.on_json else "hash", collection.prefixes
     stored = ((key, database.stored(key)) for key in keys if key.startswith(prefixes))
-    return read_through(pair for pair in stored if (kind := known_type_of(pair[1])) is not None and kind.name == name)
+    return read_through(
+        (key, value if (kind := known_type_of(value)) is not None and kind.name == name else None)
+        for key, value in stored
+    )
 
 
 def document_bytes(database: Database, keys: list[bytes]) -> int:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raftkv.errors import CommandError
 from raftkv.store.database import Database, KeyspaceContext
+from raftkv.store.jobs import JobLimits
 from raftkv.store.key_filter import Claim, KeyCallback, KeyFilter, shortest_prefixes
 from raftkv.store.library import Library
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
@@ -32,6 +33,7 @@ class Keyspace(KeyspaceContext):
         "_claims",
         "databases",
         "extensions",
+        "job_limits",
         "library",
         "on_all_changed",
         "rebalancing",
@@ -46,6 +48,8 @@ class Keyspace(KeyspaceContext):
         self.library = Library()
         self.extensions: dict[bytes, Any] = {}
         """The extensions in use, by name (:mod:`raftkv.store.extensions`)."""
+        self.job_limits: JobLimits | None = None
+        """The logged limits of background jobs, or None if memory is not limited."""
         self.write_gate: Any = None
         """What commands must pass through in order to write (:mod:`raftkv.commands.write_gate`), if anything."""
         self.on_all_changed: Callable[[int], None] = lambda _database: None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import gc
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import accumulate, pairwise
 from typing import Any, Final
@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from raftkv.documents.collection import Build
 from raftkv.documents.indexes import Definition
 from raftkv.documents.search_index import SearchDefinition
 from raftkv.errors import CommandError, InvariantError
@@ -33,7 +34,7 @@ from raftkv.store.dump_format import (
     VALUES,
 )
 from raftkv.store.extensions import EXTENSION_TYPES, copied_databases, extensions_of
-from raftkv.store.index_builds import add_index, finish_builds
+from raftkv.store.index_builds import add_index, all_indexes, finish_builds, is_pending
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
 from raftkv.store.parts import corrupt_snapshot, split_by_lengths, unpack_parts
@@ -277,8 +278,7 @@ class _FrameLoader:
             for key, kind, value in zip(keys, kinds, values, strict=True):
                 if kind == TIME_SERIES.number:
                     database.index_labels(key, value.settings.labels)
-        if database.collections is not None:
-            database.collections.update_keys(keys, database.raw)
+        self._index_documents(index, keys, database.raw)
         if self._placement is not None:
             self._resident_bytes += len(body) + count * (KEY_BYTES + ACCOUNTING_BYTES)
             if self._resident_bytes > self._placement.resident_bytes:
@@ -313,8 +313,23 @@ class _FrameLoader:
                 database.restore(key_slot(key), ((key, unpacked(key)),))
         else:
             self.unwritten, self._unwritten_database = list(values.values()), index
-        if database.collections is not None:
-            database.collections.update_keys(keys, database.raw if self._placement is None else unpacked)
+        self._index_documents(index, keys, database.raw if self._placement is None else unpacked)
+
+    def _index_documents(self, number: int, keys: list[bytes], value_at: Callable[[bytes], Any]) -> None:
+        """Index loaded keys. An index that may not fit is left to the background build, which pauses at maxmemory."""
+        collections, placement = self._targets[number].collections, self._placement
+        if collections is None:
+            return
+        used = sum([collection.memory for _, collection in all_indexes(self.keyspace)])
+        for collection in collections.all:
+            if (placement and used > placement.resident_bytes) or is_pending(self.keyspace, number, collection):
+                collection.build = Build()
+        complete = [collection for collection in collections.all if collection.build is None]
+        for key in keys:
+            if covering := [collection for collection in complete if key.startswith(collection.prefixes)]:
+                value = value_at(key)
+                for collection in covering:
+                    collection.update_key(key, value)
 
     def flush(self, *, needs_disk: bool) -> bool:
         """Put the last frame's cold values on disk and their stubs into the keyspace. Return False if the disk is

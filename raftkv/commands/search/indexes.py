@@ -8,6 +8,7 @@ from raftkv.commands import costs
 from raftkv.commands.args import printable_arg
 from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import GENERIC, emits
+from raftkv.commands.index_builds import pause_reason, require_complete
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.search.lookup import find_index, open_index, search_indexes
 from raftkv.commands.traits import Growth, KeyPrefix, always
@@ -21,7 +22,7 @@ from raftkv.store.index_builds import add_index, advance_build, drop_search_inde
 from raftkv.versions import V8
 
 _INFO_BUILD_KEYS: Final = 128
-"""FT.INFO continues a build by this many keys, so that a small index is complete as soon as a client asks."""
+"""FT.INFO begins a build with this many keys, so that a small index is complete as soon as a client asks."""
 
 
 @command(
@@ -119,10 +120,10 @@ def ft_list(ctx: Context, _argv: Argv) -> Reply:
 )
 def ft_info(ctx: Context, argv: Argv) -> Reply:
     index = find_index(ctx, argv[1])
-    if ctx.can_await_index:  # only a read outside the log may reveal this node's progress
+    if not ctx.can_await_index:  # only a read outside the log may reveal this node's progress
+        require_complete(ctx, index)
+    elif index.build is not None and not index.is_paused and index.build.examined < _INFO_BUILD_KEYS:
         advance_build(ctx.db, index, _INFO_BUILD_KEYS)
-    else:
-        advance_build(ctx.db, index)
     schema, build = index.schema, index.build
     texts = [field for field in index.fields.values() if isinstance(field, TextIndex)]
     info: dict[bytes, Any] = {
@@ -142,6 +143,8 @@ def ft_info(ctx: Context, argv: Argv) -> Reply:
         b"percent_indexed": 1.0 if build is None else min(0.99, build.examined / max(ctx.db.size, 1)),
         b"Index Errors": _errors(index),
     }
+    if index.is_paused:
+        info[b"indexing_paused"] = pause_reason(index).encode()
     if schema.stopwords is not DEFAULT_STOPWORDS:
         info[b"stopwords_list"] = sorted(schema.stopwords)
     return info

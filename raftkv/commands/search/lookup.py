@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Final
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.registry import Context
+from raftkv.documents.budget import WorkBudget
 from raftkv.documents.search_index import SearchIndex
 from raftkv.errors import CommandError
 from raftkv.store.expiring_hash import ExpiringHash
+from raftkv.versions import V10
+
+OUTDATED_BYTES_MAX: Final = 2 * 1024 * 1024
+"""The most that a query reindexes in order to hide expired fields. Like the next two, it affects how the log replays."""
+_HASH_BYTES: Final = 128
+_BYTES_PER_STEP: Final = 4
 
 
 def search_indexes(ctx: Context) -> Mapping[bytes, SearchIndex]:
@@ -35,6 +43,21 @@ def _is_outdated(index: SearchIndex, value: ExpiringHash, now_ms: int) -> bool:
     return any(at_ms is not None and at_ms <= now_ms for at_ms in deadlines) or not value.has_live_fields(now_ms)
 
 
+def _charge_reindexing(index: SearchIndex, hashes: list[tuple[bytes, ExpiringHash]]) -> None:
+    """Raise CommandError if hiding the expired fields of ``hashes`` would stall the node."""
+    size = 0
+    for _, value in hashes:
+        size += _HASH_BYTES + index.read(value).size
+        if size > OUTDATED_BYTES_MAX:
+            break
+    WorkBudget().spend(min(size, OUTDATED_BYTES_MAX) // _BYTES_PER_STEP)  # which a script pays for
+    if size > OUTDATED_BYTES_MAX:
+        raise CommandError(
+            "many indexed fields have just expired and are still being removed; nothing was done, so try again shortly",
+            code="TRYAGAIN",
+        )
+
+
 @contextmanager
 def open_index(ctx: Context, name: bytes) -> Iterator[SearchIndex]:
     """Provide a complete index for a query. Raises CommandError.
@@ -49,6 +72,8 @@ def open_index(ctx: Context, name: bytes) -> Iterator[SearchIndex]:
     stale = [] if index.on_json else database.keys_with_expired_fields()
     hashes = [(key, database.stored(key)) for key in stale if key.startswith(index.prefixes)]
     hashes = [(key, value) for key, value in hashes if _is_outdated(index, value, database.now_ms)]
+    if hashes and ctx.version >= V10:
+        _charge_reindexing(index, hashes)
     try:
         for key, value in hashes:
             index.update_key(key, dict(database.live_fields(value)) or None)

@@ -117,6 +117,7 @@ class RaftGroup(Component):
             self._ticker.tick,
             self.tier.prefetcher,
             self._loop.call_soon,
+            self.memory.may_build,
         )
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=settings.request_timeout_ms / 1000)
         self.acl_replicator = AclReplicator(

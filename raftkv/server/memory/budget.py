@@ -22,15 +22,17 @@ from typing import Final
 from raftkv.config import LEARNED_POLICY, TIER_POLICY, Settings
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, evict_group, full_group, reclaim_group
+from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, evict_group, full_group, jobs_group, reclaim_group
 from raftkv.server.memory.eviction import DrawKeys, EvictionSelector
 from raftkv.server.memory.limits import effective_settings, tier_limit
 from raftkv.store.cold import ColdStore
 from raftkv.store.extensions import extension_bytes, reclaimable_bytes
+from raftkv.store.index_builds import all_indexes, is_pending
+from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Database
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 from raftkv.util.setting_types import MemoryLimit
-from raftkv.versions import LATEST, V4, V8
+from raftkv.versions import LATEST, V4, V8, V10
 
 BYTES_PER_STEP: Final = 512 * 1024
 """After ``maxmemory`` is lowered, each log entry evicts this many bytes more than were added, until usage is within the
@@ -62,6 +64,8 @@ RECLAIMABLE_SHARE: Final = 4
 """While keys are evicted, old versions may take this fraction of the limit. Evicting a key with history adds a version,
 so without a bound, eviction would empty the database and still free nothing.
 """
+REBUILD_SHARE: Final = 4
+"""An index that has fitted before may exceed the limit by this fraction, so that a full node can rebuild it."""
 SEARCH_PAUSE_MS: Final = 1000
 """The pause after a search that found only keys shared with a branch. Such a search is slow, and would fail again."""
 MINUTE_MS: Final = 60_000
@@ -314,6 +318,49 @@ class MemoryBudget:
             return 0
         return max(reclaimable_bytes(self._machine.keyspace) - self.limit // RECLAIMABLE_SHARE, 0)
 
+    # ------------------------------------------------------------ background jobs
+    @property
+    def _job_room(self) -> int:
+        """The bytes that background jobs may still add, once everything possible is evicted or spilled."""
+        if self.peer_is_full:
+            return 0
+        return self.slack - self._above + self._evictable(eventual=False) if self.limit else MAX_HEADROOM_BYTES
+
+    def may_build(self, is_new: bool) -> bool:
+        """Return whether this node has the memory to continue an index build. A new index is not yet known to fit."""
+        self.refresh(self._now_ms)
+        return self._job_room + (0 if is_new else self.limit // REBUILD_SHARE) > 0 or not self.limit
+
+    @property
+    def can_resume_jobs(self) -> bool:
+        """Whether the leader should propose a log entry, because paused jobs have memory again."""
+        logged = self._machine.memory.job_limits
+        return logged is not None and logged.is_paused and self._job_room > 0
+
+    def _renew_job_limits(self) -> list[Group]:
+        """Return a control command with new limits for background jobs, unless the logged ones are close enough."""
+        keyspace, logged, room = self._machine.keyspace, self._machine.memory.job_limits, self._job_room
+        if not (self.limit or self.peer_is_full):
+            return [] if logged is None else [jobs_group(None)]
+        if logged is not None and not self.complete:
+            return []
+        admitted, allowed = [], room
+        for number, index in all_indexes(keyspace):
+            if index.build is None or not (logged is None or index.is_paused or is_pending(keyspace, number, index)):
+                admitted.append((number, index.fingerprint))
+            else:
+                allowed += index.memory
+        limits = JobLimits(
+            room <= 0, tuple(admitted), max(0, min(allowed, self.limit + self.slack, MAX_HEADROOM_BYTES))
+        )
+        if (
+            logged is not None
+            and (logged.is_paused, logged.admitted) == (limits.is_paused, limits.admitted)
+            and 2 * abs(logged.pending_bytes_max - limits.pending_bytes_max) <= self.slack
+        ):
+            return []
+        return [jobs_group(limits)]
+
     # ------------------------------------------------------------ the leader
     @property
     def _may_search(self) -> bool:
@@ -344,6 +391,8 @@ class MemoryBudget:
         self.refresh(now_ms, entry_bytes // BYTES_PER_ELEMENT)
         groups, victims = self._plan_evictions() if self.complete else ([], None)
         groups += self._renew_ceiling(version)
+        if version >= V10:
+            groups += self._renew_job_limits()
         return (groups, partial(self._done, victims)) if groups else None
 
     def _plan_evictions(self) -> tuple[list[Group], EvictionSelector | None]:

@@ -22,7 +22,7 @@ from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import Preface, Proposer, Ticker
 from raftkv.util.setting_types import MIB
-from raftkv.versions import V3
+from raftkv.versions import V3, V10
 
 MEMORY_MARK: Final = b"M"
 """The type prefix of a memory report."""
@@ -119,7 +119,8 @@ class MemoryManager(Component):
     @property
     def _governs(self) -> bool:
         budget, memory = self._budget, self._memory
-        return budget.accounting_enabled or budget.peer_is_full or memory.full or memory.headroom is not None
+        is_limited = memory.full or memory.headroom is not None or memory.job_limits is not None
+        return budget.accounting_enabled or budget.peer_is_full or is_limited
 
     def _schedule(self) -> None:
         self._loop.call_soon(self._work)
@@ -136,7 +137,7 @@ class MemoryManager(Component):
         if not budget.complete:
             self._busy = True
             self._loop.call_soon(self._continue, None, None)
-        elif self._leads and budget.is_due:
+        elif self._leads and (budget.is_due or (budget.can_resume_jobs and self._proposer.version >= V10)):
             self._busy = True
             self._ticker.tick(self._continue)  # an empty log entry, to which the evictions are added
 

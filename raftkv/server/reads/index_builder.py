@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from raftkv.errors import InternalError, RaftKVError
 from raftkv.server.telemetry import containment
-from raftkv.store.index_builds import advance_build, unfinished
+from raftkv.store.index_builds import advance_build, all_indexes, is_pending
 
 if TYPE_CHECKING:
     from raftkv.documents.collection import Collection
     from raftkv.machine.machine import StateMachine
     from raftkv.server.reads.gates import Gates
-    from raftkv.store.keyspace import Database
 
 STEP_S: Final = 0.002
 """A request takes several turns of the event loop, and waits for one step in each."""
@@ -30,7 +30,12 @@ class IndexBuilder:
         gates: Gates,
         call_soon: Callable[[Callable[[], None]], object],
         monotonic: Callable[[], float],
+        may_build: Callable[[bool], bool] = lambda _is_new: True,
     ) -> None:
+        """``may_build`` says whether there is memory for another step, given whether the index is new."""
+        self._may_build = may_build
+        self.has_paused = False
+        """Whether a build waited for memory at the last check."""
         self._machine = machine
         self._gates = gates
         self._call_soon = call_soon
@@ -39,19 +44,29 @@ class IndexBuilder:
         self._waiting: list[tuple[Collection, Callable[[RaftKVError | None], None]]] = []
 
     def start(self) -> None:
-        """Begin to build any unfinished indexes. Call this periodically."""
-        if not self._is_running and (self._waiting or self._builds()):
+        """Begin or resume the builds of unfinished indexes. Call this periodically."""
+        if (self._builds() or self._waiting) and not self._is_running:
             self._is_running = True
             self._call_soon(lambda: self._gates.await_valid_state(self._step))
 
     def wait(self, collection: Collection, done: Callable[[RaftKVError | None], None]) -> None:
-        """Call ``done`` once ``collection`` is complete or gone, and the state may be read."""
+        """Call ``done`` once ``collection`` is complete, paused or gone, and the state may be read."""
         self._waiting.append((collection, done))
         self.start()
 
-    def _builds(self) -> dict[Collection, Database]:
-        databases = self._machine.keyspace.databases
-        return {collection: database for database in databases for collection in unfinished(database)}
+    def _builds(self) -> dict[Collection, int]:
+        """Pause the builds that lack memory, and return the others with their database numbers."""
+        keyspace, builds = self._machine.keyspace, {}
+        may_build = cache(self._may_build)
+        self.has_paused = False
+        for number, collection in all_indexes(keyspace):
+            if (build := collection.build) is None:
+                continue
+            build.is_paused = not (build.outdated or may_build(is_pending(keyspace, number, collection)))
+            self.has_paused |= build.is_paused
+            if not build.is_paused:
+                builds[collection] = number
+        return builds
 
     def _step(self, error: RaftKVError | None) -> None:
         self._is_running = False
@@ -77,4 +92,4 @@ class IndexBuilder:
         collection = next((awaited for awaited, _ in self._waiting if awaited in builds), next(iter(builds)))
         until = self._monotonic() + STEP_S
         while collection.build is not None and self._monotonic() < until:
-            advance_build(builds[collection], collection, BATCH_KEYS)
+            advance_build(self._machine.keyspace[builds[collection]], collection, BATCH_KEYS)

@@ -43,13 +43,14 @@ class Readers:
         tick: Callable[[Applied], object],
         prefetcher: Prefetcher | None = None,
         next_turn: Callable[[Callable[[], None]], object] | None = None,
+        may_build: Callable[[bool], bool] = lambda _is_new: True,
     ) -> None:
         """Without a ``prefetcher``, reads load cold values synchronously. ``next_turn`` schedules the steps of index
-        builds; without it, a read finishes the build that it needs synchronously.
+        builds; without it, a read finishes the build that it needs synchronously. ``may_build`` pauses them.
         """
         gates = Gates(replicator, account.monotonic, tick)
         cold = None if prefetcher is None else ColdReads(prefetcher, machine, gates)
-        builder = None if next_turn is None else IndexBuilder(machine, gates, next_turn, account.monotonic)
+        builder = None if next_turn is None else IndexBuilder(machine, gates, next_turn, account.monotonic, may_build)
         self._builder = builder
 
         def make(consistency: Consistency) -> Reader:
@@ -134,6 +135,8 @@ class Reader:
             self._account.record_requests(requests, started)
             return
         try:
+            if self._builder is not None and self._builder.has_paused:
+                self._builder.start()  # a query must not be refused if memory has just been freed
             context = self._machine.read_context(now_ms, self._rng)
         except Exception as failure:  # noqa: BLE001 -- must not reach the replica, which calls this
             _abandon(requests, failure)

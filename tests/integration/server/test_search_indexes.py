@@ -37,3 +37,22 @@ def test_every_node_builds_the_whole_index_although_the_leader_is_killed(cluster
             found = info(connection, "d")
             assert (found[b"num_docs"], found[b"hash_indexing_failures"]) == (DOCUMENTS, 1)
     cluster.wait_converged()
+
+
+def test_a_build_pauses_at_maxmemory_until_that_is_raised(make_cluster):
+    cluster = make_cluster(nodes=1, maxmemory="2mb")
+    words, count = b" ".join(b"%d" % number for number in range(300)), ("FT.SEARCH", "i", "7", "LIMIT", 0, 0)
+    with cluster.connect(0) as connection:
+        connection.send(encode_commands([[b"HSET", b"%d" % number, b"t", words] for number in range(500)]))
+        assert {connection.read() for _ in range(500)} == {1}
+        connection.request("FT.CREATE", "i", "SCHEMA", "t", "TEXT")
+        assert "paused at maxmemory" in connection.call(*count)
+    cluster.kill(0)
+    cluster.start(0)
+    cluster.wait_ready()
+    with cluster.connect(0) as connection:
+        assert "paused at maxmemory" in connection.call(*count)
+        assert b"FT.DROPINDEX" in info(connection, "i")[b"indexing_paused"]
+        connection.request("CONFIG", "SET", "maxmemory", "64mb")
+        assert connection.request(*count) == [500]
+        assert b"indexing_paused" not in info(connection, "i")

@@ -92,7 +92,7 @@ def extensions_metrics() -> tuple[Metric, ...]:
         Metric(
             "raftkv_extension_items",
             "gauge",
-            "What such a feature holds; for history: rules, overflowed_rules and versions.",
+            "What such a feature holds; for history: rules, overflowed_rules, paused_rules and versions.",
             lambda s: [
                 ((name, kind), count) for name, extension in in_use(s) for kind, count in extension.info().items()
             ],

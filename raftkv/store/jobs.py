@@ -1,0 +1,21 @@
+"""The memory limit of background jobs: index builds and the baselines of history rules.
+
+A job can add far more memory than the command that starts it, so it pauses at ``maxmemory``. Free memory differs between
+nodes. Wherever a job affects replicated state or a logged reply, it therefore follows the limits that the leader has
+written to the log (:mod:`raftkv.machine.memory`).
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class JobLimits(msgspec.Struct, frozen=True, array_like=True):
+    """The leader's last decision about background jobs. Log entries and snapshots hold these fields."""
+
+    is_paused: bool
+    """Whether the jobs that advance during apply must wait for memory."""
+    admitted: tuple[tuple[int, int], ...]
+    """The indexes that are known to fit, each as its database number and fingerprint."""
+    pending_bytes_max: int
+    """The size that all other indexes may have together, for a logged command to use one of them."""
