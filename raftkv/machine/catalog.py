@@ -35,11 +35,12 @@ from raftkv.machine.shards.directory import Natural
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.users import Users
 from raftkv.protocol.replies import OK, Reply
+from raftkv.schemas.commands import has_version_10_schema
 from raftkv.store.extensions import set_shared_definitions, shared_definitions
 from raftkv.store.index_builds import add_index, finish_builds
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.rdb.functions import load_functions
-from raftkv.versions import V8, V9
+from raftkv.versions import V8, V9, V10
 
 CATALOG: Final = b"catalog"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
@@ -84,7 +85,11 @@ class ExtendedCopy(Copy, frozen=True, tag=True):
     extensions: dict[bytes, bytes] = {}
 
 
-Order: TypeAlias = Run | AddScripts | Copy | ExtendedCopy
+class Version10Copy(ExtendedCopy, frozen=True, tag=True):
+    """A copy with definitions that earlier releases would misread. They refuse this type."""
+
+
+Order: TypeAlias = Run | AddScripts | Copy | ExtendedCopy | Version10Copy
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 
@@ -103,6 +108,7 @@ class Content(NamedTuple):
     functions: list[tuple[bytes, bytes]]
     indexes: list[list[AnyDefinition]]
     extensions: dict[bytes, bytes]
+    needs_version_10: bool = False
 
     def orders_after(self, base: Content | None) -> Iterator[AddScripts | Copy]:
         """Yield the orders that bring a shard from ``base`` to this revision, or from any state if ``base`` is None."""
@@ -120,7 +126,8 @@ class Content(NamedTuple):
             yield AddScripts(self.generation, piece)
         copy = self._copy_after(base)
         is_extended = self.extensions != ({} if base is None else base.extensions)
-        yield ExtendedCopy(**asdict(copy), extensions=self.extensions) if is_extended else copy
+        extended = Version10Copy if self.needs_version_10 else ExtendedCopy
+        yield extended(**asdict(copy), extensions=self.extensions) if is_extended else copy
 
     def _copy_after(self, base: Content | None) -> Copy:
         if base is None:
@@ -181,6 +188,7 @@ class Catalog:
             functions,
             [definitions_of(database.collections) for database in keyspace.databases],
             shared_definitions(keyspace),
+            has_version_10_schema(keyspace),
         )
 
     def forget_revision(self) -> None:
@@ -269,6 +277,10 @@ class Catalog:
         if isinstance(order, ExtendedCopy):
             if context.version < V9:
                 raise CommandError("hooks need cluster version 9 on every shard; upgrade the nodes of this shard")
+            if context.version < V10 and isinstance(order, Version10Copy):
+                raise CommandError(
+                    "new schemas need cluster version 10 on every shard; upgrade the nodes of this shard"
+                )
             set_shared_definitions(keyspace, order.extensions)
         elif order.base is None:
             set_shared_definitions(keyspace, {})

@@ -15,17 +15,25 @@ from raftkv.commands.traits import Growth, KeyPrefix
 from raftkv.errors import CommandError
 from raftkv.hooks.checks import register_check
 from raftkv.hooks.hook import CHECK, Hook
-from raftkv.hooks.table import find_hook, list_hooks, put_hook, remove_hook
+from raftkv.hooks.table import HookTable, check_limits, find_hook, list_hooks, put_hook, remove_hook
 from raftkv.protocol.replies import OK, Reply
+from raftkv.schemas.dialects import V10_HEADER, Dialect, split_stored
 from raftkv.schemas.scan import scan
 from raftkv.schemas.validator import SchemaValidator
-from raftkv.versions import V9
+from raftkv.store.keyspace import Keyspace
+from raftkv.versions import V9, V10
 
 KIND: Final = "schema"
 SCAN_COUNT_DEFAULT: Final = 100
 _COMMON: Final[dict[str, Any]] = {"group": "schemas", "since": "raftkv 0.1.0", "version": V9}
 
-register_check(KIND, SchemaValidator)
+register_check(KIND, lambda stored: SchemaValidator(*split_stored(stored)))
+
+
+def has_version_10_schema(keyspace: Keyspace) -> bool:
+    """Return whether any database has a schema that a shard of an earlier version cannot enforce."""
+    table = HookTable.find(keyspace)
+    return table is not None and any(hook.source.startswith(V10_HEADER) for hook in table.hooks.values())
 
 
 def _all_keys(_argv: Argv) -> list[KeyPrefix]:
@@ -49,7 +57,14 @@ def _all_keys(_argv: Argv) -> list[KeyPrefix]:
 )
 @cluster_wide
 def schema_set(ctx: Context, argv: Argv) -> Reply:
-    put_hook(ctx, Hook(KIND, argv[1], argv[2], CHECK, argv[3]))
+    name, pattern, source = argv[1:]
+    if ctx.version >= V10:
+        put_hook(ctx, Hook(KIND, name, pattern, CHECK, V10_HEADER + source))
+    else:
+        hook = Hook(KIND, name, pattern, CHECK, source)
+        check_limits(ctx, hook)  # these errors come first
+        SchemaValidator(source, Dialect.V9_ENTRY)
+        put_hook(ctx, hook)
     return OK
 
 
@@ -80,7 +95,7 @@ def schema_del(ctx: Context, argv: Argv) -> Reply:
 )
 def schema_get(ctx: Context, argv: Argv) -> Reply:
     schema = find_hook(ctx, KIND, argv[1])
-    return None if schema is None else schema.source
+    return None if schema is None else split_stored(schema.source)[0]
 
 
 @command(

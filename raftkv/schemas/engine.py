@@ -47,13 +47,13 @@ class _Pause:
         """Give other threads a turn, above all the one that sends heartbeats."""
 
 
-def interruptible(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return an equivalent schema, for one that is applied to any number of items or members."""
-    return {"allOf": [{"pause": True}, schema]}
+def interruptible(*schemas: dict[str, Any]) -> dict[str, Any]:
+    """Return the conjunction of schemas that are applied to any number of items or members."""
+    return {"allOf": [{"pause": True}, *schemas]}
 
 
 def build(schema: dict[str, Any]) -> Predicate:
-    """Compile a schema of draft 2020-12. Raises ValueError if it has an invalid pattern."""
+    """Compile a schema of draft 2020-12. Raises ValueError if it has an invalid pattern or nests too deeply."""
     import jsonschema_rs
 
     return jsonschema_rs.Draft202012Validator(

@@ -1,6 +1,6 @@
 """Turns the text of a JSON Schema into nodes, and refuses what could not be checked within bounds.
 
-There is one dialect. It has the keywords of drafts 4 to 2020-12, which do not contradict each other, and enforces all
+The parser knows the keywords of drafts 4 to 2020-12, which do not contradict each other, and enforces all
 of them whichever draft ``$schema`` names. Annotations, including ``format``, and unknown keywords are dropped.
 """
 
@@ -16,6 +16,8 @@ from raftkv.documents import text
 from raftkv.errors import CommandError
 from raftkv.schemas import engine, patterns
 from raftkv.schemas.cost import NUMBER_STEPS_MAX, number_steps
+from raftkv.schemas.dialects import Dialect
+from raftkv.schemas.json_errors import syntax_error
 from raftkv.schemas.nodes import Assertion, Node, PatternProperty
 from raftkv.schemas.wording import escape, quote
 
@@ -109,7 +111,8 @@ def _weigh(value: Any) -> int:
 class _Parser:
     """Parses each subschema once, however often it is referred to."""
 
-    def __init__(self, root: Any) -> None:
+    def __init__(self, root: Any, dialect: Dialect) -> None:
+        self._dialect = dialect
         self._root = root
         self._nodes: dict[Location, Node] = {}
         self._open: list[Location] = []
@@ -201,7 +204,7 @@ class _Parser:
 
     def _pattern(self, node: Node, source: str, location: Location) -> tuple[patterns.Pattern, engine.Predicate]:
         try:
-            pattern = patterns.translate(source)
+            pattern = patterns.translate(source, self._dialect)
         except CommandError as error:
             raise _error(location, error.message) from None
         self._spend(node, pattern.compile_steps)
@@ -225,13 +228,16 @@ class _Parser:
             return nodes
 
         node.properties, node.dependent = by_name("properties"), by_name("dependentSchemas")
+        by_pattern: dict[str, list[dict[str, Any]]] = {}  # different patterns can have the same translation
         for source, child in by_name("patternProperties").items():
             pattern, matches = self._pattern(node, source, (*location, "patternProperties", source))
             if "allOf" in pattern.schema:
                 raise _error(location, "patternProperties cannot have lookaheads")
-            node.schema["patternProperties"][source] = engine.interruptible(child.schema)
+            by_pattern.setdefault(pattern.schema["pattern"], []).append(child.schema)
             node.pattern_properties.append(PatternProperty(matches, child))
             node.steps_per_name_byte += pattern.steps_per_byte
+        if by_pattern:
+            node.schema["patternProperties"] = {name: engine.interruptible(*each) for name, each in by_pattern.items()}
         for keyword in _SINGLE:
             if keyword in raw:
                 node.single[keyword] = self.node(raw[keyword], (*location, keyword))
@@ -296,12 +302,14 @@ class _Parser:
         self._check_size(node.compile_steps)
 
 
-def parse(source: bytes) -> Node:
+def parse(source: bytes, dialect: Dialect) -> Node:
     """Parse a schema. Raises CommandError, which says where the schema is wrong."""
     if len(source) > SCHEMA_BYTES_MAX:
         raise CommandError(f"invalid schema: it is longer than {SCHEMA_BYTES_MAX} bytes; split it by key pattern")
+    source = source.removeprefix(codecs.BOM_UTF8)
     try:
-        root = text.parse(source.removeprefix(codecs.BOM_UTF8))
+        root = text.parse(source)
     except CommandError as error:
-        raise CommandError(f"invalid schema: {error.message}") from None
-    return _Parser(root).node(root, ())
+        located = syntax_error(source) if dialect is Dialect.V10 else None
+        raise CommandError(f"invalid schema: {located or error.message}") from None
+    return _Parser(root, dialect).node(root, ())

@@ -11,21 +11,25 @@ import re
 from typing import Any, Final, NamedTuple
 
 from raftkv.errors import CommandError
+from raftkv.schemas import javascript
+from raftkv.schemas.dialects import Dialect
 
 PATTERN_CHARS_MAX: Final = 2048
 _POSITIONS_MAX: Final = 20_000
 _STEPS_PER_POSITION: Final = 3
 
-_TOKEN: Final = re.compile(
-    r"""
-    \\[pPxu]\{[^}]*\} | \\.
-    | \[\^?+(?:\\.|\[(?!:)|[^\[\]\\])++\]
+_V9_CLASSES: Final = {
+    # Early releases of Python 3.11 mismatch this possessive quantifier, and so accept a class that ends in "[:]". The
+    # log does not record the verdict, so only the same expression replays an entry as it was acknowledged.
+    Dialect.V9_ENTRY: r"\[\^?+(?:\\.|\[(?!:)|[^\[\]\\])++\]",
+    Dialect.V9: r"\[(?:\^|(?!\^))(?:\\.|\[(?!:)|[^\[\]\\])+(?:\[:)?\]",
+}
+_V9_OTHER_TOKENS: Final = r"""
+    | \\[pPxu]\{[^}]*\} | \\.
     | \((?:\?(?:[:=!]|P?<\w+>|<[=!]))?
     | \{[0-9]{1,9}(?:,[0-9]{0,9})?\}
     | .
-    """,
-    re.VERBOSE | re.DOTALL | re.ASCII,
-)
+"""
 _UNICODE_CLASS: Final = re.compile(r"\\[pP]")
 _WIDE: Final = re.compile(r"^\.|^\[\^|\\[sSWDxu]|[^\x00-\x7f]")
 _SLOW_TO_FOLD: Final = re.compile(r"\\[pPSWDxu]|[^\x00-\x7f]")
@@ -87,7 +91,17 @@ def _top_level(tokens: list[str]) -> list[list[str]]:
     return parts
 
 
-def translate(text: str) -> Pattern:
+def _tokenize(text: str, dialect: Dialect) -> list[str]:
+    if dialect is Dialect.V10:
+        return javascript.tokenize(text)
+    return re.findall(_V9_CLASSES[dialect] + _V9_OTHER_TOKENS, text, re.VERBOSE | re.DOTALL | re.ASCII)
+
+
+def _join(tokens: list[str], dialect: Dialect) -> str:
+    return "".join(map(javascript.to_rust, tokens) if dialect is Dialect.V10 else tokens)
+
+
+def translate(text: str, dialect: Dialect) -> Pattern:
     """Check a pattern's size and syntax, as far as that is possible without compiling it. Raises CommandError.
 
     Generators and password rules often start with lookaheads: ``^(?=A)(?!B)C``. That matches exactly if ``^A`` and
@@ -98,16 +112,16 @@ def translate(text: str) -> Pattern:
     flags = _IGNORE_CASE if text.startswith(_IGNORE_CASE) else ""
     if flags and _SLOW_TO_FOLD.search(text):
         raise CommandError("(?i) works only with ASCII characters and classes; list both cases instead")
-    tokens = _TOKEN.findall(text.removeprefix(flags))
+    tokens = _tokenize(text.removeprefix(flags), dialect)
     positions, steps = _measure(tokens)
 
     parts, conditions = _top_level(tokens), []
     while parts[:1] == [["^"]] and ["|"] not in parts and parts[1:] and parts[1][0] in _LOOKAHEADS:
         opening, *inside = parts.pop(1)
-        ahead = {"pattern": f"{flags}^(?:{''.join(inside)}"}
+        ahead = {"pattern": f"{flags}^(?:{_join(inside, dialect)}"}
         conditions.append(ahead if opening == "(?=" else {"not": {"type": "string", **ahead}})
     if conditions and parts[1:] and parts[1][0][0] in "{*+?":
         raise CommandError("the pattern repeats a lookahead")
-    rest = {"pattern": flags + "".join(token for part in parts for token in part)}
+    rest = {"pattern": flags + _join([token for part in parts for token in part], dialect)}
     schema = {"allOf": [*conditions, rest]} if conditions else rest
     return Pattern(schema, steps + 20_000 * (1 + len(conditions)), 1 + _STEPS_PER_POSITION * positions)

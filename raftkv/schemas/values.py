@@ -1,7 +1,7 @@
 """How stored values appear to a schema.
 
 Hash fields and plain strings have no types of their own, so the schema decides: ``42`` is a number where the schema
-expects one, and text where it does not.
+expects one, and text where it does not. Where it allows both, the number is tried first.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from raftkv.documents.document import Document
 from raftkv.errors import CommandError
 from raftkv.schemas.cost import VISIT_STEPS, Meter
 from raftkv.schemas.nodes import Node
+from raftkv.schemas.violations import Search
 from raftkv.store.keyspace import type_name
 
 _BOOLEANS: Final = {b"true": True, b"True": True, b"1": True, b"false": False, b"False": False, b"0": False}
@@ -47,6 +48,10 @@ def _typed(raw: bytes, types: AbstractSet[str], meter: Meter) -> Any:
             return _BOOLEANS[raw]
         if "null" in types and "string" not in types and raw in {b"", b"null"}:
             return None
+    return _as_text(raw)
+
+
+def _as_text(raw: bytes) -> str:
     try:
         return raw.decode()
     except UnicodeDecodeError:
@@ -60,20 +65,22 @@ def _in_place(node: Node, meter: Meter) -> Iterator[Node]:
         yield from _in_place(child, meter)
 
 
-def _hash_as_json(fields: dict[bytes, bytes], root: Node, meter: Meter) -> dict[str, Any]:
+def _fields(fields: dict[bytes, bytes], root: Node, meter: Meter) -> Iterator[tuple[str, bytes, list[Node]]]:
+    """Yield the name and value of each field of a hash, with the subschemas that may apply to it."""
     nodes = [*_in_place(root, meter)]
     field_steps = VISIT_STEPS * sum(2 + len(node.pattern_properties) for node in nodes)
     byte_steps = sum(node.steps_per_name_byte for node in nodes)
-    members = {}
     for field, raw in fields.items():
         meter.spend(field_steps + byte_steps * len(field) + len(raw) // 8)
         try:
             name = field.decode()
         except UnicodeDecodeError:
             raise NotJsonError("the names of hash fields must be UTF-8") from None
-        types = {kind for node in nodes for child in node.for_member(name) for kind in child.types}
-        members[name] = _typed(raw, types, meter)
-    return members
+        yield name, raw, [child for node in nodes for child in node.for_member(name)]
+
+
+def _types(nodes: list[Node]) -> set[str]:
+    return {kind for node in nodes for kind in node.types}
 
 
 def as_json(value: Any, root: Node, meter: Meter) -> Any:
@@ -82,7 +89,7 @@ def as_json(value: Any, root: Node, meter: Meter) -> Any:
         meter.spend(value.parsed_bytes)
         return value.open()[0]
     if type(value) is dict:
-        return _hash_as_json(value, root, meter)
+        return {name: _typed(raw, _types(nodes), meter) for name, raw, nodes in _fields(value, root, meter)}
     if (kind := type_name(value)) != "string":
         raise NotJsonError(f"a schema needs a JSON document, a hash or a string, not a {kind}")
     raw = bytes(value)
@@ -92,3 +99,23 @@ def as_json(value: Any, root: Node, meter: Meter) -> Any:
     if parsed is _NOT_JSON:
         raise NotJsonError(f"the value must be JSON in UTF-8, nested at most {text.DEPTH_MAX} deep")
     return parsed
+
+
+def text_readings(stored: Any, refused: Any, root: Node, meter: Meter) -> list[Any]:
+    """Return further JSON forms of a value whose :func:`as_json` was refused, with strings where the schema has them
+    as an alternative. Raises TooCostlyError.
+
+    Trying every combination of fields would take exponential time. So a hash is read with all such fields as strings,
+    and then with only those whose own subschemas favor it.
+    """
+    if type(stored) is Document:
+        return []
+    if type(stored) is not dict:
+        return [_as_text(bytes(stored))] if "string" in root.types and type(refused) is not str else []
+    accepts, possible, favored = Search(meter).accepts, {}, {}
+    for name, raw, nodes in _fields(stored, root, meter):
+        if type(refused[name]) is not str and "string" in _types(nodes):
+            string = possible[name] = _as_text(raw)
+            if sum(accepts(node, string) - accepts(node, refused[name]) for node in nodes) > 0:
+                favored[name] = string
+    return [refused | possible, refused | favored] if possible else []

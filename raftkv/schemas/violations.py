@@ -47,12 +47,15 @@ def _is_meant(node: Node, value: Any) -> bool:
     return all(_is_meant(child, value) for child in node.lists.get("allOf", ()))
 
 
-class _Search:
+class Search:
+    """Tests parts of one value against subschemas. Methods raise TooCostlyError."""
+
     def __init__(self, meter: Meter) -> None:
         self._meter = meter
         self._predicates: dict[Node, engine.Predicate] = {}
 
-    def _accepts(self, node: Node, value: Any) -> bool:
+    def accepts(self, node: Node, value: Any) -> bool:
+        """Return whether ``value`` is valid under a subschema."""
         if node not in self._predicates:
             self._meter.spend(_BUILD_STEPS + node.compile_steps)
             self._predicates[node] = engine.build(node.schema)
@@ -70,7 +73,7 @@ class _Search:
             if not engine.build(assertion.schema)(value):
                 return _describe(assertion, value, path)
         for inner in self._required_parts(part):
-            if not self._accepts(inner.node, inner.value):
+            if not self.accepts(inner.node, inner.value):
                 return self.explain(inner)
         return self._explain_union(part) or self._explain_rest(part)
 
@@ -98,7 +101,7 @@ class _Search:
         for child in node.lists.get("allOf", ()):
             yield _Part(child, value, path, applied_by)
         if "if" in node.single:
-            keyword = "then" if self._accepts(node.single["if"], value) else "else"
+            keyword = "then" if self.accepts(node.single["if"], value) else "else"
             if keyword in node.single:
                 yield _Part(node.single[keyword], value, path, keyword)
 
@@ -106,7 +109,7 @@ class _Search:
         node, value, path, _ = part
         for keyword in ("anyOf", "oneOf"):
             if branches := node.lists.get(keyword):
-                matches = sum(self._accepts(branch, value) for branch in branches)
+                matches = sum(self.accepts(branch, value) for branch in branches)
                 if matches > 1 and keyword == "oneOf":
                     return f"{path} must match only one alternative, but matches {matches} (oneOf)"
                 if not matches:
@@ -121,10 +124,10 @@ class _Search:
 
     def _explain_rest(self, part: _Part) -> str:
         node, value, path, _ = part
-        if "not" in node.single and self._accepts(node.single["not"], value):
+        if "not" in node.single and self.accepts(node.single["not"], value):
             return f"{path} matches a forbidden schema (not)"
         if type(value) is list and "contains" in node.single:
-            matches = sum(self._accepts(node.single["contains"], item) for item in value)
+            matches = sum(self.accepts(node.single["contains"], item) for item in value)
             if matches < node.schema.get("minContains", 1):
                 return f"{path} has too few matching items (contains)"
             if matches > node.schema.get("maxContains", matches):
@@ -136,4 +139,4 @@ class _Search:
 
 def explain(root: Node, value: Any, meter: Meter) -> str:
     """Return the path and keyword of a violation in an invalid value. Raises TooCostlyError."""
-    return _Search(meter).explain(_Part(root, value, "$", "false"))
+    return Search(meter).explain(_Part(root, value, "$", "false"))

@@ -15,7 +15,7 @@ from msgspec import Struct
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, PartialError, RaftKVError
-from raftkv.machine.catalog import AddScripts, Copy, ExtendedCopy, Run, catalog_group
+from raftkv.machine.catalog import AddScripts, Copy, ExtendedCopy, Run, Version10Copy, catalog_group
 from raftkv.machine.users import UserTable, change_group
 from raftkv.protocol.encoder import encode
 from raftkv.server.catalog.publisher import Publisher
@@ -48,7 +48,7 @@ class _Publish(Struct):
 
 
 class _Install(Struct):
-    order: AddScripts | Copy | ExtendedCopy | None
+    order: AddScripts | Copy | ExtendedCopy | Version10Copy | None
 
 
 _RUN: Final = Method[Run, bytes]("catalog.run", Run, bytes, repeatable=False)

@@ -8,12 +8,14 @@ import pytest
 
 from raftkv.commands.registry import lookup
 from raftkv.machine.batch import TXN
+from raftkv.machine.catalog import Run, catalog_group
 from raftkv.schemas import scan
-from raftkv.versions import V8
+from raftkv.versions import V8, V9, V10
 from tests.unit.cold_values import cold_count, spill
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import Node, error_of
 from tests.unit.history.test_commands import rights
+from tests.unit.machine.shard_machines import ShardMachine
 
 USER = json.dumps({"type": "object", "properties": {"age": {"type": "integer", "minimum": 0}}, "required": ["age"]})
 SET = ["SCHEMA.SET", "user", "user:*", USER]
@@ -45,6 +47,17 @@ def test_a_schema_can_change_at_run_time_and_survives_a_restart():
     assert node.write("HSET user:1 age -1") == 1
     assert "maxProperties" in error_of(node.write("HSET user:1 name x"))
     assert node.apply("SCHEMA.DEL user", "SCHEMA.DEL user", "HSET user:1 name x", "SCHEMA.GET user") == [1, 0, 1, None]
+
+
+def test_a_schema_keeps_the_rules_of_the_version_that_set_it():
+    node, schema = Node(), json.dumps({"type": "string", "pattern": r"^\<b\>$"})
+    assert "not valid JSON" in error_of(node.write(["SCHEMA.SET", "old", "old", "10:{}"], version=V9))
+    node.write(["SCHEMA.SET", "old", "old", schema], version=V9)
+    node.write(["SCHEMA.SET", "new", "new", schema])
+    node.restart()
+    node.apply("SET old b", "SET old <b>", "SET new <b>", "SET new b")
+    assert node.read("MGET old new") == [b"b", b"<b>"]
+    assert node.read("SCHEMA.GET old") == node.read("SCHEMA.GET new") == schema.encode()
 
 
 def test_schemas_need_cluster_version_9():
@@ -129,3 +142,16 @@ def test_the_validator_is_not_imported_until_it_is_used():
 def test_a_declared_string_is_not_read_as_a_number(more):
     node = Node(["SCHEMA.SET", "s", "k", json.dumps({"properties": {"code": {"type": "string", **more}}})])
     assert node.write("HSET k code 7") == 1
+
+
+def test_a_shard_of_version_9_takes_only_schemas_of_its_version():
+    home, other = ShardMachine(0), ShardMachine(1)
+
+    def set_and_copy(home_version, other_version):
+        home.version, other.version = home_version, other_version
+        home.apply(catalog_group(Run(0, to_argv(SET))))
+        return [other.apply(catalog_group(order)) for order in home.machine.catalog.content().orders_after(None)][-1]
+
+    assert set_and_copy(V9, V9) == home.machine.catalog.revision
+    assert "need cluster version 10 on every shard" in error_of(set_and_copy(V10, V9))
+    assert set_and_copy(V10, V10) == home.machine.catalog.revision

@@ -37,7 +37,9 @@ def test_stored_verdicts_still_hold():
     lines = [json.loads(line) for line in verdicts.FILE.read_text().splitlines()]
     assert len(lines) > 30
     for line in lines:
-        assert verdicts.results(line["schema"], line["values"]) == line["results"], line["schema"]
+        assert verdicts.results(line["schema"], line["values"], line.get("dialect", "V9")) == line["results"], line[
+            "schema"
+        ]
 
 
 class Card(BaseModel):
@@ -111,7 +113,7 @@ def test_a_schema_file_with_a_bom_an_id_and_formats(draft):
         ({"minimum": 0}, [b"1"], [b"-1"]),
         ({"type": "string", "maxLength": 4}, [b"42", b"true", b"null", b"\xff\xfe"], [b"12345"]),
         ({"type": "boolean"}, [b"true", b"False", b"0", b"1"], [b"2", b"yes"]),
-        ({"enum": [1, "2"]}, [b"1"], [b"3"]),
+        ({"enum": [1, "2"]}, [b"1", b"2"], [b"3"]),
         ({"anyOf": [{"type": "integer"}, {"type": "null"}]}, [b"1", b"", b"null"], [b"x"]),
         ({"type": ["string", "null"], "minLength": 1}, [b"null"], [b""]),
         ({"type": "array", "items": {"type": "integer"}}, [b"[1, 2]"], [b'["1"]', b"1,2"]),
@@ -125,6 +127,17 @@ def test_hash_fields_take_the_type_that_the_schema_declares(schema, accepted, re
     ):
         check = compiled(outer)
         assert [raw for raw in accepted + refused if check({b"f": raw})[0] is None] == accepted
+
+
+def test_each_field_is_text_if_only_that_is_valid():
+    mixed = {"enum": ["7", 8]}
+    check = compiled({"additionalProperties": mixed})
+    assert check({b"a": b"7", b"b": b"8"})[0] is None
+    assert check({b"a": b"7", b"b": b"8", b"c": b"9"})[0].startswith("$.c must be one of")
+    assert [compiled(mixed)(raw)[0] is None for raw in (b"7", b"8", b"9")] == [True, True, False]
+    assert reason(mixed, 7) is not None
+    union = [{"properties": {"kind": {"const": kind}, "id": {"type": kind}}} for kind in ("integer", "string")]
+    assert compiled({"oneOf": union})({b"kind": b"string", b"id": b"7"})[0] is None
 
 
 def test_a_string_is_json_unless_the_schema_asks_for_text():
@@ -143,6 +156,20 @@ CHAIN = {str(n): {"$ref": f"#/$defs/{n + 1}"} for n in range(2000)} | {"2000": {
     ("schema", "problem"),
     [
         (b"{'type': 1}", "not valid JSON"),
+        (b'{\r\n "a": [],\r\n}', "line 3, column 1: remove the comma"),
+        ('{"é": {} "b": 1}'.encode(), "line 1, column 10: expected a comma"),
+        (rb'{"pattern": "\d"}', "column 13: a string must"),
+        (b'{"a": "\xff"}', "column 7: a string must"),
+        (b'{"a": [1, NaN]}', "column 11: expected a value"),
+        (b'{"a"', "column 5: expected a colon"),
+        (b"{}}", "column 3: expected the end"),
+        (b"", "column 1: expected a value"),
+        (b"[" * 200 + b"]" * 200, "nests at most"),
+        (
+            nested(lambda inner: {"items": inner}, {"$ref": "#/end"}, 45)
+            | {"end": {"enum": nested(lambda inner: [inner], 0, 125)}},
+            "nest too deeply",
+        ),
         (b" " * 300_000 + b"{}", "longer than"),
         ([], "'#': a schema must be an object"),
         ({"properties": {"a": {"type": "int"}}}, "'#/properties/a': type must be one or more of"),

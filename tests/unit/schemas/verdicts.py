@@ -10,15 +10,16 @@ import sys
 from pathlib import Path
 
 from raftkv.errors import CommandError
+from raftkv.schemas.dialects import Dialect
 from raftkv.schemas.validator import SchemaValidator
 
 FILE = Path(__file__).with_suffix(".jsonl")
 
 
-def results(schema, values):
+def results(schema, values, dialect):
     """Return the error for a schema, or a reason and steps per value. A dict stands for a hash, text for a string."""
     try:
-        validator = SchemaValidator(schema.encode())
+        validator = SchemaValidator(schema.encode(), Dialect[dialect])
     except CommandError as error:
         return str(error)
     stored = [
@@ -29,8 +30,9 @@ def results(schema, values):
 
 
 def append(schema, values):
+    line = {"dialect": "V10", "schema": schema, "values": values, "results": results(schema, values, "V10")}
     with FILE.open("a") as file:
-        print(json.dumps({"schema": schema, "values": values, "results": results(schema, values)}), file=file)
+        print(json.dumps(line), file=file)
 
 
 if __name__ == "__main__":
