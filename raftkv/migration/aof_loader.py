@@ -9,16 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv.commands.args import INT64_MIN
+from raftkv.commands.args import INT64_MIN, printable_arg
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import RaftKVError
 from raftkv.machine.runner import Runner
 from raftkv.migration.aof import AofCommands
 from raftkv.migration.command_translation import translate_command
+from raftkv.migration.left_out import PLACEHOLDER, around_placeholders, created_keys, dependent_key, leave_out
 from raftkv.offline.tier import TemporaryTier
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb.reader import Library, Skipped
 from raftkv.store.rdb.rebuild import Piece, commands, pieces
+from raftkv.store.value_types.strings import STRING
 
 COMMANDS_PER_TRIM: Final = 32
 _BEFORE_ALL_EXPIRIES: Final = INT64_MIN
@@ -54,9 +56,21 @@ class AofLoader:
         self._untrimmed = 0
         self.failed = 0
         """The number of commands that returned an error during the replay."""
+        self.failures: dict[Skipped, None] = {}
+        """The distinct names and keys of those commands."""
+        self.has_placeholders = False
+        """Whether a key has ever been left out (:mod:`raftkv.migration.left_out`)."""
+        self.reported: set[bytes] = set()
+        """The names of the left-out keys that the user has been told of."""
 
-    def apply(self, event: Piece | AofCommands | Library) -> None:
+    def apply(self, event: Piece | AofCommands | Library | Skipped) -> None:
         """Replay commands, or add a key or function library from the RDB preamble."""
+        if isinstance(event, Skipped):
+            if event.key is None or event.database is None or event.database >= len(self.keyspace.databases):
+                return
+            self.has_placeholders = True
+            self.reported.add(event.key)
+            event = Piece(event.database, event.key, STRING, [PLACEHOLDER], event.expire_at_ms)
         if isinstance(event, Library):
             event = AofCommands(0, [[b"FUNCTION", b"LOAD", b"REPLACE", event.text]])
         if isinstance(event, AofCommands):
@@ -68,7 +82,9 @@ class AofLoader:
             event = event._replace(expire_at_ms=max(1, event.expire_at_ms))
         self._context.db_index = event.database
         replies = self._runner.run(self._context, list(commands(event)))
-        self.failed += sum(isinstance(reply, RaftKVError) for reply in replies)
+        if failed := sum(isinstance(reply, RaftKVError) for reply in replies):
+            self.failed += failed
+            self.failures[Skipped("key that could not be loaded whole", printable_arg(event.key))] = None
         self.trim()
 
     def trim(self) -> None:
@@ -78,13 +94,35 @@ class AofLoader:
             self._untrimmed = 0
             self._tier.trim(self.keyspace, {})
 
+    def translate(self, number: int, argv: Argv) -> Iterator[Argv | Skipped]:
+        """Like :func:`translate_command`, but keys that are left out stay so."""
+        database = self.keyspace.databases[number]
+        for item in translate_command(argv, database):
+            if not isinstance(item, Skipped):
+                yield from around_placeholders(item, database) if self.has_placeholders else (item,)
+                continue
+            yield item
+            if item.key is not None:
+                self.has_placeholders = True
+                self.reported.add(item.key)
+                yield leave_out(item.key)
+
+    def instead_of(self, number: int, failed: Argv) -> list[Argv]:
+        """Return the commands that leave out the keys which a failed command should have created."""
+        keys = created_keys(failed, self.keyspace.databases[number])
+        self.has_placeholders |= bool(keys)
+        return [leave_out(key) for key in keys]
+
     def _replay(self, database: int, argv: Argv) -> None:
         try:
-            for item in translate_command(argv, self.keyspace[database]):
+            for item in self.translate(database, argv):
                 if not isinstance(item, Skipped):  # the AOF reader has already reported it
                     self.run(database, item, self._context.wall_ms)
         except RaftKVError:
             self.failed += 1
+            self.failures[Skipped("command that failed", printable_arg(b" ".join(argv[:2])))] = None
+            for item in self.instead_of(database, argv):
+                self.run(database, item, self._context.wall_ms)
 
     def run(self, database: int, argv: Argv, now_ms: int) -> None:
         """Run one command at time ``now_ms``. Raises CommandError."""
@@ -97,7 +135,11 @@ class AofLoader:
         """Return the loaded function libraries."""
         return [Library(text) for text in self.keyspace.library.functions.values()]
 
-    def content(self) -> Iterator[Piece]:
-        """Yield every key, including those whose expiry time has passed."""
+    def content(self) -> Iterator[Piece | Skipped]:
+        """Yield every key, including those whose expiry time has passed, and report further keys that are left out."""
         for number, database in enumerate(self.keyspace.databases):
-            yield from pieces(number, database)
+            for piece in pieces(number, database):
+                if piece.elements != [PLACEHOLDER]:
+                    yield piece
+                elif piece.key not in self.reported:
+                    yield dependent_key(piece.key)

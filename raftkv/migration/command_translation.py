@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import math
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from typing import Final, TypeAlias
 
 from raftkv.commands.args import printable_arg
@@ -166,7 +167,8 @@ def _restore(argv: Argv, _: Database) -> _Translation:
         raise CommandError(error.message) from error
     yield [b"DEL", key]  # even if the new value is skipped
     for event in events:
-        yield from [event] if isinstance(event, Skipped) else commands(event)
+        # A payload does not say which database it is in.
+        yield from [replace(event, database=None)] if isinstance(event, Skipped) else commands(event)
     if int(ttl):
         yield [b"PEXPIREAT" if b"ABSTTL" in map(bytes.upper, argv[4:]) else b"PEXPIRE", key, ttl]
 

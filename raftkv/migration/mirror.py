@@ -23,7 +23,7 @@ from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.migration.aof_loader import AofLoader
-from raftkv.migration.command_translation import translate_command
+from raftkv.migration.left_out import dependent_key, is_left_out
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import DATABASES, Database
 from raftkv.store.rdb.reader import Library, Skipped, UnsupportedError
@@ -93,6 +93,8 @@ class Mirror:
     def clear(self, now_ms: int) -> None:
         """Discard all data before a new full copy is loaded."""
         self._loader = AofLoader(now_ms)
+        self._left_out: set[KeyRef] = set()
+        """The keys that hold placeholders."""
         self._keyspace = self._loader.keyspace
         for source, target in self._targets.items():
             self._database(source).watched = partial(self._mark_changed, target)
@@ -112,40 +114,63 @@ class Mirror:
         return databases[source]
 
     # ------------------------------------------------------------ from Redis
-    def load(self, event: Piece | Library) -> None:
+    def load(self, event: Piece | Library | Skipped) -> None:
         """Load a key or library from the initial RDB copy. Raises RaftKVError."""
-        if isinstance(event, Piece):
+        if not isinstance(event, Library) and event.database is not None:
             self._database(event.database)
-        self._loader.apply(event)
         self._changed.clear()
-        if self._loader.failed:
+        self._loader.apply(event)
+        if isinstance(event, Skipped):
+            self._left_out |= self._changed
+        elif self._loader.failed:
             name = event.key if isinstance(event, Piece) else event.text.partition(b"\n")[0]
             raise RaftKVError(f"raftkv cannot load '{printable_arg(name)}' from Redis: remove it there and try again")
 
-    def run(self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch) -> list[Skipped]:
+    def run(
+        self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch, *, skip_unsupported: bool = False
+    ) -> list[Skipped]:
         """Run a replicated command on the in-memory copy, and add what the cluster must do to ``batch``.
 
         Return the command's effects that were skipped as unsupported. ``now_ms`` is the time on the Redis server.
-        Raises UnsupportedError.
+        A command that fails raises UnsupportedError, unless ``skip_unsupported`` is set.
         """
         skipped: list[Skipped] = []
-        wrote = False
+        wrote = ran = False
+        self._database(source)
         try:
-            for item in translate_command(argv, self._database(source)):
+            for item in self._loader.translate(source, argv):
                 if isinstance(item, Skipped):
                     skipped.append(item)
                 else:
-                    wrote |= self._run(source, item, now_ms, batch)
+                    wrote |= self._run(source, item, now_ms, batch, skipped)
+                    ran = True
         except CommandError as error:
-            raise UnsupportedError(
-                f"Redis ran '{printable_arg(b' '.join(argv[:2]))}', and raftkv replies: {error}; --skip-unsupported skips such "
-                "commands and lists them"
-            ) from None
+            if not skip_unsupported:
+                raise UnsupportedError(
+                    f"Redis ran '{printable_arg(b' '.join(argv[:2]))}', and raftkv replies: {error}; "
+                    "--skip-unsupported skips such commands and lists them"
+                ) from None
+            skipped.append(Skipped(printable_arg(argv[0]), printable_arg(b"".join(argv[1:2]))))
+            for item in self._loader.instead_of(source, argv):
+                self._run(source, item, now_ms, batch, skipped)
         self._loader.trim()
-        batch.writes += wrote or bool(skipped)
+        is_dropped = not ran and self._loader.has_placeholders and source in self._targets
+        batch.writes += wrote or is_dropped or bool(skipped)
         return skipped
 
-    def _run(self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch) -> bool:
+    def _track_placeholders(self, skipped: list[Skipped]) -> bool:
+        """Note which of the changed keys are left out now, and report new ones. Return whether any is or was."""
+        before = self._changed & self._left_out
+        after = {ref for ref in self._changed if is_left_out(self._database(self._sources[ref[0]]), ref[1])}
+        self._left_out -= before
+        self._left_out |= after
+        self._changed -= before & after  # the user may have copied such a key by other means
+        new = {key for _, key in after} - self._loader.reported
+        self._loader.reported |= new
+        skipped += map(dependent_key, sorted(new))
+        return bool(before or after)
+
+    def _run(self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch, skipped: list[Skipped]) -> bool:
         """Run one translated command, and return whether it changed data other than by deleting expired keys.
 
         Raises CommandError.
@@ -159,6 +184,7 @@ class Mirror:
         deadlines = [database.expiries.get(key, INT64_MAX) for key in keys]
         field_deadlines, is_expiry = _field_deadlines(database, keys), _deletes_expired_fields(database, argv, now_ms)
         self._loader.run(source, argv, now_ms)
+        moved_placeholder = self._loader.has_placeholders and self._track_placeholders(skipped)
         if self._keyspace.library.functions is not libraries:
             changed.update(
                 (LIBRARIES, name) for name, _ in libraries.items() ^ self._keyspace.library.functions.items()
@@ -170,7 +196,8 @@ class Mirror:
         named = {(self._targets.get(source), key) for key in keys}
         after = [database.expiries.get(key, INT64_MAX) for key in keys]
         until_ms = min(deadlines + after + field_deadlines + _field_deadlines(database, keys), default=0)
-        if _may_touch_other_keys(command) or until_ms <= batch.soon_ms or not self._can_forward(named, absent, batch):
+        must_rewrite = moved_placeholder or _may_touch_other_keys(command) or until_ms <= batch.soon_ms
+        if must_rewrite or not self._can_forward(named, absent, batch):
             batch.rewrites |= changed
             return wrote
         # If a key did not exist in Redis, delete it first, in case the raftkv cluster has a key of that name. Add
@@ -195,18 +222,19 @@ class Mirror:
         target, key = ref
         if target == LIBRARIES:
             return key in self._keyspace.library.functions
-        return key in self._database(self._sources[target])
+        return key in self._database(self._sources[target]) and ref not in self._left_out
 
     def __iter__(self) -> Iterator[KeyRef]:
         yield from ((LIBRARIES, name) for name in self._keyspace.library.functions)
         for source, target in self._targets.items():
             database = self._database(source)
-            yield from ((target, key) for slot in database.used_slots() for key in database.bucket(slot))
+            refs = ((target, key) for slot in database.used_slots() for key in database.bucket(slot))
+            yield from (ref for ref in refs if ref not in self._left_out)
 
     @property
     def size(self) -> int:
         """The number of keys in the selected databases."""
-        return sum(self._database(source).size for source in self._targets)
+        return sum(self._database(source).size for source in self._targets) - len(self._left_out)
 
     def rewrite_commands(self, refs: Iterable[KeyRef]) -> Iterator[Step]:
         """Yield commands that overwrite the given keys and libraries with their state in the mirror."""
@@ -220,7 +248,7 @@ class Mirror:
                 continue
             database = self._database(self._sources[target])
             value = database.get(key)
-            if value is None:
+            if value is None or (target, key) in self._left_out:
                 yield target, [b"DEL", key]
                 continue
             at_ms = database.expiries.get(key)

@@ -95,7 +95,7 @@ def test_unsupported_data_is_rejected_or_reported(server, form):
     expected = {name + end: kind for name, kind in UNSUPPORTED_KEYS[server].items() for end in ("", "-restored")}
     kinds = {"ARINSERT": "array"}
     assert {item.name: kinds.get(item.kind, item.kind) for item in skipped} == expected
-    found = {key.decode(): elements_of(value) for key, value in loaded.keyspace[0].items()}
+    found = {piece.key.decode(): piece.elements for piece in loaded.content()}
     vectors = ["vectors"] if server.startswith("redis-8") else []
     assert found.keys() == {
         *(name + end for name in ("last", *hashes_of(server), *vectors) for end in ("", "-restored")),

@@ -36,6 +36,7 @@ def export(
     """
     from raftkv.migration.file_source import parse_databases
     from raftkv.migration.live import exporter
+    from raftkv.migration.live.importer import format_skipped
     from raftkv.migration.live.remote import Remote
 
     if "://" not in to and (database or to == "-"):
@@ -55,4 +56,9 @@ def export(
         print(f"raftkv export: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
         raise typer.Exit(EXIT_FAILED) from None
     unit = "bytes" if remote is None else "keys"
-    print(json.dumps(report) if as_json else f"exported {report[unit]:,} {unit} to {report['to']}")
+    lines = [
+        f"exported {report[unit]:,} {unit} to {report['to']}",
+        *format_skipped(report["skipped"]),
+        *format_skipped(report.get("unloadable", {}), "REDIS MAY REFUSE THE FILE for"),
+    ]
+    print(json.dumps(report) if as_json else "\n".join(lines))

@@ -26,6 +26,16 @@ RedisPassword = Annotated[
 Follow = Annotated[
     bool, typer.Option("--follow", help="After copying a running Redis, keep importing its changes until Ctrl-C.")
 ]
+StateDatabase = Annotated[
+    int | None,
+    typer.Option(
+        "--state-database",
+        metavar="N",
+        min=0,
+        max=15,
+        help="With --follow: the database for the importer's own keys. By default, the highest unused one.",
+    ),
+]
 
 
 def import_file(
@@ -52,6 +62,7 @@ def import_file(
         ),
     ] = None,
     follow: Follow = False,
+    state_database: StateDatabase = None,
     redis_password: RedisPassword = "",
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
@@ -79,7 +90,13 @@ def import_file(
                 if follow:
                     sys.exit(
                         Follower(
-                            remote, endpoint, sender, chosen, skip_unsupported=skip_unsupported, as_json=as_json
+                            remote,
+                            endpoint,
+                            sender,
+                            chosen,
+                            skip_unsupported=skip_unsupported,
+                            as_json=as_json,
+                            state_database=state_database,
                         ).run()
                     )
         with nullcontext(file) if remote is None else fetch_rdb_files(remote) as source:

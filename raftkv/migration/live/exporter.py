@@ -17,20 +17,48 @@ from raftkv.admin.shard_hold import ShardHold, is_sharded, naming_shard, shard_e
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
 from raftkv.migration.file_source import ImportSource
-from raftkv.migration.live.importer import BATCH_BYTES, BATCH_COMMANDS, Counts
+from raftkv.migration.live.definitions import list_definitions
+from raftkv.migration.live.importer import BATCH_BYTES, BATCH_COMMANDS, Counts, format_skipped
 from raftkv.migration.live.redis_cluster import view_from
 from raftkv.migration.live.remote import Remote
 from raftkv.migration.live.sync_reader import SyncReader
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.rdb.joining import join
-from raftkv.store.rdb.reader import Library
+from raftkv.store.rdb.reader import Library, Skipped
 from raftkv.store.rdb.rebuild import Piece, commands
 from raftkv.store.slots import SLOTS
+from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
+from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.timeseries import TIME_SERIES
+from raftkv.store.value_types.vectors import VECTOR_SET
 from raftkv.util.clock import SystemClock
 from raftkv.util.temporary import large_files_directory
 
 READ_TIMEOUT_S: Final = 120.0
+_UNLOADABLE: Final[dict[object, str]] = {
+    TIME_SERIES: "time series, which only raftkv loads (copy the samples with TS.RANGE and TS.MADD)",
+    VECTOR_SET: "vector set, which only raftkv loads from a file (export to a running Redis 8)",
+    JSON: "JSON document, which needs RedisJSON",
+    EXPIRING_HASH: "hash with field TTLs, which needs Redis 7.4",
+}
+"""The types that make some or all Redis servers refuse the whole file."""
+
+
+def _report(items: Iterable[Skipped]) -> dict[str, Any]:
+    counts = Counts()
+    for item in items:
+        counts.record(item, 0)
+    return counts.skipped_report()
+
+
+def _left_out(node: Endpoint, databases: Mapping[int, int] | None) -> dict[str, Any]:
+    return _report(item for item in list_definitions(node) if databases is None or item.database in {None, *databases})
+
+
+def _unloadable(events: Iterable[object]) -> Iterator[Skipped]:
+    for event in events:
+        if isinstance(event, Piece) and event.first and (kind := _UNLOADABLE.get(event.value_type)):
+            yield Skipped(kind, event.key.decode(errors="backslashreplace"))
 
 
 def _fetch(node: Endpoint, file: IO[bytes]) -> int:
@@ -73,6 +101,7 @@ def to_file(node: Endpoint, path: Path) -> dict[str, Any]:
     path = path.resolve()
     if not path.parent.is_dir() or (path.exists() and not path.is_file()):
         raise RaftKVError(f"cannot write {path}: the path must be a regular file in an existing directory")
+    skipped = _left_out(node, None)
     with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
         try:
             size = _fetch(node, file)
@@ -85,7 +114,8 @@ def to_file(node: Endpoint, path: Path) -> dict[str, Any]:
         os.fsync(directory)
     finally:
         os.close(directory)
-    return {"to": str(path), "bytes": size}
+    unloadable = _report(_unloadable(ImportSource((path,))))
+    return {"to": str(path), "bytes": size, "skipped": skipped, "unloadable": unloadable}
 
 
 def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None) -> dict[str, Any]:
@@ -96,7 +126,7 @@ def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None
             f"Redis at {remote.name} is one node of a Redis Cluster and would refuse the keys of other nodes. Nothing was "
             "exported: export to a standalone Redis, and distribute its keys with redis-cli --cluster import"
         )
-    counts, has_series = Counts(), False
+    counts, has_series, skipped = Counts(), False, _left_out(node, databases)
     with tempfile.TemporaryFile(dir=large_files_directory()) as file:
         size = _fetch(node, file)
 
@@ -124,12 +154,20 @@ def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None
             if has_series:  # last, because only raftkv accepts them
                 send(series=True)
         except RaftKVError as error:
+            file.seek(0)
+            skipped |= _report(_unloadable(filter(is_series, ImportSource(stream=file, databases=databases))))
             raise RaftKVError(
                 f"{error.message}\n"
-                "All keys were exported except time series, whose encoding only raftkv can load. Copy their samples "
-                "with TS.RANGE and TS.MADD."
+                "All keys were exported except time series, whose encoding only raftkv can load.\n"
+                + "\n".join(format_skipped(skipped, limit=None))
             ) from error
-    return {"to": remote.name, "bytes": size, "keys": counts.keys.total(), "libraries": counts.libraries}
+    return {
+        "to": remote.name,
+        "bytes": size,
+        "keys": counts.keys.total(),
+        "libraries": counts.libraries,
+        "skipped": skipped,
+    }
 
 
 def _commands(source: Iterable[object], counts: Counts) -> Iterator[Argv]:

@@ -22,13 +22,15 @@ from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.shard_hold import is_sharded, shard_endpoints
 from raftkv.commands.args import printable_arg
 from raftkv.errors import RaftKVError
+from raftkv.migration.live.definitions import list_definitions
 from raftkv.migration.live.importer import BATCH_BYTES, Counts, Sender, format_skipped
 from raftkv.migration.live.lag import QUIET_S
 from raftkv.migration.live.link import POLL_S
 from raftkv.migration.live.redis_cluster import Node, View, instability, newest, rediscover, view_from
-from raftkv.migration.live.remote import LinkError, Remote
+from raftkv.migration.live.remote import LinkError, Remote, fetch_info
 from raftkv.migration.live.shard import Shard
 from raftkv.migration.live.sharded_target import ShardedTarget
+from raftkv.migration.live.state_database import rank_databases
 from raftkv.migration.live.target import Target, refuse_eviction
 from raftkv.migration.mirror import LIBRARIES, Mirror, MirrorBatch, MirrorUnion
 
@@ -47,6 +49,17 @@ RECONNECT_S: Final = 0.25
 STOP_GRACE_S: Final = 10.0
 """How long to keep catching up with Redis after Ctrl-C."""
 EXIT_BEHIND: Final = 3
+
+
+def _warn(text: str) -> None:
+    print(f"raftkv import: warning: {text}", file=sys.stderr, flush=True)
+
+
+def _target_databases(remote: Remote, databases: Mapping[int, int] | None) -> list[int]:
+    if databases is not None:
+        return [*databases.values()]
+    with remote.connection() as connection:
+        return [int(name[2:]) for name in fetch_info(connection) if name[:2] == "db" and name[2:].isdecimal()]
 
 
 class Display:
@@ -79,6 +92,7 @@ class Follower:
         *,
         skip_unsupported: bool,
         as_json: bool,
+        state_database: int | None = None,
     ) -> None:
         if databases and len(set(databases.values())) < len(databases):
             raise ValueError("--follow cannot merge two Redis databases into one: their key names may collide")
@@ -95,7 +109,19 @@ class Follower:
         sharded = is_sharded(to)
         for node in shard_endpoints(to).values() if sharded else [to]:
             refuse_eviction(node)
-        self._target = (ShardedTarget if sharded else Target)(sender.client, name, self._wait_for_cluster, aliases)
+        homes, used = rank_databases(sender.client, list_definitions(to), _target_databases(remote, databases))
+        if state_database is not None:
+            homes.insert(0, state_database)
+        target_type = ShardedTarget if sharded else Target
+        self._target = target_type(sender.client, name, self._wait_for_cluster, aliases, homes)
+        home = self._target.metadata_db
+        if state_database not in (None, home):
+            raise RaftKVError(
+                f"database {state_database} is eventual, or an earlier import of this Redis has its state in database "
+                f"{home}; pass --state-database {home}"
+            )
+        if state_database is None and home in used:
+            _warn(f"the import keeps its keys raftkv:import:* in database {home}, which is in use; do not remove them")
         self._union = MirrorUnion()
         self._unwritten: set[Mirror] = set()
         """The in-memory copies of Redis shards that were reloaded by a full sync or dropped, and whose changes are not
@@ -124,14 +150,18 @@ class Follower:
             signal.setitimer(signal.ITIMER_REAL, 0)
             for shard in self._shards:
                 shard.disconnect()
+        skipped = Counts.skipped_in(shard.counts for shard in self._shards).skipped_report()
         if not complete:
             text = "the cluster may be MISSING CHANGES from Redis. Do not switch over; run the same command again"
+        elif quiet and skipped:
+            text = (
+                f"the cluster has {self._union.size:,} keys of Redis; switch over if you can do without the following"
+            )
         elif quiet:
             masters = "" if self._view is None else f" Cluster ({len(self._shards)} masters)"
             text = f"the cluster has all {self._union.size:,} keys of Redis{masters}; switch over now"
         else:
             text = "the cluster had caught up with Redis a moment ago, but Redis may still be receiving writes"
-        skipped = Counts.skipped_in(shard.counts for shard in self._shards).skipped_report()
         text = "\n".join([text, *format_skipped(skipped)])
         self._show("ended", text, complete=complete, safe=quiet, skipped=skipped, **self._figures())
         return 0 if complete else EXIT_BEHIND
@@ -219,11 +249,9 @@ class Follower:
         """
         for shard in self._shards:
             if "min_slaves_good_slaves" in shard.info:
-                print(
-                    f"raftkv import: warning: Redis at {shard.remote.name} counts this import as a replica for "
-                    "min-replicas-to-write; raise that setting by one while it runs",
-                    file=sys.stderr,
-                    flush=True,
+                _warn(
+                    f"Redis at {shard.remote.name} counts this import as a replica for "
+                    "min-replicas-to-write; raise that setting by one while it runs"
                 )
 
     def _write_copies(self) -> None:

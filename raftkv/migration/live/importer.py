@@ -59,8 +59,8 @@ class Counts:
     expired: int = 0
     """Number of keys that had already expired and were not sent."""
     skipped: Counter[str] = field(default_factory=Counter)
-    names: dict[str, list[str]] = field(default_factory=dict)
-    """The first few names of skipped items, by kind."""
+    names: dict[str, dict[str, None]] = field(default_factory=dict)
+    """The distinct names of skipped items, by kind."""
     truncated: list[str] = field(default_factory=list)
     _key_expired: bool = False
     """Whether the key being read had already expired when reading began. A large value is read as several events."""
@@ -74,7 +74,7 @@ class Counts:
         for part in parts:
             total.skipped += part.skipped
             for kind, names in part.names.items():
-                total.names[kind] = [*total.names.get(kind, []), *names][:NAMES_SHOWN]
+                total.names.setdefault(kind, {}).update(names)
         return total
 
     def record(self, event: Piece | Library | Skipped | Truncated, now_ms: int) -> bool:
@@ -93,9 +93,7 @@ class Counts:
             return True
         if isinstance(event, Skipped):
             self.skipped[event.kind] += 1
-            shown = self.names.setdefault(event.kind, [])
-            if len(shown) < NAMES_SHOWN:
-                shown.append(event.name)
+            self.names.setdefault(event.kind, {})[event.name] = None
         else:
             self.truncated.append(
                 f"{event.name} ends in the middle of a write; the data after offset {event.offset} was skipped"
@@ -104,7 +102,7 @@ class Counts:
 
     def skipped_report(self) -> dict[str, Any]:
         """Return the counts and names of skipped items, for the report."""
-        return {kind: {"count": count, "names": self.names[kind]} for kind, count in self.skipped.items()}
+        return {kind: {"count": count, "names": [*self.names[kind]]} for kind, count in self.skipped.items()}
 
 
 class Sender:
@@ -259,16 +257,15 @@ def _results(source: ImportSource, counts: Counts, now_ms: int) -> Iterator[Piec
     """Yield the data to import: the keys as they are read or, for an AOF, the keys left after replaying it."""
     loaded: AofLoader | None = None
     for event in _with_progress(source, "reading" if source.has_commands else "sending"):
-        if not isinstance(event, Piece | AofCommands | Library):
-            yield event
-        elif source.has_commands or isinstance(event, AofCommands):
+        if source.has_commands and not isinstance(event, Truncated):
             loaded = loaded or AofLoader(now_ms)
             loaded.apply(event)
             counts.commands += len(event.commands) if isinstance(event, AofCommands) else 0
-        else:
+        if isinstance(event, Skipped | Truncated) or (isinstance(event, Piece | Library) and not source.has_commands):
             yield event
     if loaded is not None:
         counts.failed = loaded.failed
+        yield from loaded.failures
         yield from loaded.functions()
         yield from filter(None, map(source.map_database, loaded.content()))
 
@@ -318,11 +315,12 @@ def _report(source: ImportSource, counts: Counts, sent: int, seconds: float) -> 
     }
 
 
-def format_skipped(skipped: dict[str, Any]) -> Iterator[str]:
+def format_skipped(skipped: dict[str, Any], label: str = "LEFT OUT", limit: int | None = NAMES_SHOWN) -> Iterator[str]:
     """Format the result of :meth:`Counts.skipped_report` as lines of text."""
     for kind, item in skipped.items():
-        more = ", ..." if item["count"] > len(item["names"]) else ""
-        yield f"LEFT OUT {item['count']:,} x {kind}: {', '.join(item['names'])}{more}"
+        shown = item["names"][:limit]
+        more = ", ... (--json lists all)" if len(item["names"]) > len(shown) else ""
+        yield f"{label} {item['count']:,} x {kind}: {', '.join(shown)}{more}"
 
 
 def lines(report: dict[str, Any]) -> list[str]:

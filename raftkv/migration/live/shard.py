@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 
-from raftkv.commands.args import printable_arg
 from raftkv.errors import RaftKVError
 from raftkv.migration.live.importer import Counts
 from raftkv.migration.live.lag import Lag
@@ -19,7 +18,7 @@ from raftkv.migration.live.redis_cluster import Node, View, read_view
 from raftkv.migration.live.remote import LinkError, Remote, fetch_info
 from raftkv.migration.live.sentinel import FailoverWatch
 from raftkv.migration.mirror import Mirror, MirrorBatch
-from raftkv.store.rdb.reader import RdbReader, Skipped, Source, UnsupportedError
+from raftkv.store.rdb.reader import RdbReader, Skipped, Source
 from raftkv.util.clock import SystemClock
 
 
@@ -88,8 +87,7 @@ class Shard:
             for event in reader:
                 if isinstance(event, Skipped):
                     self.counts.record(event, 0)
-                else:
-                    self.mirror.load(event)
+                self.mirror.load(event)
         # A Redis replica forwards its master's stream, in which a database is already selected.
         self._stream = Stream(replace(link.position, database=max(0, int(reader.aux_fields.get("repl-stream-db", 0)))))
 
@@ -156,14 +154,7 @@ class Shard:
         data = self.link.take(wait_s) if self.link is not None else b""
         now_ms = self._now_ms()
         for database, argv in self._stream.feed(data):
-            try:
-                unsupported = self.mirror.run(database, argv, now_ms, batch)
-            except UnsupportedError:
-                if not self._skip_unsupported:
-                    raise
-                unsupported = [Skipped(printable_arg(argv[0]), printable_arg(b"".join(argv[1:2])))]
-                batch.writes += 1
-            for skipped in unsupported:
+            for skipped in self.mirror.run(database, argv, now_ms, batch, skip_unsupported=self._skip_unsupported):
                 if not self._skip_unsupported:
                     raise skipped.as_error(f"Redis at {self.remote.name}")
                 self.counts.record(skipped, 0)

@@ -27,6 +27,7 @@ from raftkv.client.policy import Request, RequestKind
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.migration.live.state_database import KEY_PREFIX
 from raftkv.migration.mirror import LIBRARIES, KeyRef, MirrorBatch, MirrorUnion, Step
 from raftkv.protocol.decoder import ResponseError
 from raftkv.store.keyspace import DATABASES
@@ -81,6 +82,9 @@ class Target:
     ``on_wait`` is called, on any thread, with the reason why the cluster is delaying the import. ``name`` identifies
     the source Redis, and ``aliases`` are other names for the same Redis. If an earlier import was recorded under an
     alias, this import continues under that alias.
+
+    ``homes`` are the databases that may hold the import's own keys, the most suitable first. The keys of an earlier
+    import stay where they are, because it may still be running and must be fenced off.
     """
 
     def __init__(
@@ -89,19 +93,20 @@ class Target:
         name: str,
         on_wait: Callable[[str], None],
         aliases: Sequence[str] = (),
+        homes: Sequence[int] = range(DATABASES - 1, -1, -1),
     ) -> None:
         self._eventual = {number for number in range(DATABASES) if _is_eventual(client_of(number))}
-        self.metadata_db = max(set(range(DATABASES)) - self._eventual, default=0)
-        """The database that holds the import's own keys: its fencing token and the set of imported keys.
-
-        It is the highest-numbered linearizable database, which is the least likely to be in use.
-        """
+        manifests = [KEY_PREFIX + item.encode() for item in (*aliases, name)]
+        homes = [number for number in homes if number not in self._eventual] or [0]
+        earlier = (
+            (number, manifest)
+            for number in homes
+            for manifest in manifests
+            if client_of(number).execute("EXISTS", manifest, self._owner_of(manifest))
+        )
+        self.metadata_db, self.manifest = next(earlier, (homes[0], manifests[-1]))
         self._client = client_of(self.metadata_db)
         self._on_wait = on_wait
-        default, *others = (f"raftkv:import:{item}".encode() for item in (name, *aliases))
-        self.manifest = next(
-            (other for other in others if self._client.execute("EXISTS", other, self._owner_of(other))), default
-        )
         self._owner, self._token = self._owner_of(self.manifest), secrets.token_hex(16).encode()
         self._timestamp_ms = 0
         self.committed_at = 0.0

@@ -12,8 +12,8 @@ Unsupported data (such as most modules) either raises an error or is skipped and
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Protocol
 
 import anycrc
@@ -73,6 +73,10 @@ class Skipped:
     name: str
     advice: str = field(default="", compare=False)
     """An extra sentence for the error message."""
+    database: int | None = field(default=None, compare=False)
+    key: bytes | None = field(default=None, compare=False)
+    """The key, if its whole value is left out."""
+    expire_at_ms: int | None = field(default=None, compare=False)
 
     def as_error(self, where: str) -> UnsupportedError:
         """Return the error to raise when skipping was not requested."""
@@ -345,6 +349,7 @@ class RdbReader:
             code = self.take(1)[0]
         key = self.string() if key is None else key
         expire_at_ms, self._expire_at_ms = self._expire_at_ms, None
+        has_value = True
         name = self._name = key.decode(errors="backslashreplace")
         if annotated:
             self.report_unsupported("key metadata of a module")
@@ -353,12 +358,12 @@ class RdbReader:
             yield Piece(self._database, key, STRING, [self.string()], expire_at_ms)
         elif code in RDB_ENCODINGS or (code == MODULE and self._peek_module() in MODULE_ENCODINGS):
             value_type, elements = self.value(code)
-            yield from self._in_pieces(Piece(self._database, key, value_type, [], expire_at_ms), elements)
+            has_value = yield from self._in_pieces(Piece(self._database, key, value_type, [], expire_at_ms), elements)
         elif code in (newer := VALKEY_IMPORT_ENCODINGS if valkey else REDIS_IMPORT_ENCODINGS):
             value_type, read = newer[code]
             yield from self._in_pieces(Piece(self._database, key, value_type, [], expire_at_ms), read(self))
         elif code == MODULE:
-            yield self._module_value(self.length())
+            self._skipped["module"], has_value = self._module_value(self.length()), False
             self.skip_module_fields()
         elif code == _OLD_MODULE:
             raise self.source.error_here(
@@ -367,10 +372,12 @@ class RdbReader:
             )
         elif code == _REDIS_ARRAY and not valkey:
             self._skip_array()
+            has_value = False
         else:
             raise self.source.error_here(f"key {name} is of unknown type {code}")
         while self._skipped:
-            yield self._skipped.popitem()[1]
+            _, item = self._skipped.popitem()
+            yield item if has_value else replace(item, database=self._database, key=key, expire_at_ms=expire_at_ms)
 
     def _module_value(self, module: int) -> Skipped:
         name = f"{self._name}, of {module_name(module)}"
@@ -380,12 +387,12 @@ class RdbReader:
                 return self._unsupported("module", name, value_type.module_advice)
         return self._unsupported("module", name)
 
-    def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Iterator[Piece | Skipped]:
+    def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Generator[Piece | Skipped, None, bool]:
         """Split the elements of one key into batches of bounded size. For each batch, yield a copy of the template
         ``whole`` with its ``elements`` set to the batch.
 
         One element is read ahead, so that the final batch can be marked as last. An empty container yields
-        :class:`Skipped`.
+        :class:`Skipped`. Return whether there were elements.
         """
         held: list[Any] = []
         size, first = 0, True
@@ -399,6 +406,7 @@ class RdbReader:
             yield whole._replace(elements=held, first=first)
         else:  # an old Redis bug wrote empty containers, and Redis skips them too
             yield Skipped(f"empty {whole.kind}", whole.key.decode(errors="backslashreplace"))
+        return bool(held)
 
     def value(self, code: int, *, newer: bool = False) -> tuple[ValueType[Any], Iterator[Any]]:
         """Read a value of RDB type ``code``. Return its type and its elements.

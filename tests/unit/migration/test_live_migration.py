@@ -37,7 +37,7 @@ class Unreliable(Target):
     """A target backed by a local keyspace. ``fate`` selects the fault that the next transaction suffers."""
 
     def __init__(self):
-        client = Mock(execute=Mock(side_effect=[ResponseError("ERR no database is eventual")] * 16 + [b"maxmemory:0"]))
+        client = Mock(execute=Mock(side_effect=[ResponseError("ERR no database is eventual")] * 16 + [0] * 16))
         super().__init__(lambda _: client, "redis", lambda _: None)
         self.keyspace, self.fate = Keyspace(), ""
         self.keyspace.now_ms = 1000
