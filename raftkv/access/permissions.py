@@ -84,6 +84,10 @@ class Rights:
             return True
         return any(checker.arguments(command) != set() for checker in self._checkers)
 
+    def may_read(self, key: bytes) -> bool:
+        """Return whether any of the user's key patterns grants read access to ``key``."""
+        return any(checker.has_key(key, READ) for checker in self._checkers)
+
     def may_subscribe(self, channel: bytes, *, pattern: bool) -> bool:
         """Return whether the user may stay subscribed to a channel or pattern."""
         return any(checker.has_channel(channel, pattern=pattern) for checker in self._checkers)
@@ -125,7 +129,7 @@ class _SelectorChecker:
         if arguments is not None and (len(argv) < 2 or argv[1].lower() not in arguments):
             return Refusal("command", command.wire_name.encode())
         for key, needed in _keys(command, argv):
-            if not any(uses & needed == needed and matches(key) for matches, uses in self._keys):
+            if not self.has_key(key, needed):
                 return Refusal("key", key)
         for prefix, needed in _prefixes(command, argv):
             if not prefix.startswith(self.prefixes(needed)):
@@ -165,6 +169,10 @@ class _SelectorChecker:
         """
         fitting = (pattern for pattern, uses in self._selector.keys if uses & needed == needed)
         return tuple(pattern[:-1] for pattern in fitting if _is_prefix(pattern))
+
+    def has_key(self, key: bytes, needed: int) -> bool:
+        """Return whether the selector grants the ``needed`` access to ``key``."""
+        return any(uses & needed == needed and matches(key) for matches, uses in self._keys)
 
     def has_channel(self, channel: bytes, *, pattern: bool) -> bool:
         """Return whether the selector allows the channel. If ``pattern`` is set, ``channel`` is a PSUBSCRIBE pattern,

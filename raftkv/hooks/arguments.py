@@ -6,11 +6,23 @@ sees ``MSET key value`` however many keys the client has sent, and need not sear
 
 from __future__ import annotations
 
+import re
+from itertools import pairwise
+from typing import Final
+
+from raftkv.access.scripts import RestrictedCaller
+from raftkv.commands.args import parse_int
 from raftkv.commands.key_specs import key_flags_for_call
 from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.commands.streams.args import parse_trim
+from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
+from raftkv.hooks.hook import Hook
 from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import DATABASES
+from raftkv.versions import V10
+
+_MSETEX_OPTIONS: Final = re.compile(rb"((NX|XX|KEEPTTL|[EP]X(AT)? [0-9]+) ){0,2}", re.IGNORECASE)
 
 
 def key_modes(command: Command, argv: Argv) -> list[tuple[bytes, str]]:
@@ -25,6 +37,38 @@ def key_spans(command: Command, argv: Argv) -> list[tuple[bytes, slice]] | None:
     if (first, last) != (1, -1) or command.key_finder is not None or len(command.key_flags) > 1:
         return None
     return [(argv[at], slice(at, at + step)) for at in range(1, len(argv), step)]
+
+
+def destination(command: Command, argv: Argv) -> KeyRef | None:
+    """Return the key that MOVE or COPY ... DB writes, with its database. Return None for any other call."""
+    if not command.cross_database(argv):
+        return None
+    numbers = [argv[2], *(number for word, number in pairwise(argv[3:]) if word.upper() == b"DB")]
+    try:
+        return parse_int(numbers[-1], low=0, high=DATABASES - 1), command.keys_of(argv)[-1]
+    except CommandError:
+        return None  # the command will fail by itself
+
+
+def visible_to(ctx: Context, hook: Hook, key: bytes, command: Command, args: Argv) -> Argv:
+    """Return as much of a command as the creator of ``hook`` may see, which is ``args`` itself if that is all.
+
+    If the command names a key that the creator may not read, any argument may be data of that key. So all but the
+    readable keys become empty strings, unless the command can be narrowed to ``key``.
+    """
+    if hook.rules is None or ctx.version < V10:
+        return args
+    keys = command.keys_of(args)
+    readable = {*filter(RestrictedCaller.of(hook.rules).rights.may_read, keys)}
+    if readable.issuperset(keys):
+        return args
+    if command.name == "MSETEX":
+        end = 2 + 2 * len(keys)
+        values = dict(zip(keys, args[3:end:2], strict=False))
+        # After a wrong count, further keys and values would stand in place of the options.
+        options = args[end:] if _MSETEX_OPTIONS.fullmatch(b" ".join([*args[end:], b""])) else []
+        return [args[0], b"1", key, values.get(key, b""), *options]
+    return [args[0], *(word if word in readable else b"" for word in args[1:])]
 
 
 def as_executed(ctx: Context, command: Command, argv: Argv, reply: Reply) -> Argv:

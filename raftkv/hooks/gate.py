@@ -1,11 +1,12 @@
 """Runs a write command together with its hooks. This is the keyspace's write gate while any hook exists.
 
 1. BEFORE hooks see the arguments, for each key that the command names and may change. They can replace or refuse them.
+   For a key that it reaches otherwise, as a merge or MOVE does, they can only refuse.
 2. If the command can change a key with CHECK hooks, it first runs on copies (:mod:`.dry_run`), and the hooks see the
    result. A command that declares ``checks_writes`` submits its results itself.
 3. The command runs, and the key filter reports which keys it really changed.
 4. AFTER hooks run for those keys. Their writes pass through all four steps, but the AFTER hooks that they set off wait
-   in a queue until the running one has ended.
+   in a queue until the running one has ended. A hook ON XADD also gets entries that arrive otherwise (:mod:`.streams`).
 
 A transaction first passes through steps 1 and 2 as a whole (:mod:`.transactions`).
 
@@ -16,8 +17,8 @@ Only CHECK hooks uphold an invariant: the arguments that a BEFORE hook sees do n
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -26,19 +27,26 @@ from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.commands.traits import KeyRef
 from raftkv.commands.write_sets import KeyWrite
 from raftkv.errors import CommandError
-from raftkv.hooks.arguments import as_executed, key_modes, key_spans
+from raftkv.hooks.arguments import as_executed, destination, key_modes, key_spans
 from raftkv.hooks.checks import violation, why_unchecked
-from raftkv.hooks.dry_run import KEYSPACE_STEPS, Copies, Outcome, dry_run, outcome_of
+from raftkv.hooks.dry_run import KEYSPACE_STEPS, Copies, Outcome, dry_run, footprint, outcome_of
 from raftkv.hooks.failures import FailureLog
 from raftkv.hooks.hook import AFTER, BEFORE, CHECK, LUA, Hook, HookIndex, RejectedError
 from raftkv.hooks.limits import CALL_STEPS_MAX, CHAIN_STEPS_MAX, DEPTH_MAX, Budget
 from raftkv.hooks.lua import LuaCalls, ReadCallback
+from raftkv.hooks.streams import Arrivals, stream_at
 from raftkv.hooks.transactions import Trial
 from raftkv.protocol.replies import Reply
 from raftkv.store.library import Library
+from raftkv.store.stream import Stream
+from raftkv.versions import V10
 
 _BUILT_IN_STEPS: Final = 200
 _QUEUE_STEPS: Final = 500
+_UNDECIDED: Final = (
+    "its verdict cannot be known before the first write, because of HISTORY.REVERT or a BEFORE hook that lists keys or "
+    "reads history; make that write in a call of its own"
+)
 
 
 class _Reaction(NamedTuple):
@@ -50,6 +58,23 @@ class _Reaction(NamedTuple):
     args: Argv
     causes: tuple[Hook, ...]
     """The hooks whose writes led to this call, in order. Empty if a client's write set it off."""
+
+
+class _Write(NamedTuple):
+    """A command whose handler is running."""
+
+    command: Command
+    argv: Argv
+    changed: dict[KeyRef, None]
+    replaced: dict[KeyRef, Stream]
+    """The former streams at the keys that have hooks ON XADD and get a whole new value."""
+
+
+def _has_keys(ctx: Context, command: Command) -> bool:
+    """Return whether a write names its keys or submits them. The others, like FLUSHDB, delete whole databases."""
+    if command.keys[0] or command.key_finder:
+        return True
+    return command.checks_writes and (ctx.version >= V10 or command.name != "FT.DROPINDEX")
 
 
 def _expired_keys(ctx: Context, command: Command, argv: Argv) -> list[bytes]:
@@ -67,10 +92,13 @@ class HookGate:
         self._before = self._checks = self._after = HookIndex()
         self._refusable: tuple[bytes, ...] = ()
         """The prefixes of the keys with BEFORE or CHECK hooks, in any database."""
+        self._has_stream_hooks = False
         self._budget = Budget()
         """That of the client's command, which the commands of its AFTER hooks share."""
-        self._changed: dict[KeyRef, None] | None = None
-        """The keys that the running handler has changed. None outside handlers, as during expiry and eviction."""
+        self._current: _Write | None = None
+        """None outside handlers, as during expiry and eviction."""
+        self._postponed: list[_Reaction] | None = None
+        """The calls that wait for the end of the running transaction, if it is all or nothing."""
         self._running: tuple[Hook, ...] = ()
         """The causes of the running AFTER hook, and then that hook. Empty if none is running."""
         self._queue: deque[_Reaction] = deque()
@@ -84,17 +112,17 @@ class HookGate:
             HookIndex(row for row in hooks if row[1].phase == phase) for phase in (BEFORE, CHECK, AFTER)
         )
         self._refusable = tuple({literal_prefix(hook.pattern): None for _, hook in hooks if hook.phase != AFTER})
+        self._has_stream_hooks = any(hook.phase == AFTER and "XADD" in hook.commands for _, hook in hooks)
         self._lua.forget_programs()
 
     def key_changed(self, database: int, key: bytes) -> None:
         """Handle a report of the key filter."""
-        if self._changed is not None:
-            self._changed[database, key] = None
+        if self._current is not None:
+            self._current.changed[database, key] = None
 
     def run(self, ctx: Context, argv: Argv) -> Reply:
         command = lookup(argv)
-        # The commands of a script come here one by one. Other writes without keys can only delete, like FLUSHDB.
-        if "write" not in command.flags or not (command.keys[0] or command.key_finder or command.checks_writes):
+        if "write" not in command.flags or not _has_keys(ctx, command):  # a script's commands come here one by one
             return command.function(ctx, argv)
         if self._running:
             return self._write(ctx, command, argv)
@@ -107,7 +135,7 @@ class HookGate:
     def _write(self, ctx: Context, command: Command, sent: Argv) -> Reply:
         argv = sent
         is_undo = ctx.is_undo and not self._running
-        if ctx.db_index in self._before.prefixes and not is_undo:  # or it would transform twice
+        if self._before.prefixes and not is_undo:  # or it would transform twice
             argv = self._transform(ctx, command, sent)
         if self._checks.prefixes and not command.checks_writes and command.removes is None:
             if is_undo:
@@ -116,19 +144,28 @@ class HookGate:
                 self._check_command(ctx, command, argv)
         expired = _expired_keys(ctx, command, argv) if ctx.db_index in self._after.prefixes else ()
         changed: dict[KeyRef, None] = {}
-        self._changed = changed
+        write = _Write(command, argv, changed, {})
+        if self._has_stream_hooks and not command.checks_writes:
+            named = [(ctx.db_index, key) for key, mode in key_modes(command, argv) if mode == "OW"]
+            self._note_replaced(ctx, write, [target] if (target := destination(command, argv)) else named)
+        self._current = write
         try:
             reply = command.function(ctx, argv)
         finally:
-            self._changed = None
+            self._current = None
         for key in expired:
             if key not in ctx.db:  # removing it changed nothing that a client could see
                 changed.pop((ctx.db_index, key), None)
         reactions = [*self._reactions_to(ctx, command, argv, reply, changed)] if changed else []
+        if write.replaced:
+            reactions += self._reactions_to_entries(ctx, write)
         if self._running:
             self._budget.spent += _QUEUE_STEPS * len(reactions)  # which bounds the queue
             self._has_loop |= any(reaction.hook in self._running for reaction in reactions)
             self._queue += reactions
+            reactions = []
+        elif self._postponed is not None:
+            self._postponed += reactions
             reactions = []
         if reactions or argv is not sent:  # observers must be told of the command that really ran
             assert ctx.follow_ups is not None
@@ -136,30 +173,71 @@ class HookGate:
         return reply
 
     # ------------------------------------------------------------ transactions
-    def check_transaction(self, ctx: Context, commands: Sequence[Argv]) -> None:
-        if not any(word.startswith(self._refusable) for argv in commands for word in argv[1:]):
+    def check_transaction(self, ctx: Context, commands: Sequence[Argv], *, all_or_nothing: bool) -> None:
+        if not any(self._may_refuse(ctx, argv) for argv in commands):
             return
         self._budget.spent = 0
-        with closing(Copies(ctx, self._checks, self._budget)) as copies:
-            self._run_trial(Trial(ctx, commands, self._checks, copies))
+        for is_full in (False, True):
+            with closing(Copies(ctx, self._checks, self._budget)) as copies:
+                trial = Trial(ctx, commands, self._checks, copies, is_full=is_full)
+                passed = self._run_trial(trial)
+            if not trial.needs_full or ctx.version < V10:
+                break
+        for argv in commands[passed:] if all_or_nothing else ():
+            command = lookup(argv)
+            for key_ref, mode in footprint(ctx, command, argv):
+                for hook in (*self._before.find(*key_ref), *self._checks.find(*key_ref)):
+                    if mode != "RO" and hook.runs_on(command):
+                        raise RejectedError(hook, key_ref[1], _UNDECIDED)
 
-    def _run_trial(self, trial: Trial) -> None:
+    def _may_refuse(self, ctx: Context, argv: Argv) -> bool:
+        """Return False if no hook can refuse the command. A time series also writes to its compactions."""
+        if any(word.startswith(self._refusable) for word in argv[1:]):
+            return True
+        return bool(self._checks.prefixes) and ctx.version >= V10 and argv[0][:3].upper() == b"TS."
+
+    def _run_trial(self, trial: Trial) -> int:
+        """Return the number of steps that are known not to be refused. Raises CommandError if one is."""
         inner = trial.copies.ctx
         for at, (inner.db_index, command, sent, _) in enumerate(trial.steps):
             try:
                 argv = self._transform(inner, command, sent, trial.before_read)
-                if trial.is_undecided:
-                    return
-                if trial.run(at, argv):
+                if not trial.is_undecided and trial.run(at, argv):
                     self._check(inner, trial.copies.outcome)
             except CommandError as error:
-                if trial.is_undecided:
-                    return
-                if error.code == RejectedError.code:
+                if error.code == RejectedError.code and not trial.is_undecided:
                     raise
+            if trial.is_undecided:
+                return at
+        return len(trial.steps)
+
+    @contextmanager
+    def postponing(self, ctx: Context) -> Iterator[Callable[[], None]]:
+        reactions: list[_Reaction] = []
+        self._postponed = reactions
+        try:
+            yield partial(self._react, ctx, reactions)
+        finally:
+            self._postponed, self._budget.spent = None, 0
 
     # ------------------------------------------------------------ BEFORE
     def _transform(self, ctx: Context, command: Command, sent: Argv, on_read: ReadCallback | None = None) -> Argv:
+        argv = self._rewrite(ctx, command, sent, on_read)
+        if (target := destination(command, argv)) is not None and target[0] != ctx.db_index:
+            self._ask_before(ctx, command, argv, target, on_read)
+        return argv
+
+    def _ask_before(
+        self, ctx: Context, command: Command, argv: Argv, key_ref: KeyRef, on_read: ReadCallback | None = None
+    ) -> None:
+        """Let the hooks of a key that is not among the command's keys in the selected database refuse it."""
+        database, key = key_ref
+        for hook in self._before.find(database, key) if ctx.version >= V10 else ():
+            if hook.runs_on(command):
+                args = [argv[0].upper(), *argv[1:]]
+                self._lua.before(ctx, hook, key, command, args, self._budget, on_read=on_read, database=database)
+
+    def _rewrite(self, ctx: Context, command: Command, sent: Argv, on_read: ReadCallback | None) -> Argv:
         if not any(self._before.find(ctx.db_index, key) for key in command.keys_of(sent)):
             return sent
         argv = [sent[0].upper(), *sent[1:]]
@@ -181,16 +259,24 @@ class HookGate:
 
     # ------------------------------------------------------------ CHECK
     def check_writes(self, ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
+        if (write := self._current) is not None:
+            if not write.command.keys_of(write.argv):
+                for key, _, _ in writes:
+                    self._ask_before(ctx, write.command, write.argv, (db_index, key))
+            if write.command.group != "history":  # a revert brings back only entries that the stream has had
+                self._note_replaced(ctx, write, [(db_index, key) for key, value, _ in writes if type(value) is Stream])
         if db_index in self._checks.prefixes:
             self._check(ctx, outcome_of(ctx, db_index, writes, self._checks))
 
     def steps_of(self, ctx: Context, db_index: int, write: KeyWrite) -> int:
-        steps = CALL_STEPS_MAX * len(self._after.find(db_index, write.key))
+        entries = len(write.value) if type(write.value) is Stream else 0
+        after = sum(1 + entries * ("XADD" in hook.commands) for hook in self._after.find(db_index, write.key))
+        steps = CALL_STEPS_MAX * (len(self._before.find(db_index, write.key)) + after)
         if self._checks.find(db_index, write.key):
             budget, self._budget = self._budget, Budget()
             try:
                 with suppress(CommandError):  # the write itself will report it
-                    self.check_writes(ctx, db_index, [write])
+                    self._check(ctx, outcome_of(ctx, db_index, [write], self._checks))
                 steps += KEYSPACE_STEPS + 2 * self._budget.spent  # this run of the checks, and the real one
             finally:
                 self._budget = budget
@@ -238,6 +324,28 @@ class HookGate:
         spans = dict(key_spans(command, args) or ())  # if a key is repeated, the last write counts
         for hook, database, key in due:
             yield _Reaction(hook, database, key, [args[0], *args[spans[key]]] if key in spans else args, self._running)
+
+    def _stream_hooks(self, command: Command, key_ref: KeyRef) -> list[Hook]:
+        """Return the hooks ON XADD that are not told of ``command`` itself."""
+        return [hook for hook in self._after.find(*key_ref) if "XADD" in hook.commands and not hook.runs_on(command)]
+
+    def _note_replaced(self, ctx: Context, write: _Write, key_refs: Iterable[KeyRef]) -> None:
+        for database, key in key_refs if ctx.version >= V10 else ():
+            if self._stream_hooks(write.command, (database, key)):
+                write.replaced[database, key] = stream_at(ctx.keyspace.databases[database], key)
+
+    def _reactions_to_entries(self, ctx: Context, write: _Write) -> Iterator[_Reaction]:
+        arrivals = Arrivals(self._budget)
+        sources = [key for key, mode in key_modes(write.command, write.argv) if mode != "OW"]
+        for (database, key), old in write.replaced.items():
+            for hook in self._stream_hooks(write.command, (database, key)) if (database, key) in write.changed else ():
+                if database == ctx.db_index and any(map(hook.matches, sources)):
+                    continue  # it has seen the entries under their former key
+                try:
+                    for args in arrivals.as_commands(key, old, stream_at(ctx.keyspace.databases[database], key)):
+                        yield _Reaction(hook, database, key, args, self._running)
+                except CommandError as error:
+                    self._failures.add(ctx, database, hook, key, write.argv, error)
 
     def _react(self, ctx: Context, reactions: Sequence[_Reaction]) -> None:
         for first in reactions:

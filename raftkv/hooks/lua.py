@@ -12,20 +12,21 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from raftkv.access.scripts import RestrictedCaller
-from raftkv.commands.registry import Argv, Caller, Command, Context
+from raftkv.commands.registry import Argv, Caller, Command, Context, lookup
 from raftkv.commands.scripts.runtime import ScriptRuntime
 from raftkv.errors import CommandError
-from raftkv.hooks.arguments import rewritten
+from raftkv.hooks.arguments import rewritten, visible_to
 from raftkv.hooks.hook import Hook, RejectedError
 from raftkv.hooks.limits import CALL_STEPS_MAX, Budget
 from raftkv.protocol.replies import Reply
 from raftkv.scripting import Engine, Program, parse_library_shebang
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import Library
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 
 _START_STEPS: Final = 1500
 _ARG_STEPS: Final = 10
+_RIGHTS_STEPS: Final = 30
 _BYTES_PER_STEP: Final = 16
 _REASON_CHARACTERS_MAX: Final = 512
 
@@ -101,15 +102,21 @@ class LuaCalls:
         budget: Budget,
         *,
         on_read: ReadCallback | None,
+        database: int | None = None,
     ) -> Argv:
-        """Return the command that is to run in place of ``args``. Raises CommandError to refuse it."""
+        """Return the command that is to run in place of ``args``. Raises CommandError to refuse it.
+
+        ``database`` is given for a key whose value does not come from the arguments, so that the hook can only refuse.
+        """
         caller = _creator(hook) if on_read is None else _ObservedReader(on_read, _creator(hook))
-        inner = _reading_context(ctx, ctx.keyspace, ctx.db_index, caller)
-        result = self._call(inner, hook, key, args, budget, reads=True)
-        if result is None:
-            return args
+        inner = _reading_context(ctx, ctx.keyspace, ctx.db_index if database is None else database, caller)
+        result, shown = self._call_with_command(inner, hook, key, command, args, budget, reads=True)
         if isinstance(result, CommandError):
             raise RejectedError(hook, key, _reason(result))
+        if result is None or database is not None or (shown is not args and result == shown):
+            return args
+        if shown is not args:
+            raise RejectedError(hook, key, "the user who added the hook may not change a command for others' keys")
         try:
             argv = rewritten(command, args, result)
         except CommandError as error:
@@ -137,11 +144,20 @@ class LuaCalls:
         # As for a script that has begun to write, full memory does not stop the second half of an atomic change.
         ctx.db_index, ctx.caller, ctx.version, ctx.out_of_memory = database, _creator(hook), _version_for(ctx), False
         try:
-            result = self._call(ctx, hook, key, args, budget, reads=False)
+            result, _ = self._call_with_command(ctx, hook, key, lookup(args), args, budget, reads=False)
         finally:
             ctx.db_index, ctx.caller, ctx.version, ctx.in_script, ctx.out_of_memory, ctx.examined = saved
         if isinstance(result, CommandError):
             raise result
+
+    def _call_with_command(
+        self, ctx: Context, hook: Hook, key: bytes, command: Command, args: Argv, budget: Budget, *, reads: bool
+    ) -> tuple[Reply, Argv]:
+        """Call a function with what its creator may see of a command. Return the result, and what it saw."""
+        if hook.rules is not None and ctx.version >= V10:
+            budget.admit(_RIGHTS_STEPS * len(args))
+        shown = visible_to(ctx, hook, key, command, args)
+        return self._call(ctx, hook, key, shown, budget, reads=reads), shown
 
     def _call(self, ctx: Context, hook: Hook, key: bytes, args: Argv, budget: Budget, *, reads: bool) -> Reply:
         """Return the function's result or error. Raises CommandError if ``budget`` does not allow the call."""

@@ -3,6 +3,9 @@
 A transaction continues after an error. Without the trial, ``DEL`` followed by a refused ``HSET`` would lose a value.
 The trial only adds refusals: each command still passes through its hooks when it really runs. It leaves out AFTER
 hooks, and ends at the first step whose effect it cannot predict.
+
+A plugin call promises more: no write at all if one is refused. So its AFTER hooks wait for its last write, and it is
+refused if its trial ends before a write that a hook could refuse.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from raftkv.errors import CommandError
 from raftkv.hooks.dry_run import Copies, footprint
 from raftkv.hooks.hook import HookIndex
 from raftkv.store.keyspace import DATABASES
+from raftkv.versions import V10
 
 
 class Step(NamedTuple):
@@ -34,6 +38,11 @@ class Step(NamedTuple):
         return [key_ref for key_ref, mode in self.keys if mode != "RO"]
 
 
+def _reads_unnamed(command: Command, argv: Argv) -> bool:
+    """Return whether a call needs more than the present values of the keys that it names. Copies have no past."""
+    return command.reads_any_key(argv) or command.group == "history"
+
+
 def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
     """Yield the writes up to the first that may use keys that it does not name, such as a script."""
     view = ctx.fork(ctx.keyspace)
@@ -43,7 +52,9 @@ def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
             if command.name == "SELECT":
                 view.db_index = parse_int(argv[1], low=0, high=DATABASES - 1)
             elif command.write:
-                if "write" not in command.flags or command.checks_writes or not command.keys_of(argv):
+                if "write" not in command.flags or not command.keys_of(argv):
+                    return
+                if command.checks_writes and (ctx.version < V10 or _reads_unnamed(command, argv)):
                     return
                 yield Step(view.db_index, command, argv, footprint(view, command, argv))
 
@@ -51,14 +62,19 @@ def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
 class Trial:
     """The writes of a transaction, and copies of the keys on which the verdicts of checks depend."""
 
-    def __init__(self, ctx: Context, commands: Sequence[Argv], checks: HookIndex, copies: Copies) -> None:
+    def __init__(
+        self, ctx: Context, commands: Sequence[Argv], checks: HookIndex, copies: Copies, *, is_full: bool
+    ) -> None:
+        """A trial that ``is_full`` runs every step, and not only those that checks depend on."""
         self.steps = [*_steps(ctx, commands)]
         self.is_undecided = False
         """Whether a BEFORE hook has needed data that the trial lacks, so that its result means nothing."""
+        self.needs_full = False
+        """Whether a full trial would have had that data."""
         self._needed: set[int] = set()
         used: set[KeyRef] = set()
         for at, step in reversed([*enumerate(self.steps)]):
-            if any(key_ref in used or checks.find(*key_ref) for key_ref in step.written):
+            if is_full or any(key_ref in used or checks.find(*key_ref) for key_ref in step.written):
                 self._needed.add(at)
                 used.update(key_ref for key_ref, _ in step.keys)
         self._unknown: set[KeyRef] = set()
@@ -78,8 +94,8 @@ class Trial:
         if called.name == "TIME":
             return
         keys = [(ctx.db_index, key) for key in called.keys_of(argv)]
-        reads_more = not keys or called.reads_any_key(argv) or called.group == "history"  # copies have no past
+        reads_more = not keys or _reads_unnamed(called, argv)
         if reads_more or not self._unknown.isdisjoint(keys):
-            self.is_undecided = True
+            self.is_undecided, self.needs_full = True, not reads_more
             raise CommandError("the trial of a transaction cannot answer this command")
         self.copies.add([(key_ref, "RO") for key_ref in keys])

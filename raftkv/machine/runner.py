@@ -215,6 +215,19 @@ class Runner:
         for observer in self.observers:
             observer.begin()  # so that the command's own end reports nothing twice
 
+    def run_postponed(self, context: Context, argv: Argv, script: Callable[[], object]) -> None:
+        """Like :meth:`follow_up`, but after ``argv``, the last command of a transaction, has ended."""
+        saved = self.serve_blocked, self.stepper, self.after_command
+        self.serve_blocked = self.stepper = self.after_command = None
+        try:
+            for observer in self.observers:
+                observer.begin()
+            self.follow_up(context, argv, script)
+            for observer in self.observers:
+                observer.end(context, argv)
+        finally:
+            self.serve_blocked, self.stepper, self.after_command = saved
+
     def _run_all(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         return [*self._run(context, commands)]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Final, Protocol
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
@@ -13,7 +13,12 @@ from raftkv.machine.runner import Runner
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.store.keyspace import Keyspace
-from raftkv.versions import V4
+from raftkv.versions import V4, V10
+
+ALL_OR_NOTHING: Final = b"RAFT.ALLORNOTHING"
+"""Follows the writes of a transaction of which none may run if a hook refuses one, such as a plugin call. It has no
+reply, and clients cannot send it.
+"""
 
 
 class Host(Protocol):
@@ -28,6 +33,9 @@ def run_transaction(host: Host, context: Context, group: Group, commands: Sequen
     """Run ``commands`` atomically, and return their replies. Return a nil array if a key that ``group`` watches has
     changed, or an error if the transaction is refused; no command has run in either case.
     """
+    all_or_nothing = len(commands) > 1 and commands[-1][0] == ALL_OR_NOTHING and context.version >= V10
+    if all_or_nothing:
+        commands = commands[:-1]
     runner = host.runner
     stepper = runner.stepper
     if stepper is not None and (skipped := stepper.admit(commands)) is not None:
@@ -43,11 +51,25 @@ def run_transaction(host: Host, context: Context, group: Group, commands: Sequen
         return aborted
     if group.watches and not all(map(host.watches.unchanged, group.watches)):
         return NIL_ARRAY
-    if host.keyspace.write_gate is not None:
+    if (gate := host.keyspace.write_gate) is not None:
         try:
-            host.keyspace.write_gate.check_transaction(context, commands)
+            gate.check_transaction(context, commands, all_or_nothing=all_or_nothing)
         except CommandError as error:
             return CommandError(f"Transaction discarded because of: {error}", code="EXECABORT")
+    if gate is not None and all_or_nothing:
+        with gate.postponing(context) as react:  # or a reaction could overturn a verdict of the check
+            replies = _run_commands(runner, context, group, commands)
+        runner.run_postponed(context, commands[-1], react)
+    else:
+        replies = _run_commands(runner, context, group, commands)
+    runner.growth.settle(context, commands)
+    if runner.serve_blocked is not None:
+        runner.serve_blocked(context)
+    return replies
+
+
+def _run_commands(runner: Runner, context: Context, group: Group, commands: Sequence[Argv]) -> list[Reply]:
+    stepper = runner.stepper
     replies = runner.run_scalars(context, group.data, commands)
     for argv in commands[len(replies) :]:
         if stepper is not None:
@@ -62,9 +84,6 @@ def run_transaction(host: Host, context: Context, group: Group, commands: Sequen
             replies += runner.run_atomically(context, (argv,))
             if runner.after_command is not None:
                 runner.after_command()
-    runner.growth.settle(context, commands)
-    if runner.serve_blocked is not None:
-        runner.serve_blocked(context)
     return replies
 
 

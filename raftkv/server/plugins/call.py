@@ -21,6 +21,7 @@ from raftkv.errors import BusyError, CommandError, PartialError, RaftKVError, Un
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import RESULT
+from raftkv.machine.transactions import ALL_OR_NOTHING
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import Raw, Reply
@@ -42,6 +43,7 @@ from raftkv.server.reads import Readers
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes import Forwarder
 from raftkv.util.clock import Clock
+from raftkv.versions import V10
 
 
 class ClientPause(Protocol):
@@ -154,7 +156,11 @@ class Attempt:
             return failure or Raw(reply)
         index = self._watched_from
         watches = () if index is None else tuple(WatchedKey(client.db, key, index) for key in [*invocation.keys_read])
-        commands = writes if session is None else [*writes, [RESULT, reply]]
+        commands = [*writes]
+        if len(writes) > 1 and node.machine.cluster_version >= V10:
+            commands.append([ALL_OR_NOTHING])
+        if session is not None:
+            commands.append([RESULT, reply])
         try:
             replies = await propose(
                 node, Group(TXN, client.db, len(commands), encode_commands(commands), watches, session)

@@ -220,6 +220,16 @@ def test_acls_and_schemas_apply(node, db):
     assert db.keys() == []
 
 
+def test_a_call_writes_nothing_if_the_trial_cannot_run_a_hook(node, db):
+    function = "function() redis.call('KEYS', '*') return redis.error_reply('no') end"
+    db.function_load(f"#!lua name=lists\nredis.register_function('lists', {function})")
+    db.hook_add("h", "b", "before", "lists")
+    with pytest.raises(RejectedError):
+        db.plugin_call("t", "both", ["a", "b"])
+    ask(node, "HOOK.DEL", "h")
+    assert db.keys() == []
+
+
 def test_transactions_scripts_and_eventual_databases_refuse_calls(node):
     call = ("PLUGIN.CALL", "t", "echo", 0)
     with node.connect(0) as connection:

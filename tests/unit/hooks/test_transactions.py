@@ -9,6 +9,8 @@ import pytest
 from raftkv.errors import CommandError
 from raftkv.hooks import limits
 from raftkv.machine.batch import TXN
+from raftkv.machine.transactions import ALL_OR_NOTHING
+from raftkv.versions import V9
 from tests.unit.cold_values import spill
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import error_of
@@ -98,3 +100,45 @@ def test_a_transaction_is_discarded_exactly_if_a_pipeline_would_have_a_refusal()
             assert node.read(f"DUMP {key}") == model.read(f"DUMP {key}"), commands
         spill(node.machine.keyspace)
     assert 10 < discarded < 140
+
+
+OVERDRAFT = "if redis.call('GET', keys[1]) - args[3] < 0 then return redis.error_reply('overdrawn') end"
+
+
+def test_before_refuses_a_transaction_for_what_its_earlier_writes_did():
+    node = Node("SET a 50", "HOOK.ADD h a BEFORE f ON DECRBY", f=OVERDRAFT)
+    commands = "DECRBY a 30", "DECRBY a 30", "INCRBY b 60"
+    assert error_of(node.apply(*commands, kind=TXN)).startswith(DISCARDED)
+    assert node.read("MGET a b") == [b"50", None]
+    assert node.apply(*commands, kind=TXN, version=V9)[::2] == [20, 60]
+
+
+@pytest.mark.parametrize(
+    ("setup", "write"),
+    [
+        (["RPUSH l 1", "HOOK.ADD h k CHECK refuse"], "SORT l STORE k"),
+        (["HISTORY.KEEP k", "SET k 1", "DEL k", "HOOK.ADD h k CHECK refuse"], "HISTORY.REVERT INDEX 3 KEY k"),
+        (["HOOK.ADD h k BEFORE f"], "SET k 1"),
+        (
+            [
+                "TS.ADD s 1 1",
+                "TS.CREATE k",
+                "TS.CREATERULE s k AGGREGATION sum 10",
+                "TS.ADD s 2 1",
+                "HOOK.ADD h k CHECK refuse",
+            ],
+            "TS.ADD s 20 1",
+        ),
+    ],
+)
+def test_all_or_nothing_holds_for_writes_that_are_hard_to_try(setup, write):
+    node = Node(*setup, f="redis.call('KEYS', '*') return redis.error_reply('no')")
+    assert error_of(node.apply("SET a 1", write, "SET b 1", [ALL_OR_NOTHING], kind=TXN)).startswith(DISCARDED)
+    assert node.read("EXISTS a b") == 0
+
+
+def test_all_or_nothing_runs_after_hooks_last():
+    hooks = "HOOK.ADD guard a BEFORE f ON DECRBY", "HOOK.ADD fee b AFTER fee"
+    node = Node("SET a 50", *hooks, f=OVERDRAFT, fee="redis.call('DECR', 'a')")
+    assert node.apply("INCRBY b 50", "DECRBY a 50", [ALL_OR_NOTHING], kind=TXN) == [50, 0]
+    assert node.apply("GET a", "INCR b", "GET a") == [b"-1", 51, b"-2"]
