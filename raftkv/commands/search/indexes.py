@@ -12,6 +12,7 @@ from raftkv.commands.index_builds import pause_reason, require_complete
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.search.lookup import find_index, open_index, search_indexes
 from raftkv.commands.traits import Growth, KeyPrefix, always
+from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.documents.fields import TextIndex
 from raftkv.documents.schema import FLAGS, TAG, TEXT, Field
 from raftkv.documents.search_index import SearchDefinition, SearchIndex
@@ -19,7 +20,7 @@ from raftkv.documents.tokens import DEFAULT_STOPWORDS
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, ByProtocol, Reply
 from raftkv.store.index_builds import add_index, advance_build, drop_search_indexes
-from raftkv.versions import V8
+from raftkv.versions import V8, V10
 
 _INFO_BUILD_KEYS: Final = 128
 """FT.INFO begins a build with this many keys, so that a small index is complete as soon as a client asks."""
@@ -67,6 +68,7 @@ def _deleted_documents(argv: Argv) -> list[KeyPrefix]:
     summary="Drop a search index. With DD, also delete the documents that it holds.",
     reads_any_key=always,
     key_prefixes=_deleted_documents,
+    checks_writes=True,
     events=emits(b"del", GENERIC),
     script_cost=costs.fixed(300_000),
 )
@@ -84,6 +86,9 @@ def ft_dropindex(ctx: Context, argv: Argv) -> Reply:
             )
         with open_index(ctx, argv[1]) as index:
             keys = list(index.keys)
+        if ctx.keyspace.write_gate is not None and ctx.version >= V10:
+            keys.sort()  # hooks see the order, and that of an index differs between replicas
+            check_writes(ctx, ctx.db_index, [*map(KeyWrite, keys)])
     drop_search_indexes(ctx.db, [argv[1]])
     ctx.db.delete_all(keys)
     return OK

@@ -89,3 +89,13 @@ def test_entries_arrive_with_a_whole_stream():
 def test_entries_that_the_hook_has_seen_do_not_arrive_again():
     node = Node(ON_XADD, "HISTORY.KEEP k", "XADD k 1 f a", "RENAME k k2", "HISTORY.REVERT INDEX 4 PREFIX k")
     assert (node.read("XLEN k"), processed(node), node.errors()) == (1, ["k 1-0 f a"], [])
+
+
+def test_dropping_an_index_with_its_documents_runs_their_hooks():
+    hooks = "HOOK.ADD a k* AFTER log", "HOOK.ADD b k2 BEFORE no"
+    setup = "HSET k2 f a", "HSET k1 f a", "FT.CREATE i PREFIX 1 k SCHEMA f TAG", *hooks
+    node, old = (Node(*setup, no="return redis.error_reply('no')") for _ in range(2))
+    assert error_of(node.write("FT.DROPINDEX i DD")).startswith("REJECTED")
+    node.apply("HOOK.DEL b", "FT.DROPINDEX i DD")
+    assert node.log() == ["k1: FT.DROPINDEX i DD", "k2: FT.DROPINDEX i DD"]
+    assert (old.write("FT.DROPINDEX i DD", version=V9), old.log()) == ("OK", [])
