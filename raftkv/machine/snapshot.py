@@ -18,7 +18,7 @@ import msgspec
 from raftkv.errors import InvariantError
 from raftkv.machine.blocked_clients import PackedCommand, check_packed
 from raftkv.machine.components import V3_COMPONENTS
-from raftkv.machine.memory import MEMORY, settings_in
+from raftkv.machine.memory import MEMORY, job_limits_in, settings_in
 from raftkv.machine.sessions import PackedSession
 from raftkv.machine.tier import Tier
 from raftkv.machine.watches import PackedWatch
@@ -125,6 +125,7 @@ class StagedSnapshot:
                 placement = self._tier.placement(settings_in(self.state.parts.get(MEMORY, b"")))
                 self._loading = IncrementalLoader(placement)
                 self.keyspace, self.uses_tier = self._loading.keyspace, placement is not None
+            self.keyspace.job_limits = job_limits_in(self.state.parts.get(MEMORY, b""))
             rest = bytes(self._head[end:])
             self._head.clear()
             return rest

@@ -32,7 +32,9 @@ class HistoryRule(Generic[T]):
     versions: int
     """The number of versions of all keys."""
     state: str
-    """``baseline`` while the existing keys are read, then ``recording``; ``overflow`` if they exceed ``max_bytes``."""
+    """``baseline`` while the existing keys are read, then ``recording``; ``overflow`` if they exceed ``max_bytes``,
+    and ``paused`` while they do not fit in ``maxmemory``.
+    """
     oldest_index: int | None
     """The earliest log index that can be read, or None unless the rule is recording."""
     oldest_time: datetime | None

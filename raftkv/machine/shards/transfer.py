@@ -18,6 +18,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.fast import ColdValue
 from raftkv.machine.idempotency import IdempotencyCache, belongs_to
 from raftkv.machine.modes import EventualPlaceholder
+from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.base import ContainerType
@@ -172,10 +173,14 @@ def install_part(machine: SlotData, data: bytes, given_ms: int, index: int) -> N
     """
     keyspace, part = machine.keyspace, msgspec.msgpack.decode(data, type=_Part)
     now_ms, keyspace.now_ms = keyspace.now_ms, given_ms
+    is_small = len(data) < PART_BYTES // 16  # one entry installs any number of full parts
     for table in part.tables:
         for number in set(table.types):
             keyspace.mark_used(BY_NUMBER[number])
-        with _unobserved(keyspace.databases[table.database]) as database:
+        with (
+            _unobserved(keyspace.databases[table.database]) as database,
+            deferred_indexing(database, takes_step=is_small),
+        ):
             for key, value in zip(table.keys, _values(table), strict=True):
                 database.set(key, value)
                 if type(value) is not bytes:
@@ -193,10 +198,12 @@ def expire_slots(keyspace: Keyspace, slots: range) -> int:
     removed = 0
     for database in keyspace.overdue():
         expiries, never = database.expiries, keyspace.now_ms + 1
-        removed += database.delete_all([key for key in _keys(database, slots) if expiries.get(key, never) < never])
-        for key in database.keys_with_expired_fields():
-            if key_slot(key) in slots:
-                database.expire_fields(key)
+        expired = [key for key in _keys(database, slots) if expiries.get(key, never) < never]
+        with deferred_indexing(database):
+            removed += database.delete_all(expired)
+            for key in database.keys_with_expired_fields():
+                if key_slot(key) in slots:
+                    database.expire_fields(key)
     return removed
 
 
@@ -204,7 +211,7 @@ def drop_slots(machine: SlotData, slots: range) -> None:
     """Remove the data of a range of slots."""
     for database in machine.keyspace.databases:
         if database.size:
-            with _unobserved(database):
+            with _unobserved(database), deferred_indexing(database):
                 database.delete_all(_keys(database, slots))
     machine.idempotency.drop_slots(slots)
 

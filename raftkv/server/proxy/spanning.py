@@ -160,6 +160,8 @@ async def _ft_info(router: Router, sender: Sender, argv: Argv) -> Reply:
     info[b"total_index_memory_sz_mb"] = sum(reply[b"total_index_memory_sz_mb"] for reply in replies)
     info[b"indexing"] = min(info[b"indexing"], 1)
     info[b"percent_indexed"] = min(reply[b"percent_indexed"] for reply in replies)
+    if reasons := [reply[b"indexing_paused"] for reply in replies if b"indexing_paused" in reply]:
+        info[b"indexing_paused"] = reasons[0]
     failing = [reply[b"Index Errors"] for reply in replies if reply[b"hash_indexing_failures"]]
     if failing:
         info[b"Index Errors"] = _add_up(sorted(failing, key=lambda errors: errors[b"last indexing error key"]))

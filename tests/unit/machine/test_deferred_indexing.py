@@ -1,0 +1,32 @@
+"""Loading a snapshot and moving a slot leave large index updates to the background build."""
+
+from raftkv.machine.shards.transfer import drop_slots, install_part, pack_slots
+from raftkv.store.index_builds import finish_builds
+from raftkv.store.slots import SLOTS
+from tests.unit.server.test_background_jobs import CREATE, DOCUMENTS, HASHES, LIMIT, Pair, index_of
+from tests.unit.server.test_memory import Node, commands
+
+
+def test_loading_builds_only_the_indexes_that_are_known_to_fit():
+    pair = Pair(maxmemory=LIMIT)
+    pair.run("FT.CREATE small SCHEMA id NUMERIC", *HASHES)
+    pair.run(CREATE)
+    pair.restart_follower()
+    large, small = pair.follower.machine.keyspace[0].collections.all
+    assert (len(small.keys), small.build, len(large.keys)) == (DOCUMENTS, None, 0)
+    finish_builds(pair.follower.machine.keyspace[0])
+    assert len(large.keys) == DOCUMENTS
+
+
+def test_both_sides_of_a_move_defer_their_index_updates():
+    source, target = Node(), Node()
+    source.apply(commands(CREATE, *HASHES))
+    target.apply(commands(CREATE))
+    source.machine.keyspace.slot_states = bytes(SLOTS)
+    for part in pack_slots(source.machine, 0, SLOTS - 1):
+        install_part(target.machine, part, source.now, 2)
+    drop_slots(source.machine, range(SLOTS))
+    for node, documents in ((source, 0), (target, DOCUMENTS)):
+        assert len(index_of(node).keys) != documents
+        finish_builds(node.machine.keyspace[0])
+        assert len(index_of(node).keys) == documents
