@@ -7,6 +7,7 @@ In a snapshot, the first record lists the rules. Each further record holds some 
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
@@ -32,6 +33,8 @@ BYTES_MAX: Final = 1024 * 1024 * 1024
 """A rule's versions are freed at once when it is dropped, which must not stall the node."""
 RECORDING_WORK: Final = 1_000_000
 """The work that an entry may spend on packing the values that it changed (see :class:`Recorder`)."""
+RECORDING_BYTES_MIN: Final = 16 * 1024 * 1024
+"""Under ``maxmemory``, one entry records this much, or the free memory that the leader has logged if that is more."""
 SCANNING_WORK: Final = 20_000
 """The work that an entry spends on baselines."""
 
@@ -121,10 +124,14 @@ class History(Extension):
             rule.changed[key] = self._causes.setdefault(cause, cause)
 
     def end_entry(self, index: int, /) -> None:
-        recorder = Recorder(index, self.keyspace.now_ms, RECORDING_WORK)
+        limits, now_ms = self.keyspace.job_limits, self.keyspace.now_ms
+        room = sys.maxsize if limits is None else max(limits.pending_bytes_max, RECORDING_BYTES_MIN)
+        recorder = Recorder(index, now_ms, RECORDING_WORK, room)
         for number, rule in self._all:
             if rule.changed:
-                rule.record_changes(self.keyspace.databases[number], recorder)
+                # Writes must not complete a paused baseline. Its scan records their keys once it resumes.
+                chosen = Recorder(index, now_ms, 0) if rule.state == "paused" else recorder
+                rule.record_changes(self.keyspace.databases[number], chosen)
 
     @property
     def _is_paused(self) -> bool:

@@ -5,6 +5,7 @@ The numbers here decide what is recorded and trimmed, so changing one takes a ne
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
@@ -90,12 +91,13 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Recorder:
-    """Makes the versions of one log entry, and limits the work spent on packing values."""
+    """Makes the versions of one log entry, and limits the work and the bytes (``room``) spent on packing values."""
 
-    def __init__(self, index: int, time_ms: int, work: int) -> None:
+    def __init__(self, index: int, time_ms: int, work: int, room: int = sys.maxsize) -> None:
         self.index = index
         self.time_ms = time_ms
         self.work_left = work
+        self._room = room
 
     def capture(self, database: Database, key: bytes, cause: bytes) -> Version:
         """Return the current state of ``key`` as a version. This is not an access, and a cold value stays cold."""
@@ -105,13 +107,14 @@ class Recorder:
         content, number, packed = DEFERRED, 0, None
         try:
             number = value_type_of(stored).number
-            if self.work_left > 0:
+            if self.work_left > 0 and self._room > 0:
                 content = TOO_LARGE
                 packed = self._pack(stored)
         except (MemoryError, ColdReadError):
             raise  # not caused by the value, and not reproducible on other replicas
         except Exception:  # noqa: BLE001 -- a value corrupted by a bug must not stop apply; the next snapshot reports it
             content = TOO_LARGE
+        self._room -= len(packed or b"")
         content = content if packed is None else VALUE
         return Version(key, self.index, self.time_ms, cause, content, number, database.expiries.get(key), packed or b"")
 

@@ -15,6 +15,13 @@ from raftkv.errors import RaftKVError
 from tests.repetition import scaled
 
 BUGS = {
+    "an index build ignores maxmemory": (
+        "raftkv.server.memory.budget",
+        "MemoryBudget.may_build",
+        "lambda *_: True",
+        ["index"],
+    ),
+    "a baseline ignores maxmemory": ("raftkv.history.state", "History._is_paused", "False", ["history"]),
     "loaded values stay in memory": ("raftkv.store.database.loads", "ALLOWANCE_BYTES", "1 << 60", ["script appends"]),
     "any command enters the log": (
         "raftkv.server.writes.forwarding",
@@ -39,8 +46,8 @@ def node(make_cluster):
 
 
 def test_requests_and_background_jobs_stay_within_the_memory(node):
-    requests = "schema, script appends, sort, wide read, index, logged search, drop jobs, history, transaction deletes"
-    resources.run(node, requests.split(", "))
+    requests = "schema, script appends, sort, wide read, index, logged search, drop jobs, history"
+    resources.run(node, [*requests.split(", "), "transaction expires", "transaction deletes"])
 
 
 @pytest.mark.soak
