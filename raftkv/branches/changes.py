@@ -8,6 +8,7 @@ from raftkv.branches.fingerprints import KeptFingerprint, fingerprint
 from raftkv.branches.table import BranchHeader
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.sizes import freeing_work
+from raftkv.versions import V10
 
 ADDED: Final = b"added"
 CHANGED: Final = b"changed"
@@ -25,7 +26,10 @@ class Change(NamedTuple):
 
 
 class Comparison:
-    """Compares the keys of a branch and its parent, during one command. No cold value is read."""
+    """Compares the keys of a branch and its parent, during one command.
+
+    No cold value is read, unless its base is a hash of which some fields have expired.
+    """
 
     def __init__(self, keyspace: Keyspace, header: BranchHeader) -> None:
         self._keyspace = keyspace
@@ -41,9 +45,19 @@ class Comparison:
         keyspace, branch, parent = self._keyspace, self.branch, self.parent
         base = None if kept is None else kept.current(keyspace)
         theirs = fingerprint(keyspace, branch.stored(key), branch.expiries.get(key))
-        if theirs == base:
+        if base is None and theirs is None and branch.stored(key) is not None:
+            return None  # it has expired like its base, and only awaits removal
+        # Once the base has expired, a side that lacks the data may have deleted or changed it before. So it is a
+        # conflict if the other side still has it.
+        is_outlived = (
+            kept is not None
+            and keyspace.cluster_version >= V10
+            and (kept.is_outlived(keyspace, branch, key) or kept.is_outlived(keyspace, parent, key))
+        )
+        if theirs == base and not is_outlived:
             return None
         ours = fingerprint(keyspace, parent.stored(key), parent.expiries.get(key))
         if theirs == ours:
             return None
-        return Change(ADDED if base is None else DELETED if theirs is None else CHANGED, is_conflict=ours != base)
+        kind = DELETED if theirs is None else ADDED if base is None else CHANGED
+        return Change(kind, is_conflict=is_outlived or ours != base)

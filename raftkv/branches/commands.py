@@ -21,10 +21,10 @@ from raftkv.commands.events import GENERIC, emits_or_deletes, no_events
 from raftkv.commands.glob import compile_glob, literal_prefix
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import parse_cursor
-from raftkv.commands.traits import Growth, KeyPrefix, always
+from raftkv.commands.traits import Growth, KeyPrefix, NewOptions, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 
 DIFF_COUNT_DEFAULT: Final = 100
 _DIFF_WORK_MAX: Final = WORK_MAX // 5
@@ -185,20 +185,30 @@ def merge_branch(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "BRANCH.DROP",
-    arity=2,
+    arity=-2,
     flags="write dangerous noscript",
     group="branches",
     since=_SINCE,
     version=V9,
-    syntax="name",
+    new_options=NewOptions(V10, b"IFUNCHANGED", lambda argv: argv[2:], old_arity=2),
+    syntax="name [IFUNCHANGED]",
     complexity="O(N) for N keys that the branch does not share",
-    summary="Discard a branch with its changes and rules, and leave its database empty. Returns 1 if the branch existed.",
+    summary="Discard a branch with its changes and rules, and leave its database empty. Returns 1 if the branch existed. "
+    "With IFUNCHANGED, fail if it has written keys that are not merged.",
     key_prefixes=lambda _argv: [KeyPrefix(b"", "delete")],
     events=no_events,
 )
 def drop(ctx: Context, argv: Argv) -> Reply:
+    options = [word.upper() for word in argv[2:]]
+    if options and ctx.version < V10:
+        raise CommandError("wrong number of arguments for 'branch.drop' command")
+    if options not in ([], [b"IFUNCHANGED"]):
+        raise syntax_error()
     table = _find_table(ctx)
     if table is None or argv[1] not in table.by_name:
         return 0
-    table.drop(table.by_name[argv[1]].header)
+    header, base = table.by_name[argv[1]]
+    if options and base.count:
+        raise CommandError(f"{header} has unmerged writes and was not dropped; BRANCH.DIFF shows them", code="CONFLICT")
+    table.drop(header)
     return 1

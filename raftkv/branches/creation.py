@@ -11,6 +11,7 @@ from raftkv.errors import CommandError
 from raftkv.store.extensions import extensions_of
 from raftkv.store.index_builds import add_index, estimated_bytes
 from raftkv.store.keyspace import DATABASES
+from raftkv.versions import V10
 
 NAME_BYTES_MAX: Final = 128
 
@@ -33,6 +34,7 @@ def create_branch(ctx: Context, name: bytes, number: int | None, *, indexes: boo
         raise CommandError(f"database {number} cannot become a branch: {reason}")
     target = keyspace.databases[number]
     target.clear()  # it is empty, but may still be tied to a branch that it once was or had
+    keyspace.use.release(number)
     target.share(ctx.db)
     if indexes:
         for definition in definitions_of(ctx.db.collections):
@@ -46,8 +48,13 @@ def create_branch(ctx: Context, name: bytes, number: int | None, *, indexes: boo
 def _highest_unused(ctx: Context) -> int:
     # Database 0 is left out because every client begins in it, so it is in use even while it is empty.
     for number in reversed(range(1, DATABASES)):
-        if _use_of(ctx, number) is None:
+        if number not in ctx.keyspace.use and _use_of(ctx, number) is None:
             return number
+    if ctx.version >= V10:
+        raise CommandError(
+            "no database is free for another branch: each is in use, has a name or has held keys. Remove a branch with "
+            "BRANCH.DROP, or give the number of an empty database that no application uses with DB"
+        )
     raise CommandError("no database is free for another branch; remove a branch with BRANCH.DROP, or empty a database")
 
 

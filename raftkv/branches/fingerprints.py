@@ -12,9 +12,10 @@ import msgspec
 
 from raftkv.store.cold import value_digest
 from raftkv.store.expiring_hash import ExpiringHash
-from raftkv.store.keyspace import Keyspace
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.versions import V10
 
 
 class Fingerprint(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -37,6 +38,8 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
         found = fingerprint(keyspace, value, expires_ms)
         if found is None:
             return None
+        if type(value) is ExpiringHash and keyspace.cluster_version >= V10:
+            value = value.without_expired(keyspace.now_ms)  # the views of replicas differ in their expired fields
         packed = EXPIRING_HASH.pack(value) if type(value) is ExpiringHash else b""
         return cls(found.type_number, found.digest, expires_ms, packed)
 
@@ -47,6 +50,23 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
         if _has_passed(keyspace, self.expires_ms):
             return None
         return Fingerprint(self.type_number, self.digest, self.expires_ms)
+
+    def is_outlived(self, keyspace: Keyspace, database: Database, key: bytes) -> bool:
+        """Return whether ``database`` holds the key, or one of its fields, beyond the deadline that it had here."""
+        if _has_passed(keyspace, self.expires_ms):
+            return key in database
+        if not self.expiring_hash or key not in database:
+            return False
+        kept = EXPIRING_HASH.unpack(self.expiring_hash)
+        # Below cluster version 10, the mere expiry of a field made a row. Its digest leaves that field out.
+        if not _has_passed(keyspace, kept.first_ms) or value_digest(kept) != self.digest:
+            return False
+        if not kept.has_live_fields(keyspace.now_ms):
+            return True
+        value = database.without_expired_fields(database.raw(key))
+        fields = value.fields if type(value) is ExpiringHash else value
+        expired = (name for name, at_ms in kept.deadlines.items() if at_ms <= keyspace.now_ms)
+        return type(fields) is dict and any(name in fields for name in expired)
 
 
 def fingerprint(keyspace: Keyspace, value: Any, expires_ms: int | None) -> Fingerprint | None:

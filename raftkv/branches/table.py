@@ -80,6 +80,7 @@ class Branches(Extension):
         database.on_change = database.collections = None
         database.evictable = True
         database.discard()
+        self.keyspace.track_use()
         if not self.by_name:
             self.detach()
 

@@ -59,7 +59,7 @@ class Expiry:
         removed = 0
         for database in due:
             with deferred_indexing(database):
-                removed += database.delete_all(_affordable(database, work))
+                removed += database.expire_all(_affordable(database, work))
         for database in due:
             with deferred_indexing(database):
                 database.expire_due_fields(FIELDS_PER_ENTRY // len(due))

@@ -45,6 +45,7 @@ from raftkv.machine.batch import (
 from raftkv.machine.blocked_clients import BlockedClients
 from raftkv.machine.catalog import CATALOG, Catalog
 from raftkv.machine.components import Component, target_component
+from raftkv.machine.database_use import DATABASE_USE, DatabaseUseState
 from raftkv.machine.digest_verifier import DigestVerifier
 from raftkv.machine.expiry import Expiry
 from raftkv.machine.idempotency import RECEIPTS, IdempotencyCache
@@ -130,6 +131,8 @@ class StateMachine:
         """The numbers of the eventual databases, which are stored elsewhere (:mod:`raftkv.machine.modes`)."""
         self.on_modes: Callable[[], None] = _noop
         """Called when the set of eventual databases may have changed."""
+        self.on_upgrade: Callable[[], object] = _noop
+        """Called during the apply of an entry that raises the cluster version."""
         self.on_copies: Callable[[], None] = _noop
         """Called when the set of databases that are copies of others, such as branches, may have changed."""
         self.publish: Publish | None = None
@@ -147,6 +150,7 @@ class StateMachine:
         self.memory = MemoryState(self.runner)
         self.components: dict[bytes, Component] = {USERS: self.users, MEMORY: self.memory}
         self.components[SCRIPT_CLOCK] = ScriptClock(self.keyspace)
+        self.components[DATABASE_USE] = DatabaseUseState(self.keyspace)
         self.components[QUARANTINE] = self.quarantine = Quarantine()
         self._collect_replies = collect_replies
         self.components[RECEIPTS] = self.idempotency = IdempotencyCache(partial(run_transaction, self))
@@ -208,9 +212,11 @@ class StateMachine:
         found = groups(memoryview(entry))
         keyspace, runner = self.keyspace, self.runner
         self.index = self.watches.index = self.blocked.index = index
-        if entry[1] > self.cluster_version:  # noqa: PLR1730 -- max() costs a call for every entry
+        if entry[1] > self.cluster_version:
             self.cluster_version = entry[1]
-        if stamp_ms > self.stamp_ms:  # noqa: PLR1730 -- likewise
+            keyspace.set_cluster_version(entry[1])
+            self.on_upgrade()
+        if stamp_ms > self.stamp_ms:  # noqa: PLR1730 -- max() costs a call for every entry
             self.stamp_ms = stamp_ms
         keyspace.now_ms = self.stamp_ms
         keyspace.local = False
@@ -634,6 +640,7 @@ class StateMachine:
         self.verifier.restart(self._digest, state.index)
         for name, part in self.components.items():
             part.restore(state.parts.get(name, b""), keyspace)
+        keyspace.set_cluster_version(state.cluster_version)
         self._keyspace_replaced()
         self.on_copies()
         self.alarms = Alarms(tuple(Alarm(*alarm) for alarm in state.alarms))

@@ -19,13 +19,14 @@ from raftkv.errors import ProtocolError
 from raftkv.machine.batch import ALARM, DIGEST, MODES, OPEN, ORDER, PLAIN, TICK, TXN, WAITING, WATCH, Group, commands_in
 from raftkv.machine.catalog import CATALOG
 from raftkv.machine.components import V3_COMPONENTS
+from raftkv.machine.database_use import DATABASE_USE
 from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.memory import MEMORY
 from raftkv.machine.plugins import PLUGINS
 from raftkv.machine.quarantine import QUARANTINE
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.protocol.parser import parse_commands
-from raftkv.versions import V1, V2, V3, V4, V7, V8, V9
+from raftkv.versions import V1, V2, V3, V4, V7, V8, V9, V10
 
 GROUP_VERSIONS: Final = {
     **dict.fromkeys((PLAIN, TXN, OPEN, WATCH, TICK, DIGEST, ALARM), V1),
@@ -47,6 +48,11 @@ NO_REQUIREMENT: Final = VersionRequirement(V1, "")
 TIERING: Final = VersionRequirement(V8, "maxmemory-policy tier")
 _POLICIES: Final = {b"tier": TIERING, b"allkeys-learned": VersionRequirement(V9, "maxmemory-policy allkeys-learned")}
 """The memory policies that some releases with ``maxmemory`` cannot parse."""
+_COMPONENTS: Final = {
+    **dict.fromkeys((SHARDS, CATALOG), VersionRequirement(V7, "sharding")),
+    PLUGINS: VersionRequirement(V9, "a plugin"),
+    DATABASE_USE: VersionRequirement(V10, "a claim of databases"),
+}
 
 
 def command_requirement(argv: Argv) -> VersionRequirement:
@@ -84,10 +90,8 @@ def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionReq
 def _control_requirement(order: Argv) -> VersionRequirement:
     if order[0] == QUARANTINE:
         return NO_REQUIREMENT  # sent only after an abort record, which no earlier release can apply either
-    if order[0] == PLUGINS:
-        return VersionRequirement(V9, "a plugin")
-    if order[0] in {SHARDS, CATALOG}:
-        return VersionRequirement(V7, "sharding")
+    if order[0] in _COMPONENTS:
+        return _COMPONENTS[order[0]]
     if order[:2] == [MEMORY, b"SET"]:
         policy = dict(zip(order[2::2], order[3::2], strict=False)).get(b"maxmemory_policy", b"")
         if policy in _POLICIES:

@@ -15,6 +15,7 @@ from raftkv.server.analytics import AnalyticsCollector
 from raftkv.server.blocking import BlockedClients
 from raftkv.server.catalog import CatalogService
 from raftkv.server.client_state import Accounting, Client, ClientRegistry
+from raftkv.server.database_claims import DatabaseClaims
 from raftkv.server.disk import Archiver, Backups, DiskStatus, Integrity, MoveHold, SaveTracker
 from raftkv.server.faults import FaultInjector
 from raftkv.server.memory import MemoryBudget
@@ -104,6 +105,7 @@ class Node(Protocol):
     watch_service: WatchService
     """RAFT.WATCH subscriptions to key changes."""
     past: PastReader
+    database_claims: DatabaseClaims
     """RAFT.PAST, which replays the log for rollbacks."""
     plugins: PluginService
     """WebAssembly plugins."""

@@ -144,6 +144,7 @@ class ServerNode:
         self.tracking = group.tracking
         self.watch_service = group.watch_service
         self.past = group.past
+        self.database_claims = group.database_claims
         self.analytics = group.analytics
         self.faults = group.faults
         self.saves = group.saves

@@ -8,11 +8,13 @@ from typing import Any, Final
 
 from raftkv.errors import CommandError
 from raftkv.store.database import Database, KeyspaceContext
+from raftkv.store.database_use import DatabaseUse
 from raftkv.store.jobs import JobLimits
 from raftkv.store.key_filter import Claim, KeyCallback, KeyFilter, shortest_prefixes
 from raftkv.store.library import Library
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.versions import V1, V10
 
 __all__ = ["DATABASES", "Database", "Keyspace", "type_name"]
 
@@ -31,12 +33,14 @@ class Keyspace(KeyspaceContext):
 
     __slots__ = (
         "_claims",
+        "cluster_version",
         "databases",
         "extensions",
         "job_limits",
         "library",
         "on_all_changed",
         "rebalancing",
+        "use",
         "write_gate",
     )
 
@@ -45,6 +49,9 @@ class Keyspace(KeyspaceContext):
         self.rebalancing = False
         """Whether keys may be on their way between shards."""
         self.databases = [Database(self) for _ in range(DATABASES)]
+        self.cluster_version = V1
+        """That of the state machine, for callbacks and reads, which have no log entry to take it from."""
+        self.use = DatabaseUse(self.databases)
         self.library = Library()
         self.extensions: dict[bytes, Any] = {}
         """The extensions in use, by name (:mod:`raftkv.store.extensions`)."""
@@ -63,6 +70,16 @@ class Keyspace(KeyspaceContext):
             msg = "DB index is out of range"
             raise CommandError(msg)
         return self.databases[index]
+
+    def set_cluster_version(self, version: int) -> None:
+        """Follow the state machine to a new cluster version."""
+        self.cluster_version = version
+        self.track_use()
+
+    def track_use(self) -> None:
+        """Update :attr:`use`, after databases have changed their numbers or stopped being branches."""
+        if self.cluster_version >= V10:
+            self.use.track()
 
     def filter_keys(
         self, owner: object, prefixes: Mapping[int, Iterable[bytes]], changed: KeyCallback | None = None
@@ -117,6 +134,7 @@ class Keyspace(KeyspaceContext):
         one.watched, two.watched = two.watched, one.watched
         one.awaited, two.awaited = two.awaited, one.awaited
         one.key_filter, two.key_filter = two.key_filter, one.key_filter
+        self.track_use()
         changed = [*one.keys(), *two.keys()]
         for database, other in ((one, two), (two, one)):
             database.mark_all()

@@ -99,6 +99,9 @@ def rollback(
     keep_branch: Annotated[
         bool, typer.Option("--keep-branch", help="Keep the branch, to inspect or edit it and merge it yourself.")
     ] = False,
+    branch_db: Annotated[
+        int | None, typer.Option("--branch-db", min=0, help="Empty database for the branch; default: an unused one.")
+    ] = None,
     show: Annotated[int, typer.Option("--show", min=0, help="Number of keys to list; 0: all.")] = 50,
     as_json: Annotated[
         bool, typer.Option("--json", help="One line of JSON per listed key; the last line has the outcome.")
@@ -124,8 +127,8 @@ def rollback(
         point = (
             ("INDEX", to_index or 0) if to_time is None else ("TIME", max(time_of(to_time, branch.cluster_time_ms), 1))
         )
-        branch.create()
-        index, time_ms = branch.load(point, os.fsencode(prefix), report.add)
+        branch.create(branch_db)
+        index, time_ms = branch.load(point, os.fsencode(prefix), report.add, apply or keep_branch)
         keeps = keep_branch  # only now, so that a partly loaded branch is always dropped
         if apply and report.counts.total():
             is_merging = True
@@ -141,13 +144,24 @@ def rollback(
     else:
         report.finish(index, time_ms, branch if keeps else None, is_applied=apply)
     finally:
-        if branch.number is not None and (keeps or not branch.drop()):
+        if branch.number is not None and (keeps or not _drop(branch)):
             name = branch.name
             print(
                 f"The branch {name} remains as database {branch.number}. BRANCH.DIFF {name} shows what BRANCH.MERGE "
                 f"{name} would do; free it with BRANCH.DROP {name}.",
                 file=sys.stderr,
             )
+
+
+def _drop(branch: RollbackBranch) -> bool:
+    """Drop the branch, or say why not and return False."""
+    try:
+        branch.drop()
+    except (RaftKVError, OSError) as error:
+        if "no such branch" not in str(error):
+            print(f"warning: the branch was not dropped: {error}", file=sys.stderr)
+            return False
+    return True
 
 
 def _consequence(error: Exception, merged: Counter[str], *, is_unknown: bool) -> str:
@@ -158,4 +172,6 @@ def _consequence(error: Exception, merged: Counter[str], *, is_unknown: bool) ->
     state = f"Only {done:,} keys were rolled back." if done else "Nothing was changed."
     if getattr(error, "code", "") == "CONFLICT":
         return f"{state} Stop the writers and try again, or use --on-conflict skip or overwrite."
+    if "no database is free" in str(error):
+        return f"{state} Choose the database with --branch-db."
     return f"{state} Use a longer prefix, or --partial." if "with PARTIAL" in str(error) else state

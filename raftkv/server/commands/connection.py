@@ -24,7 +24,7 @@ from raftkv.server.commands.modules import module_descriptions
 from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.context import ServerContext
 from raftkv.store.keyspace import DATABASES
-from raftkv.versions import V9, redis_version
+from raftkv.versions import V9, V10, redis_version
 
 _BRANCH_PREFIX: Final = b"branch:"
 """With this, SELECT takes the name of a branch. No configured name has a colon."""
@@ -107,6 +107,8 @@ def select(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     if _needs_current_branches(context) and any(one.database == index for one in _branches(context)):
         return _select_when_current(context, index)
     context.client.db, context.client.deselected = index, ""
+    if context.may_block and context.node.machine.cluster_version >= V10:
+        context.node.database_claims.selected(index)
     return OK
 
 

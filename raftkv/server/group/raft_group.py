@@ -15,6 +15,7 @@ from raftkv.server.analytics import AnalyticsCollector
 from raftkv.server.blocking import BlockingService
 from raftkv.server.branch_clients import BranchClients
 from raftkv.server.catalog import CatalogService
+from raftkv.server.database_claims import DatabaseClaims
 from raftkv.server.disk import (
     Backups,
     DiskMonitor,
@@ -171,6 +172,7 @@ class RaftGroup(Component):
             VectorIndexer(),
             self.blocking,
             self.watch_service,
+            self.database_claims,
             GroupTelemetry(raft, machine, metrics, process.history, log),
             self.integrity,
             DigestProposer(raft, machine, self._proposer),
@@ -238,6 +240,7 @@ class RaftGroup(Component):
         self.watch_service = WatchService(raft, machine, replayer, settings, process.clock.monotonic)
         branch_clients = BranchClients(machine, process.clients, is_live, self.watch_service.on_branch_dropped)
         machine.on_copies = branch_clients.update
+        self.database_claims = DatabaseClaims(raft, machine, process.clients, self.forwarder.submit)
         self.past = PastReader(
             raft, machine, LogReplayer("past", raft.replica, machine, *files), process.clock.monotonic
         )

@@ -20,6 +20,7 @@ class KeyspaceContext:
         "observed_expiry_ms",
         "reads_only",
         "removes_fields",
+        "removes_keys",
         "sharing_databases",
         "slot_states",
         "snapshot_version",
@@ -35,6 +36,8 @@ class KeyspaceContext:
         """
         self.removes_fields = False
         """Whether the change that listeners are being told of is the removal of expired hash fields."""
+        self.removes_keys = False
+        """Likewise for the removal of expired keys."""
         self.loads = ColdLoads()
         self.local = False
         """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""

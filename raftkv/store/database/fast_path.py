@@ -87,7 +87,15 @@ class Database(WritableDatabase):
 
     def expire_due(self, limit: int) -> int:
         """Remove up to ``limit`` expired keys and return the number removed."""
-        return self.delete_all(self.due_keys(limit))
+        return self.expire_all(self.due_keys(limit))
+
+    def expire_all(self, keys: list[bytes]) -> int:
+        """Like :meth:`delete_all`, for keys that have expired."""
+        self._keyspace.removes_keys = True
+        try:
+            return self.delete_all(keys)
+        finally:
+            self._keyspace.removes_keys = False
 
     def _fast_path_args(
         self, changed_keys: list[bytes], slot_states: bytearray | None = None, *, writes: bool, reports: bool = False
@@ -128,6 +136,6 @@ class Database(WritableDatabase):
         if self.watched is not None:
             for key in changed_keys:
                 self.watched(key)
-        if self.on_change is not None:
+        if (on_change := self.on_change) is not None:  # it may remove itself
             for key in changed_keys:
-                self.on_change(key)
+                on_change(key)

@@ -205,3 +205,26 @@ def test_cold_values_are_rolled_back(make_cluster):
         node.delete(*(f"k{number}" for number in range(200)))
         assert outcome(cluster, "--to-index", good, "--prefix", "k1", "--apply")["added"] == 111
         assert node.mget("k1", "k199", "k2") == [tiered.value(1), tiered.value(199), None]
+
+
+@pytest.mark.parametrize(
+    ("step", "options", "code"), [("load", [], 0), ("load", ["--apply"], 1), ("_check_no_other_writer", [], 0)]
+)
+def test_the_writes_of_others_are_neither_merged_nor_dropped(shared_cluster, db, monkeypatch, step, options, code):
+    db.set("app:a", "good")
+    good, original = db.token(), getattr(RollbackBranch, step)
+    db.set("app:a", "bad")
+    with RaftKV(shared_cluster.addresses, db=7) as other:
+        monkeypatch.setattr(RollbackBranch, step, lambda *args: (original(*args), other.rpush("queue", "job"))[0])
+        done = rollback(shared_cluster, "--to-index", good, "--prefix", "app:", "--branch-db", 7, *options, code=code)
+        assert "was not dropped" in done.stderr
+        assert (other.llen("queue"), db.llen("queue"), db.get("app:a")) == (1, 0, b"bad")
+    db.branch_drop(db.branch_list()[0].name)
+
+
+def test_a_preview_drops_its_branch_at_cluster_version_9(make_cluster):
+    cluster = make_cluster(1, max_cluster_version=9)
+    with RaftKV(cluster.addresses) as db:
+        db.set("app:a", "good")
+        rollback(cluster, "--to-index", db.token(), "--prefix", "app:")
+        assert db.branch_list() == []

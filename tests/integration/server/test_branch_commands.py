@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.cluster import wait_until
 from raftkv.client import RaftKV, ResponseError
 from tests.integration.conftest import wait_for_version
 from tests.integration.web import ask, serving
@@ -20,7 +21,7 @@ def test_branches_on_a_running_node(make_cluster):
         other.request("CLIENT", "TRACKING", "ON")
         assert other.request("GET", "k") is None
 
-        assert client.request("BRANCH.CREATE", "b") == 14
+        assert client.request("BRANCH.CREATE", "b", "DB", 14) == 14
         assert other.read() == [b"invalidate", None]
         other.request("CLIENT", "TRACKING", "OFF")
         assert other.request("GET", "k") == b"parent"
@@ -104,3 +105,19 @@ def test_a_cluster_below_version_9_refuses_history_and_branches(make_cluster):
         for command in ("BRANCH.CREATE b", "BRANCH.MERGE b", "BRANCH.DROP b", "HISTORY.KEEP k", "HISTORY.DROP k"):
             assert "version 9" in client.call(*command.split()), command
         assert client.request("BRANCH.LIST") == client.request("HISTORY.INFO") == []
+
+
+def test_a_branch_avoids_databases_that_are_named_or_selected_on_any_node(make_cluster):
+    cluster = make_cluster(databases="jobs=15")
+    wait_for_version(cluster)
+    with cluster.connect(cluster.leader()) as admin:
+
+        def chosen():
+            admin.request("BRANCH.DROP", "b")
+            return admin.request("BRANCH.CREATE", "b")
+
+        with cluster.connect(cluster.follower()) as application:
+            application.request("SELECT", 14)
+            application.request("DEL", "missing")  # follows the claim into the log
+            assert chosen() == 13
+        wait_until(lambda: chosen() == 14, "the database to be free again")

@@ -86,11 +86,17 @@ def state_of(node, database, key):
     return None if kind == "none" else [kind, *(node.read(read.format(key), database=database) for read in reads)]
 
 
+def fields_of(state):
+    return {at for at, value in enumerate(state[2]) if value is not None} if state and state[0] == "hash" else set()
+
+
 class Comparison:
     def __init__(self, existing):
         self.steady, self.restless, self.model = Node(), Node(), Node()
         self.store = ColdStore(CountingEngine())
         self.branches = set()
+        self.written = {}
+        """By branch, the base of each written key at its first write."""
         self.write(0, existing)
         self.create(15)
 
@@ -99,7 +105,16 @@ class Comparison:
         replies = [node.apply(*commands, database=database) for node in (self.steady, self.restless)]
         assert repr(replies[0]) == repr(replies[1])
         self.model.now_ms = self.steady.now_ms
+        expired = [(branch, key) for branch in self.branches for key in KEYS if self.has_expired(branch, key)]
+        for branch, key in expired:
+            self.written[branch].pop(key, None)
+        self.in_model(0, "DBSIZE")
         return replies[0][-1]
+
+    def has_expired(self, branch, key):
+        """Return whether a key has expired like its base since the last entry."""
+        is_stored = self.model.machine.keyspace[branch].stored(key.encode()) is not None
+        return is_stored and not any(state_of(self.model, db, key) for db in (branch, branch - 10))
 
     def in_model(self, database, *commands):
         self.model.apply(*commands, database=database, after_ms=0)
@@ -114,16 +129,23 @@ class Comparison:
         found = {}
         for key in KEYS:
             base, theirs, ours = (state_of(self.model, db, key) for db in (branch - 10, branch, PARENTS[branch]))
-            if theirs not in (base, ours):
-                kind = b"added" if base is None else b"deleted" if theirs is None else b"changed"
-                found[key] = kind, ours != base
+            first = None if self.has_expired(branch, key) else self.written[branch].get(key)
+            kept_fields = (fields_of(first) - fields_of(base)) & (fields_of(theirs) | fields_of(ours))
+            is_outlived = bool(first and (base is None or kept_fields))
+            if theirs != ours and (theirs != base or is_outlived):
+                kind = b"deleted" if theirs is None else b"added" if base is None else b"changed"
+                found[key] = kind, is_outlived or ours != base
         return found
 
     # ------------------------------------------------------------ steps
     def write(self, database, commands):
         if database in {0, *self.branches}:
             self.apply(database, "DBSIZE", *commands)
+            changed = []
+            self.model.machine.keyspace[database].on_change = changed.append
             self.in_model(database, "DBSIZE", *commands)
+            for key in map(bytes.decode, changed if database else ()):
+                self.written[database].setdefault(key, state_of(self.model, database - 10, key))
 
     def overwrite(self, database, command):
         self.write(database, [f"DEL {command.split()[1]}", command])
@@ -150,6 +172,7 @@ class Comparison:
             self.copy(PARENTS[branch], branch)
             self.copy(branch, branch - 10)
             self.branches.add(branch)
+            self.written[branch] = {}
 
     def drop(self, branch):
         reply = self.apply(0, f"BRANCH.DROP {branch}")
@@ -174,6 +197,7 @@ class Comparison:
         assert not isinstance(reply, CommandError)
         assert Counter(reply) == Counter(taken.values()) + Counter({b"conflicts": conflicts})
         self.copy(branch, PARENTS[branch], taken)
+        self.written[branch] = {}
         self.copy(branch, branch - 10)
 
     # ------------------------------------------------------------ checks

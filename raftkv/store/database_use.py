@@ -1,0 +1,41 @@
+"""Which databases applications use. A queue is empty most of the time, so an empty database need not be free."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftkv.store.database import Database
+
+
+class DatabaseUse:
+    """Remembers the use of databases 1 to 15. :mod:`raftkv.machine.database_use` replicates it."""
+
+    def __init__(self, databases: list[Database]) -> None:
+        self._databases = databases
+        self.written: set[int] = set()
+        """The databases that have held keys since they were last a branch."""
+        self.claims: dict[bytes, list[int]] = {}
+        """By node, the databases that its settings name or its clients have selected."""
+
+    def __contains__(self, number: int) -> bool:
+        return number in self.written or any(number in claimed for claimed in self.claims.values())
+
+    def track(self) -> None:
+        """Note the databases that hold keys, and wait for the first write to the others. Later writes cost nothing."""
+        for number, database in enumerate(self._databases):
+            if database.is_copy:
+                continue
+            if number and database.size:
+                self.written.add(number)
+            is_known = not number or number in self.written
+            database.on_change = None if is_known else partial(self._first_write, number)
+
+    def release(self, number: int) -> None:
+        """Forget the use of a database, because an operator has made it a branch."""
+        self.written.discard(number)
+        remaining = {node: [item for item in claimed if item != number] for node, claimed in self.claims.items()}
+        self.claims = {node: claimed for node, claimed in remaining.items() if claimed}
+
+    def _first_write(self, number: int, _key: bytes) -> None:
+        self.written.add(number)
+        self._databases[number].on_change = None
