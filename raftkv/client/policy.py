@@ -212,7 +212,7 @@ class Policy:
 
     def reset_after_fork(self) -> None:
         """Forget the parent's sessions, and replace the locks that its threads may have held."""
-        self.topology = Topology(self.topology.addresses(), self.monotonic)
+        self.topology = self.topology.after_fork()
         self.liveness = Liveness(self.options.attempt_timeout_s, self.monotonic)
         self._tokens = self._tokens.copy()
         self._lock = threading.Lock()
@@ -238,8 +238,8 @@ class Policy:
         or because the node belongs to a shard that is not in the map yet.
 
         A client with non-linearizable reads uses all nodes. Raises AuthError if authentication fails, NoLeaderError if
-        the node cannot serve yet, NodeStoppedError if it has stopped permanently (after removal, for example), and
-        ResponseError for any other error reply.
+        the node cannot serve yet, NodeStoppedError if it has stopped permanently (after removal, for example),
+        ConnectionLostError if it has taken the place of a shard's node, and ResponseError for any other error reply.
         """
         for reply in replies[:-1]:
             if isinstance(reply, ResponseError):
@@ -251,6 +251,11 @@ class Policy:
                 if reply is replies[-2] and reply.code == "ERR" and isinstance(db, str) and db and ":" not in db:
                     raise ResponseError(f"{reply}: the servers' databases setting has no database {db!r}")
                 raise reply
+        if problem := self.topology.verify(address, replies[-1]):
+            raise ConnectionLostError(
+                f"{address} {problem}; unless it is still starting, restart it with its original data directory, or "
+                "recover the cluster; if the cluster was replaced on purpose, create a new client"
+            )
         halted = self.topology.learn(address, replies[-1])
         if halted:
             raise NodeStoppedError(f"{address} has stopped: {halted}")

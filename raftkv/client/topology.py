@@ -53,6 +53,9 @@ class Topology:
         self.sharded = False
         self.eventual = False
         """Whether the client's database is eventual, and therefore lives on shard 0."""
+        self._cluster = b""
+        """The id of the sharded cluster, once a node has named it."""
+        self._incarnations: dict[int, bytes] = {}
         self._owners: list[int] = []
         self._shard_at: dict[str, int] = {}
         self._stale = False
@@ -84,6 +87,32 @@ class Topology:
             return self.first
         return self.shards.get(self._shard_at.get(address, -1)) if self._owners else None
 
+    def after_fork(self) -> Topology:
+        """Return a view without sessions or held locks that expects the same cluster."""
+        fresh = Topology(self.addresses(), self._monotonic)
+        fresh.sharded, fresh._cluster = self.sharded, self._cluster
+        fresh._incarnations, fresh._shard_at = dict(self._incarnations), dict(self._shard_at)
+        return fresh
+
+    def verify(self, address: str, status: Any) -> str:
+        """Return why a node with this RAFT.STATUS must not be used, or an empty string.
+
+        A restore gives the cluster a new id. The client follows it there only on the word of shard 0, because any other
+        shard may have been removed and added to another cluster.
+        """
+        if not isinstance(status, dict):
+            return f"did not say which shard it is in ({status})" if self.sharded else ""
+        if b"shard" not in status:
+            return "is not in a shard" if self.sharded else ""
+        number, cluster = status[b"shard"], status.get(b"sharded_cluster", self._cluster)  # older releases omit it
+        if cluster != self._cluster:
+            if self._cluster and not number == self._shard_at.get(address) == 0:
+                return "is in another sharded cluster"
+            self._cluster, self._incarnations, self._stale = cluster, {}, True
+        if self._incarnations.get(number) not in {None, status.get(b"incarnation", b"")}:
+            return f"is in another incarnation of shard {number}"
+        return ""
+
     def learn(self, address: str, status: Any) -> str:
         """Update the view from a node's RAFT.STATUS. Return why that node has halted, or an empty string."""
         if isinstance(status, dict) and b"shard" in status:
@@ -106,6 +135,7 @@ class Topology:
             owners[first : last + 1] = [number] * (last + 1 - first)
         numbers = set(owners)
         with self._lock:
+            self._incarnations = dict(reply.get(b"incarnations", ())) | self._incarnations
             shards, is_first = dict(self.shards), not self._owners
             for number, retired, leader, members in reply[b"shards"]:
                 addresses = [member.decode() for member in members]

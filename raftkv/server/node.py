@@ -93,7 +93,9 @@ class ServerNode:
         self.group = group = RaftGroup(settings, process, directory, disk, eventual, recovery, bootstrap_users)
         self._expose(group)
         group.events.eventual_opened.subscribe(partial(self._expose, group))
-        self.routing = Routing(settings, clock, group.raft, group.machine, group.client_address)
+        self.routing = Routing(
+            settings, clock, group.raft, group.machine, group.client_address, group.shards.data_refusal
+        )
         self.redirector = Redirector(
             group.machine,
             group.shards,

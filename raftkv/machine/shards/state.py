@@ -158,9 +158,9 @@ class ShardState:
         result = context.index
         match order:
             case orders.Enlist():
-                self._enlist(context.keyspace, order)
+                self._enlist(context.keyspace, replace(order, directory=order.directory.as_of(context.version)))
             case orders.SetDirectory():
-                result = result if self._set_directory(order.directory) else 0
+                result = result if self._set_directory(order.directory.as_of(context.version)) else 0
             case orders.Learn():
                 self.map.merge(order.ranges, keep=self.number)
             case orders.Freeze():

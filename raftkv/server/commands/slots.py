@@ -36,6 +36,9 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
         b"shard": number,
         b"eventual": int(context.client.db in state.directory.eventual),
         b"shards": [_describe(shard) for listed in view.directory.shards if (shard := view.shard(listed.number))],
+        b"incarnations": [
+            [item.number, item.incarnation.encode()] for item in view.directory.shards if item.incarnation
+        ],
         b"slots": [[item.first, item.last, item.shard] for item in node.shards.ranges()],
     }
 

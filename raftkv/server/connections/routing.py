@@ -8,7 +8,7 @@ from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import RaftKVError
+from raftkv.errors import NoLeaderError, RaftKVError
 from raftkv.fast.plain import READ, WRITE, CommandTable
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.machine import StateMachine
@@ -31,6 +31,11 @@ def moved_to(slot: int, address: str, shard: int | None = None) -> MovedError:
     return MovedError(f"{slot} {host.strip('[]')}:{port}" + ("" if shard is None else f" {shard}"))
 
 
+def _uses_data(command: Command) -> bool:
+    # Tools send DBSIZE to find out whether a new group has started.
+    return command.scope == "data" and command.name != "DBSIZE"
+
+
 class Routing(Component):
     """Lists the commands that may be batched, redirects to the leader, rejects writes during an alarm, and implements CLIENT PAUSE."""
 
@@ -41,13 +46,18 @@ class Routing(Component):
         raft: RaftNode,
         machine: StateMachine,
         client_address: Callable[[str], str],
+        data_refusal: Callable[[], str] = lambda: "",
     ) -> None:
-        """``client_address`` maps a member id to its client-facing host:port."""
+        """``client_address`` maps a member id to its client-facing host:port. ``data_refusal`` returns why this node
+        must serve no data, or an empty string.
+        """
         self._settings = settings
         self._clock = clock
         self._raft = raft
         self._machine = machine
         self._client_address = client_address
+        self._data_refusal = data_refusal
+        self._refuses_data = False
         self._paused_until = 0.0
         self._paused_writes_only = False
         self._paused: list[Callable[[], None]] = []
@@ -81,6 +91,8 @@ class Routing(Component):
         self.refresh(settings)
 
     def step(self) -> None:
+        if self._refuses_data != bool(self._data_refusal()):
+            self.refresh()
         if self._paused_until:
             self.release_paused(self._clock.monotonic())
 
@@ -93,12 +105,16 @@ class Routing(Component):
         """
         self._settings = settings or self._settings
         redirects = self._settings.redirect == "moved" and not self._raft.is_leader
-        self.slow_path_only = redirects or bool(self._paused_until) or self._machine.refusal is not None
+        self._refuses_data = bool(self._data_refusal())
+        rejects = self._refuses_data or self._machine.refusal is not None
+        self.slow_path_only = redirects or bool(self._paused_until) or rejects
 
     def refusal(self, *commands: Command) -> RaftKVError | None:
-        """Return the NOSPACE error if a member is out of disk space and any of the commands may add data, otherwise
-        None.
+        """Return the NOSPACE error if a member is out of disk space and any of the commands may add data, CLUSTERDOWN
+        if this node must serve no data, and otherwise None.
         """
+        if self._refuses_data and any(map(_uses_data, commands)) and (reason := self._data_refusal()):
+            return NoLeaderError(reason)
         if self._machine.refusal is None or not any(map(takes_space, commands)):
             return None
         return self._machine.alarms.refusal()  # a fresh exception, because the caller raises it

@@ -7,20 +7,20 @@ proxy unblocks the command, waits for its reply, and puts back whatever that hol
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from typing import Any, Final
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.protocol.encoder import encode
 from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
-from raftkv.server.proxy.context import UNBLOCK, Sender
+from raftkv.server.proxy.context import NILS, UNBLOCK, WITHDRAWN, Sender
 from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in, lost
 from raftkv.server.proxy.upstream import Destination, Upstream
 from raftkv.store.slots import key_slot
 
 UNBLOCK_S: Final = 0.05
 """The interval at which the request to unblock is repeated, because it may arrive before the command has blocked."""
-NILS: Final = frozenset({b"_\r\n", b"*-1\r\n", b"$-1\r\n"})
 
 
 class BlockedCommand:
@@ -68,7 +68,7 @@ class BlockedCommand:
             return encode(error, 2)
 
     async def _wait_at(self, shard: int, argv: Argv, *, is_resent: bool) -> bytes | None:
-        """Return the shard's reply, or None if the connection was lost and the command only reads."""
+        """Return the shard's reply, or None if the command had no effect and must be sent again."""
         pool = self._router.pool
         upstream = self._upstream = await pool.lease(Destination(shard, self._sender.user))
         upstream.is_patient = True
@@ -76,8 +76,10 @@ class BlockedCommand:
             self._timer = self._loop.call_later(UNBLOCK_S, self.unblock)
         elif is_resent and self._deadline is not None:  # the shard would wait for the whole timeout again
             self._timer = self._loop.call_later(max(0.0, self._deadline - self._loop.time()), self.unblock)
+        target = upstream.target if self._resolved.command.write else None
         try:
-            reply, cause = await self._router.exchange(upstream, self._sender, [argv])
+            with nullcontext() if target is None else pool.heartbeats.sent_to(target):
+                reply, cause = await self._router.exchange(upstream, self._sender, [argv])
         finally:
             self._upstream = None
             if self._timer is not None:
@@ -85,7 +87,7 @@ class BlockedCommand:
             pool.release(upstream)
         if cause and self._resolved.command.write:
             raise lost(shard, cause, writes=True)
-        return None if cause else reply
+        return None if cause or reply == WITHDRAWN else reply
 
     async def _pin_last_ids(self) -> Argv:
         """Replace each ``$`` of XREAD by the stream's last id. After a move, ``$`` would skip entries."""

@@ -28,8 +28,8 @@ from raftkv.server.connections import (
     has_hung_up,
     is_cluster_wide,
 )
-from raftkv.server.proxy.blocking import NILS, BlockedCommand
-from raftkv.server.proxy.context import Sender, login_of, sender_of
+from raftkv.server.proxy.blocking import BlockedCommand
+from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
 from raftkv.server.proxy.paths import Lanes, ShardPaths
 from raftkv.server.proxy.refusals import REFUSED, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in

@@ -22,6 +22,9 @@ from raftkv.server.client_state import Client, Consistency
 REQUEST_KEY: Final = "upstream"
 """The member of a tunnel's request that asks for an upstream connection."""
 UNBLOCK: Final = b"\n"
+WITHDRAWN: Final = b"-TRYAGAIN the proxy sent no heartbeats\r\n"
+"""The reply to a blocked pop that took nothing and must be sent again (:mod:`raftkv.server.proxy.heartbeats`)."""
+NILS: Final = frozenset({b"_\r\n", b"*-1\r\n", b"$-1\r\n"})
 FRAME_MARK: Final = 0
 SHARED_REPLY_BYTES: Final = 256 * 2**20
 """The replies to a shared exchange may take this much, even if ``client_output_buffer_limit`` is lower."""

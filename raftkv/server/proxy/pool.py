@@ -14,6 +14,7 @@ from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.proxy.context import REQUEST_KEY
+from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.proxy.pipe import connect_in_process
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.upstream import Destination, Upstream
@@ -38,6 +39,7 @@ class Pool:
 
     def __init__(self, node: ConnectionHost) -> None:
         self._node = node
+        self.heartbeats = Heartbeats(node)
         self._open: set[Upstream] = set()
         self._opening = 0
         self._idle: defaultdict[Destination, list[Upstream]] = defaultdict(list)
@@ -101,9 +103,10 @@ class Pool:
         request = {"user": destination.user, "address": "?:0", REQUEST_KEY: True}
         upstream = Upstream(destination, node.settings.node_id if target is None else target.node_id, self._forget)
         if target is None:
-            connect_in_process(upstream, UpstreamReceiver(node, request))
+            connect_in_process(upstream, UpstreamReceiver(node, self.heartbeats, request))
         else:
-            upstream.writer = await self._dial(target, request, patience_s)
+            request |= {"shard": node.shards.identity(destination.shard), "run_id": node.run_id}
+            upstream.target, upstream.writer = target, await self._dial(target, request, patience_s)
             upstream.writer.transport.set_protocol(upstream)
             upstream.connection_made(upstream.writer.transport)
         if upstream.transport.is_closing():

@@ -8,25 +8,38 @@ from typing import Any
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
-from raftkv.protocol.replies import Reply
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import ConnectionHost, ConnectionState, RelayedConnection
-from raftkv.server.proxy.context import FRAME_MARK, UNBLOCK, Context, decode_frame, login_of
+from raftkv.server.proxy.context import FRAME_MARK, NILS, UNBLOCK, WITHDRAWN, Context, decode_frame, login_of
+from raftkv.server.proxy.heartbeats import Heartbeats
+from raftkv.server.shards import ShardIdentity
 
 
 class UpstreamReceiver(RelayedConnection):
     """Runs the exchanges of a proxy, each in the context that the proxy announced for it."""
 
-    __slots__ = ("_announced", "_frame")
+    __slots__ = ("_announced", "_frame", "_heartbeats", "_is_withdrawn", "_run_id")
 
     def __init__(
-        self, node: ConnectionHost, request: dict[str, Any], stream: asyncio.StreamWriter | None = None
+        self,
+        node: ConnectionHost,
+        heartbeats: Heartbeats,
+        request: dict[str, Any],
+        stream: asyncio.StreamWriter | None = None,
     ) -> None:
         """Raises RaftKVError to refuse the connection, which the proxy could not tell from a reply later on."""
+        # The proxies of releases before cluster version 10 name neither the shard nor their run id.
+        node.shards.check_identity(ShardIdentity(*request["shard"]) if "shard" in request else None)
         if node.clients.count >= node.clients_max:
             raise BusyError("it has reached maxclients")
         super().__init__(node, request, stream)
+        self._heartbeats = heartbeats
+        self._run_id: str = request.get("run_id", "")
+        """Identifies the proxy's process, if that sends heartbeats."""
+        self._is_withdrawn = False
         self._frame = b""
         """The start of an incomplete frame."""
         self._announced = Context(0, 2, LINEARIZABLE, "", "")
@@ -52,8 +65,7 @@ class UpstreamReceiver(RelayedConnection):
         self._frame, self.client.socket_state.lane = b"", None
         if data.startswith(UNBLOCK):
             data = data.lstrip(UNBLOCK)
-            if self.client.blocked:
-                self.node.blocked_clients.unblock(self.client.id, lambda _result, _error: None)
+            self._unblock()
         if not data or data[0] != FRAME_MARK:
             return data
         if (found := decode_frame(data)) is None:
@@ -61,6 +73,25 @@ class UpstreamReceiver(RelayedConnection):
             return b""
         self._enter_context(found[0])
         return found[1]
+
+    def _unblock(self) -> None:
+        if self.client.blocked:
+            self.node.blocked_clients.unblock(self.client.id, lambda _result, _error: None)
+
+    def _withdraw(self) -> None:
+        self._is_withdrawn |= self.client.blocked
+        self._unblock()
+
+    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
+        self._heartbeats.unwatch(self._run_id, self._withdraw)
+        if self._is_withdrawn and encode(value, 2) in NILS:
+            value = Raw(WITHDRAWN)
+        self._is_withdrawn = False
+        super().finish(resolved, started, value)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._heartbeats.unwatch(self._run_id, self._withdraw)
+        super().connection_lost(exc)
 
     def _enter_context(self, context: Context) -> None:
         client = self.client
@@ -113,7 +144,10 @@ class UpstreamReceiver(RelayedConnection):
 
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
         if not self._announced.survey:
-            return super()._route_data(resolved, commands, at, raw)
+            consumed = super()._route_data(resolved, commands, at, raw)
+            if self._run_id and self.client.blocked_command is not None and resolved.command.write:
+                self._heartbeats.watch(self._run_id, self._withdraw)
+            return consumed
         self.reader.add(_Survey(resolved.argv, self.client.db, self.defer_reply(resolved, self._with_slots)))
         return 1
 

@@ -52,6 +52,7 @@ class Proxy(Component):
         if self._clients.by_id:  # a change may have come between accepting the first connection and its start
             self._reload()
         self.router.pool.sweep()
+        self.router.pool.heartbeats.step()
 
     async def drain(self) -> None:
         for connection in list(self._clients.by_id.values()):
@@ -82,7 +83,7 @@ class Proxy(Component):
     def serve(self, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> Connection:
         """Return the protocol for a connection on behalf of a user. Raises RaftKVError to refuse it."""
         if request.get(REQUEST_KEY):
-            return UpstreamReceiver(self._node, request, stream)
+            return UpstreamReceiver(self._node, self.router.pool.heartbeats, request, stream)
         self._reload()
         return RelayedProxiedConnection(self._clients, request, stream)
 

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple, TypeAlias, cast
 
+from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.fast import advance_replies
 from raftkv.server.proxy.context import Context, encode_frame
 from raftkv.server.telemetry import containment
@@ -31,6 +32,8 @@ class Upstream(asyncio.Protocol):
     def __init__(self, destination: Destination, node_id: str, on_closed: Callable[[Upstream], None]) -> None:
         self.destination = destination
         self.node_id = node_id
+        self.target: TunnelTarget | None = None
+        """The far end of a tunnel."""
         self.writer: asyncio.StreamWriter | None = None
         """The writer of a tunnel, which would close the connection if it were freed."""
         self.since = 0.0

@@ -5,6 +5,7 @@ transport       carries calls over tunnels
 control         connects the parts below, none of which does I/O, so the simulator runs them too
 view, gossip    the members, leaders and slots of all shards, and how they spread
 rpc, messages   calls between shards
+identity        checks that this node is in the shard that a caller expects
 administration  checks and plans an operator's changes, with ``planner`` and ``sizes``
 coordinator     takes a plan through its stages
 mover           moves slots
@@ -15,6 +16,7 @@ replica, tasks  what is passed in, and the coroutines on top of it
 """
 
 from raftkv.server.shards.control import ELECTION_S, ShardControl
+from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
 from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
 from raftkv.server.shards.service import ShardService
@@ -39,6 +41,7 @@ __all__ = [
     "Remove",
     "Replica",
     "ShardControl",
+    "ShardIdentity",
     "ShardService",
     "ShardStatistics",
     "ShardView",

@@ -129,12 +129,12 @@ class ShardControl:
 
     def _report(self) -> ShardReport:
         replica, state = self._replica, self._replica.state
-        number, sessions = state.number or 0, 0
+        number, sessions, status = state.number or 0, 0, replica.status()
         if (listed := state.directory.shard(number)) is not None and listed.state == "draining":
             now_ms = replica.clock.wall_ms()
             sessions = sum(item.used_ms + item.ttl_ms > now_ms for item in replica.machine.sessions.by_id.values())
         return ShardReport(
-            status=_shard_status(number, replica.status()),
+            status=_shard_status(number, status),
             ranges=tuple(item for item in state.map.ranges() if item.shard == number),
             revision=state.directory.revision,
             rebalancing=state.rebalancing,
@@ -143,6 +143,7 @@ class ShardControl:
             sessions=sessions,
             errors=self.errors,
             last_error=self.mover.last_error,
+            incarnation=status.incarnation,
         )
 
     async def _describe(self) -> Description:

@@ -22,6 +22,7 @@ from raftkv.server.shards.messages import ORDER, ShardReport
 from raftkv.server.shards.replica import MemberView, Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.view import ClusterView
+from raftkv.versions import V10
 
 RETRY_S: Final = 0.25
 IDLE_S: Final = 1.0
@@ -91,7 +92,7 @@ class Coordinator:
         newest = max((report.revision for report in self._view.reports.values()), default=0)
         if newest > before.revision:
             self._foreign_revision = newest
-        after = self._with_members(before)
+        after = self._with_incarnations(self._with_members(before))
         if after == before:
             after = await self._with_enlisted(before)
         if after == before and before.revision > self._foreign_revision:
@@ -106,6 +107,13 @@ class Coordinator:
             seen = self._view.shard(shard.number)
             if seen is not None and seen.leader and (members := listed_members(seen.members)) != shard.members:
                 directory = with_shard(directory, replace(shard, members=members))
+        return directory
+
+    def _with_incarnations(self, directory: Directory) -> Directory:
+        for shard in directory.live_shards if self._replica.machine.cluster_version >= V10 else ():
+            report = self._view.reports.get(shard.number)
+            if shard.state != "joining" and not shard.incarnation and report is not None and report.incarnation:
+                directory = with_shard(directory, replace(shard, incarnation=report.incarnation))
         return directory
 
     async def _with_enlisted(self, directory: Directory) -> Directory:

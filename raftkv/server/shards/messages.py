@@ -27,6 +27,8 @@ class Method(Generic[Q, R]):
     leader_only: bool = False
     repeatable: bool = True
     """Whether a request whose response was lost may be sent to another member."""
+    needs_quorum: bool = True
+    """Whether a node that knows no leader refuses the request."""
 
 
 # ---------------------------------------------------------------- the view
@@ -56,6 +58,7 @@ class ShardReport(Struct, frozen=True, array_like=True):
     errors: tuple[str, ...]
     """What is holding up the plan now."""
     last_error: str
+    incarnation: str = ""
 
 
 class Description(Struct, frozen=True):

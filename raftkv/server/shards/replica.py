@@ -46,6 +46,8 @@ class GroupStatus(NamedTuple):
     leader_id: str
     term: int
     members: tuple[MemberView, ...]
+    incarnation: str = ""
+    """Empty until this node has applied the entry that holds it."""
 
     @property
     def is_leader(self) -> bool:

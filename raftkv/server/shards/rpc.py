@@ -14,6 +14,7 @@ import msgspec
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, ForwardedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.server.shards.identity import IdentityCheck, ShardIdentity
 from raftkv.server.shards.messages import Method, Q, R
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Done, Operation, Steps, Task
@@ -31,6 +32,8 @@ class _Request(msgspec.Struct, array_like=True):
     recipient: tuple[str, int] | None
     """The id of the directory and the number of the shard, or None for a group that need not be a shard yet."""
     body: msgspec.Raw
+    identity: ShardIdentity | None = None
+    """The recipient in full. Releases before cluster version 10 neither send nor read it."""
 
 
 class _Response(msgspec.Struct, array_like=True):
@@ -62,6 +65,7 @@ class Rpc:
         self._view = view
         self._handlers: dict[str, tuple[Method[Any, Any], Handler[Any]]] = {}
         self._serving = 0
+        self.identity = IdentityCheck(replica)
         self.unreachable: set[str] = set()
         """The nodes that did not answer their last request. They are tried last."""
         self.sent = self.failed = 0
@@ -72,7 +76,7 @@ class Rpc:
         """Call a shard, which may be this node's own. Raises the handler's error, or one that says why no member
         answered.
         """
-        recipient = (self._replica.state.directory.id, shard)
+        recipient = self._view.identity(shard)
         return await self._call(f"shard {shard}", self._view.targets(shard), recipient, method, request, timeout_s)
 
     async def request_group(
@@ -86,12 +90,13 @@ class Rpc:
         self,
         name: str,
         targets: list[TunnelTarget],
-        recipient: tuple[str, int] | None,
+        recipient: ShardIdentity | None,
         method: Method[Q, R],
         request: Q,
         timeout_s: float,
     ) -> R:
-        clock, data = self._replica.clock, _encode(_Request(method.name, recipient, msgspec.Raw(_encode(request))))
+        clock, body = self._replica.clock, msgspec.Raw(_encode(request))
+        data = _encode(_Request(method.name, None if recipient is None else recipient[:2], body, recipient))
         deadline = clock.monotonic() + timeout_s
         untried = sorted(targets, key=lambda target: target.node_id in self.unreachable)
         problems: dict[str, str] = {}
@@ -109,8 +114,8 @@ class Rpc:
                 if in_doubt and not method.repeatable:
                     break
                 continue
-            if recipient is not None and recipient[1] != self._replica.state.number and response.leader:
-                self._view.learn_leader(recipient[1], response.term, response.leader)
+            if recipient is not None and recipient.number != self._replica.state.number and response.leader:
+                self._view.learn_leader(recipient.number, response.term, response.leader)
             if response.error is not None:
                 raise ForwardedError(*response.error)
             if not response.refusal:
@@ -162,11 +167,10 @@ class Rpc:
         except RaftKVError as error:
             reply(self._response(None, error))
             return
-        state = self._replica.state
-        if request.recipient is not None and request.recipient != (state.directory.id, state.number):
-            refusal = f"is not in shard {request.recipient[1]} of this cluster"
+        expected = None if request.recipient is None else request.identity or ShardIdentity(*request.recipient)
+        if expected is not None and (refusal := self.identity.refusal(expected)):
             reply(_encode(_Response(0, "", "", msgspec.Raw(_encode(None)), refusal=refusal)))
-        elif not (status := self._replica.status()).leader_id:
+        elif not (status := self._replica.status()).leader_id and method.needs_quorum:
             reply(self._response(None, None, "knows no leader, so a majority of the members may be down"))
         elif method.leader_only and not status.is_leader:
             reply(self._response(None, None, f"follows {status.leader_id}"))

@@ -15,6 +15,7 @@ from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.runtime import Component, Event, GroupEvents
 from raftkv.server.shards.control import ShardControl
+from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Method, PinLeader, Q
 from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Handler
@@ -27,6 +28,9 @@ from raftkv.util.clock import Clock
 
 REDIRECT_TRUST_S: Final = 0.5
 """How long a redirect overrides the slot map. By then, the shard that it named has been asked for its slots."""
+_NOT_ADDED: Final = (
+    "this node has shard_only set and is not in a shard; use a node of the sharded cluster, or run 'raftkv shards add'"
+)
 
 
 class ShardService(Component):
@@ -126,6 +130,25 @@ class ShardService(Component):
     def statistics(self) -> ShardStatistics:
         return read_statistics(self._machine.shards, self.control, is_leader=self._raft.is_leader)
 
+    # ------------------------------------------------------------ identity
+    def identity(self, shard: int) -> ShardIdentity:
+        """Return what a node must be in order to answer for a shard."""
+        return self._view.identity(shard)
+
+    def check_identity(self, expected: ShardIdentity | None) -> None:
+        """Raise RaftKVError unless this node is in the ``expected`` shard, or in any shard if that is None."""
+        if expected is None:
+            if not self.enabled:
+                raise RaftKVError("it is not in a shard; check that it has its original data directory")
+        elif refusal := self.control.rpc.identity.refusal(expected):
+            raise RaftKVError(f"it {refusal}")
+
+    def data_refusal(self) -> str:
+        """Return why this node must not serve data to its own clients, or an empty string."""
+        if loss := self.control.rpc.identity.loss:
+            return loss
+        return _NOT_ADDED if self._settings.shard_only and not self.enabled else ""
+
     # ------------------------------------------------------------ calls
     def register(self, method: Method[Q, Any], handler: Handler[Q]) -> None:
         """Serve a method with a function that takes the request and a callback."""
@@ -134,6 +157,10 @@ class ShardService(Component):
     def call(self, shard: int, method: Method[Q, Any], request: Q, done: Done, timeout_s: float = TIMEOUT_S) -> None:
         """Call a shard, which may be this node's own. ``done`` gets the response or an error."""
         Task(self._call_later, self.control.rpc.request(shard, method, request, timeout_s), done)
+
+    def call_node(self, target: TunnelTarget, method: Method[Q, Any], request: Q, done: Done) -> None:
+        """Call one node. ``done`` gets the response or an error."""
+        Task(self._call_later, self.control.rpc.request_group([target], method, request), done)
 
     def pin_leader(self, node_id: str) -> None:
         """Record that an operator has made ``node_id`` the leader, so that leader spreading leaves it alone."""
@@ -198,7 +225,8 @@ class ShardService(Component):
                 MemberView(member.node_id, address, info.client_address if info else "", member.voter, reachable)
             )
         leader = "" if core.halted else raft.leader_id
-        return GroupStatus(raft.me.cluster_id, raft.me.node_id, leader, core.term, tuple(members))
+        incarnation = raft.replica.membership.incarnation
+        return GroupStatus(raft.me.cluster_id, raft.me.node_id, leader, core.term, tuple(members), incarnation)
 
 
 def _run(function: Callable[[], object]) -> None:

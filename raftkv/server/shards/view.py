@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.machine.shards.directory import Directory, Shard, ShardPhase
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Cursor, DirectoryChange, Poll, ShardReport, ShardStatus, Update
 from raftkv.server.shards.replica import MemberView, Replica
 from raftkv.server.shards.tasks import Signal
@@ -104,6 +105,13 @@ class ClusterView:
         )
         return ShardView(number, listed.state, listed.cluster_id, status.leader, members)
 
+    def identity(self, number: int) -> ShardIdentity:
+        """Return what a node must be in order to answer for a shard."""
+        directory_id, listed = self._replica.state.directory.id, self._shards.get(number)
+        if listed is None:
+            return ShardIdentity(directory_id, number)
+        return ShardIdentity(directory_id, number, listed.incarnation or "", listed.state in ("active", "draining"))
+
     def shards(self) -> list[ShardView]:
         """Return the shards that are not retired, by number."""
         return [shard for shard in map(self.shard, self._shards) if shard is not None and shard.state != "retired"]
@@ -174,6 +182,8 @@ class ClusterView:
 
     def learn_report(self, report: ShardReport) -> None:
         number = report.status.number
+        if self.identity(number).incarnation not in ("", report.incarnation):
+            return
         if number != self._replica.state.number:
             self.learn_status(report.status)
         self.learn_ranges(report.ranges)

@@ -28,7 +28,9 @@ class Node:
                 call_later=lambda delay_s, function: world.later(delay_s, lambda: self.up and function()),
                 submit=group.submit,
                 read_barrier=lambda done: group.when_led(done, group.wall_ms),
-                status=lambda: GroupStatus(group.cluster_id, node_id, group.leader, group.term, group.members()),
+                status=lambda: GroupStatus(
+                    group.cluster_id, node_id, group.leader, group.term, group.members(), group.incarnation
+                ),
                 send=world.send,
                 log=SimpleNamespace(info=world.record, warning=world.record, error=world.record),
                 free_bytes=lambda: group.free_bytes,
@@ -48,6 +50,7 @@ class RaftGroup:
     def __init__(self, world, index, size, prefix=None):
         self.world, self.index, self.cluster_id = world, index, f"c{index}"
         self.machine, self.term, self.skew_ms, self.free_bytes, self.version = StateMachine(), 1, 0, None, LATEST
+        self.incarnation = ""
         self.after_order = lambda order: None
         ids = [f"{prefix or f's{index}'}-n{at}" for at in range(size)]
         self.leader = ids[0]

@@ -1,0 +1,76 @@
+"""Checks that this node belongs to the shard that another node wants to reach.
+
+A group whose directories were emptied returns with the same cluster id, node ids and addresses. But the id of the
+sharded cluster and the shard's number are in the shard's log, and are lost with the data. A group that was restored from
+the same backup once more has both, and differs in its incarnation.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftkv.errors import RaftKVError
+from raftkv.server.shards.replica import Replica
+
+_REMEDY: Final = (
+    "restart the shard's nodes with their original data directories, or recover the cluster "
+    "(docs/runbooks/quorum-loss.md)"
+)
+
+
+class ShardIdentity(NamedTuple):
+    """The shard that a caller expects, according to its directory."""
+
+    directory_id: str
+    number: int
+    incarnation: str = ""
+    """Empty until the directory records it."""
+    is_live: bool = False
+    """Whether the shard has joined and is not retired."""
+
+
+class IdentityCheck:
+    """Refuses callers that expect another shard, and learns from them that this group has lost a shard's data."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._replaced: ShardIdentity | None = None
+        self._is_confirming = False
+
+    def refusal(self, expected: ShardIdentity) -> str:
+        """Return why this node cannot answer for ``expected``, as a phrase to follow its name, or an empty string."""
+        state, name = self._replica.state, f"shard {expected.number} of this cluster"
+        if (state.directory.id, state.number) != (expected.directory_id, expected.number):
+            problem = f"is not in {name}"
+        elif expected.incarnation and expected.incarnation != self._replica.status().incarnation:
+            problem = f"is not in incarnation {expected.incarnation} of {name}"
+        else:
+            return ""
+        if not expected.is_live:
+            return problem
+        if self._replaces(expected) and self._replaced != expected and not self._is_confirming:
+            self._is_confirming = True  # a node that is still applying its log looks the same
+            self._replica.read_barrier(partial(self._confirm, expected))
+        return f"{problem}; unless it is still starting, it has lost the shard's data: {_REMEDY}"
+
+    @property
+    def loss(self) -> str:
+        """The error for this node's own clients if its group has taken a shard's place, or an empty string."""
+        if self._replaced is None or not self._replaces(self._replaced):
+            return ""
+        return (
+            f"the other shards know this node as part of shard {self._replaced.number}, whose data it lacks; {_REMEDY}"
+        )
+
+    def _replaces(self, expected: ShardIdentity) -> bool:
+        state, own = self._replica.state, self._replica.status().incarnation
+        if (state.directory.id, state.number) != (expected.directory_id, expected.number):
+            return state.number is None  # a caller with an old directory must not stop a group that was added again
+        return bool(own and expected.incarnation) and own != expected.incarnation
+
+    def _confirm(self, expected: ShardIdentity, _now_ms: int, error: RaftKVError | None) -> None:
+        self._is_confirming = False
+        if error is None and self._replaces(expected):
+            self._replaced = expected
+            self._replica.log.error("shard has lost its data", shard=expected.number, remedy=_REMEDY)
