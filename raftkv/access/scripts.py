@@ -20,7 +20,7 @@ from raftkv.commands.registry import Argv, Command, Context, command, lookup
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.versions import LATEST, V9
+from raftkv.versions import LATEST, V9, V10
 
 AS: Final = b"RAFT.AS"
 SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL", b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
@@ -29,6 +29,8 @@ NEED_RIGHTS: Final = SCRIPTS | {_HOOK_ADD}
 """The commands that run Lua code, now or later, with the permissions of their user."""
 ALL_RULES: Final = format_selector(EVERYTHING)
 """The rules of an unrestricted user."""
+_VIA_PROXY: Final = b"proxy "
+"""From cluster version 10, the prefix of the caller of a script that came through the proxy."""
 _CANNOT: Final = {
     "command": "run this command or subcommand",
     "key": "access at least one of the keys mentioned in the command arguments",
@@ -47,6 +49,15 @@ def as_unrestricted(argv: Argv, version: int = LATEST) -> Argv:
     Version 9 would take the explicit rules for a restriction. In earlier ones, HOOK.ADD can run only after an upgrade.
     """
     return [AS, ALL_RULES, b"", *argv] if version != V9 and argv[0].upper() == _HOOK_ADD and len(argv) > 2 else argv
+
+
+def mark_proxied(argv: Argv) -> Argv:
+    """Record in a script command, wrapped or not, that it came through the proxy. Return any other unchanged."""
+    script = unwrap_script(argv)
+    if len(script) < 3 or script[0].upper() not in SCRIPTS:
+        return argv
+    rules, caller = (ALL_RULES, b"") if script is argv else (argv[1], argv[2])
+    return [AS, rules, _VIA_PROXY + caller.removeprefix(_VIA_PROXY), *script]
 
 
 def unwrap_script(argv: Argv) -> Argv:
@@ -118,8 +129,11 @@ def run_as(ctx: Context, argv: Argv) -> Reply:
     if name not in SCRIPTS and (name != _HOOK_ADD or ctx.version < V9):
         raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")
     ctx.keyspace.cause = name
-    ctx.caller = RestrictedCaller.of(argv[1], argv[2])
+    via_proxy = ctx.version >= V10 and name in SCRIPTS and argv[2].startswith(_VIA_PROXY)
+    if not (via_proxy and argv[1] == ALL_RULES):  # a caller would keep the script's commands off the fast path
+        ctx.caller = RestrictedCaller.of(argv[1], argv[2].removeprefix(_VIA_PROXY))
+    ctx.via_proxy = via_proxy
     try:
         return lookup(script).function(ctx, script)
     finally:
-        ctx.caller = None
+        ctx.caller, ctx.via_proxy = None, False

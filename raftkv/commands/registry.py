@@ -137,6 +137,8 @@ class Context:
     """The unfinished index that such a read needs. Its replies must be discarded."""
     in_script: bool = False
     """Whether a script has called the command."""
+    via_proxy: bool = False
+    """Whether the script that is about to start came through the proxy, whose clients expect one keyspace."""
     on_caught_error: Callable[[str], None] | None = None
     """Receives the code of each command error that a script catches, for this node's statistics."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
@@ -11,6 +12,9 @@ from raftkv.store.slots import FOREIGN, OWNED, key_slot
 from raftkv.versions import LATEST
 
 _WHOLE_DATABASES: Final = frozenset({"FLUSHDB", "FLUSHALL", "SWAPDB"})
+_SAME_ON_ALL_SHARDS: Final = frozenset({"BRANCH.LIST", "FT._LIST", "HELP", "PFSELFTEST", "SCHEMA.GET", "SCHEMA.LIST"})
+"""The commands and subcommands without keys that a script may call, and for which one shard is enough."""
+_GLOB_SYNTAX: Final = re.compile(rb"[*?[\\]")
 HASH_TAG_ADVICE: Final = "give them a common hash tag, as in {user:1}:name and {user:1}:email"
 
 
@@ -67,11 +71,39 @@ def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:
         )
 
 
+def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: int | None) -> None:
+    """Refuse a call without keys, by a script in ``slot``, unless the keys of other shards cannot matter to it."""
+    assert keyspace.slot_states is not None
+    if command.name in _SAME_ON_ALL_SHARDS or command.key_finder is not None or "noscript" in command.flags:
+        return  # the last two fail by themselves
+    if FOREIGN not in keyspace.slot_states or _is_confined(_matched_prefix(command, argv), slot):
+        return
+    raise CommandError(
+        f"{command.full_name} in a script would miss the keys of other shards; send it outside the script. KEYS and "
+        "SCAN may use a pattern that begins with the hash tag of a declared key, as in {user:1}:*"
+    )
+
+
+def _matched_prefix(command: Command, argv: Argv) -> bytes:
+    """Return the literal start of the pattern of KEYS or SCAN, if there is one."""
+    pattern = b""
+    if command.name == "KEYS":
+        pattern = argv[1]
+    elif command.name == "SCAN":
+        pattern = dict(zip(map(bytes.upper, argv[2::2]), argv[3::2], strict=False)).get(b"MATCH", b"")
+    return _GLOB_SYNTAX.split(pattern, 1)[0]
+
+
+def _is_confined(prefix: bytes, slot: int | None) -> bool:
+    """Return whether every key that begins with ``prefix`` is in ``slot``."""
+    has_tag = 0 < prefix.find(b"{") + 1 < prefix.find(b"}", prefix.find(b"{") + 1)
+    return has_tag and key_slot(prefix) == slot
+
+
 def check_pattern(option: str, pattern: bytes, key: bytes) -> None:
     """Refuse a pattern of SORT unless every key that it can form is in the slot of ``key``."""
     prefix, star, _ = pattern.partition(b"\0")[0].partition(b"*")
-    has_tag = 0 < prefix.find(b"{") + 1 < prefix.find(b"}", prefix.find(b"{") + 1)
-    if star and not (has_tag and key_slot(prefix) == key_slot(key)):
+    if star and not _is_confined(prefix, key_slot(key)):
         raise CommandError(
             f"{option} option of SORT denied in Cluster mode when keys formed by the pattern may be in different slots; "
             "begin the pattern with the hash tag of the sorted key, as in {user:1}:weight:*"

@@ -9,7 +9,15 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands.registry import Argv
-from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, single_key_commands, slot_keys
+from raftkv.commands.slots import (
+    HASH_TAG_ADVICE,
+    check_flush,
+    check_sees_all_keys,
+    data_command,
+    is_served,
+    single_key_commands,
+    slot_keys,
+)
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.store.keyspace import Keyspace
@@ -23,12 +31,14 @@ class ScriptSlot:
 
     def __init__(self) -> None:
         self._slot: int | None = None
+        self._via_proxy = False
         self._single_key = single_key_commands()
         self.states = bytearray([FOREIGN]) * SLOTS
         """Slot states in which only that slot is served, so that the fast path leaves all others to :meth:`check`."""
 
-    def begin(self, key: bytes | None) -> None:
+    def begin(self, key: bytes | None, *, via_proxy: bool) -> None:
         """Start a script whose declared keys the shard has accepted. ``key`` is the first of them, if any."""
+        self._via_proxy = via_proxy
         if self._slot is not None:
             self.states[self._slot], self._slot = FOREIGN, None
         if key is not None:
@@ -43,6 +53,8 @@ class ScriptSlot:
         check_flush(keyspace, command, CommandError.code)
         slots = [key_slot(key) for key in slot_keys(command, argv)]
         if not slots:
+            if self._via_proxy and command is not None:
+                check_sees_all_keys(keyspace, command, argv, self._slot)
             return
         wanted = slots[0] if self._slot is None else self._slot
         if slots.count(wanted) != len(slots):

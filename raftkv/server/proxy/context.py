@@ -49,6 +49,8 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the commands are the proxy's own, to which the user's ACL rules do not apply."""
     shared: bool = False
     """Whether the commands are those of several clients. The proxy applies the output limit to each of them."""
+    scripts: bool = False
+    """Whether the commands may include scripts, which the shard marks as coming from the proxy."""
     login: bytes = b""
     """The :func:`login_of` the client, if the proxy's users may be out of date. The shard compares it with its own."""
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from raftkv.access.scripts import AS, mark_proxied
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
-from raftkv.protocol.encoder import encode
+from raftkv.machine.batch import TXN
+from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
@@ -16,6 +19,7 @@ from raftkv.server.connections import ConnectionHost, ConnectionState, RelayedCo
 from raftkv.server.proxy.context import FRAME_MARK, NILS, UNBLOCK, WITHDRAWN, Context, decode_frame, login_of
 from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.shards import ShardIdentity
+from raftkv.versions import V10
 
 
 class UpstreamReceiver(RelayedConnection):
@@ -123,7 +127,14 @@ class UpstreamReceiver(RelayedConnection):
     def max_reply_bytes(self) -> int:
         return self._announced.reply_bytes_max(self.node.settings.client_output_buffer_limit)
 
+    def send(self, kind: int, request: PendingRequest) -> None:
+        if self._announced.scripts and self.node.machine.cluster_version >= V10 and not self.client.eventual:
+            _mark_scripts(request, restricted=self.client.rights is not None)
+        super().send(kind, request)
+
     def _enable_batching(self) -> None:
+        if self._announced.scripts:  # a shared batch would bypass send()
+            return
         if self.max_reply_bytes == self.node.settings.client_output_buffer_limit:  # which a batch applies to each row
             super()._enable_batching()
 
@@ -155,6 +166,19 @@ class UpstreamReceiver(RelayedConnection):
         """Add the ranges of slots that this shard owns. No entry is applied between the read and this call."""
         state = self.node.machine.shards
         return [[[item.first, item.last] for item in state.map.ranges() if item.shard == state.number], reply]
+
+
+def _mark_scripts(request: PendingRequest, *, restricted: bool) -> None:
+    """Have apply refuse those calls of the request's scripts that would see only this shard's keys."""
+    group = request.group
+    if group is None or group.kind == TXN:
+        if request.counts is None and request.client is not None:
+            request.counts = Counter(argv[0] for argv in request.commands)
+        # A restricted user's script that carries no rights must stay as it is, and be refused.
+        request.parsed = [argv if restricted and argv[0] != AS else mark_proxied(argv) for argv in request.commands]
+        request.raw = encode_commands(request.parsed)
+        if group is not None:
+            request.group = group._replace(data=request.raw)
 
 
 class _Survey(PendingRequest):

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias, cast
+from typing import Final, NamedTuple, TypeAlias, cast
+
+from msgspec.structs import replace
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.fast import advance_replies
 from raftkv.server.proxy.context import Context, encode_frame
 from raftkv.server.telemetry import containment
+
+_SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
+"""Finds scripts among commands that are not parsed. An argument that matches only costs the shard some time."""
 
 Answered: TypeAlias = Callable[[bytes, str], None]
 """Receives the replies of an exchange, and an empty string. If the connection was lost, it receives whatever had
@@ -61,7 +67,7 @@ class Upstream(asyncio.Protocol):
         """Begin an exchange of ``count`` commands. The connection must be open and not busy."""
         self._answered, self._at, self._missing = answered, 0, count
         self._room = context.reply_bytes_max(self.bytes_max)
-        self.write(context, data)
+        self.write(replace(context, scripts=True) if _SCRIPT_NAME.search(data) else context, data)
 
     def write(self, context: Context, data: bytes) -> None:
         """Send commands without waiting for replies."""
