@@ -24,7 +24,7 @@ _TRIPLES: Final = frozenset({"TS.MADD", "JSON.MSET"})
 
 def is_left_out(database: Database, key: bytes) -> bool:
     """Return whether ``key`` holds a placeholder."""
-    return database.get(key) == PLACEHOLDER
+    return bool(database.get(key) == PLACEHOLDER)
 
 
 def leave_out(key: bytes) -> Argv:

@@ -105,8 +105,8 @@ class Node(Protocol):
     watch_service: WatchService
     """RAFT.WATCH subscriptions to key changes."""
     past: PastReader
-    database_claims: DatabaseClaims
     """RAFT.PAST, which replays the log for rollbacks."""
+    database_claims: DatabaseClaims
     plugins: PluginService
     """WebAssembly plugins."""
     tracking: Tracking
