@@ -17,6 +17,7 @@ x-node: &node
 x-settings: &settings
   RAFTKV_PEERS: n1=n1:17379,n2=n2:17379,n3=n3:17379,n4=n4:17379,n5=n5:17379
   RAFTKV_PEER_LISTEN: 0.0.0.0:17379
+  RAFTKV_BOOTSTRAP: all  # nodes that lost their volumes must not found an empty cluster
   RAFTKV_INSECURE: "yes"  # only these containers and the Docker host can reach the nodes
   RAFTKV_API_LISTEN: 0.0.0.0:9379
   RAFTKV_CONSOLE: "yes"

@@ -18,6 +18,8 @@ x-node: &node
 
 x-settings: &settings
   RAFTKV_PEER_LISTEN: 0.0.0.0:17379
+  RAFTKV_BOOTSTRAP: all  # nodes that lost their volumes must not found an empty cluster
+  RAFTKV_SHARD_ONLY: "yes"
   RAFTKV_REQUIREPASS_FILE: /etc/raftkv/password
   RAFTKV_PEER_SECRET_FILE: /etc/raftkv/peer-secret
 

@@ -20,6 +20,7 @@ x-node: &node
 x-settings: &settings
   RAFTKV_PEERS: n1=n1:17379,n2=n2:17379,n3=n3:17379
   RAFTKV_PEER_LISTEN: 0.0.0.0:17379
+  RAFTKV_BOOTSTRAP: all  # nodes that lost their volumes must not found an empty cluster
   RAFTKV_CLUSTER_ID:  # needed only for a restored cluster
   RAFTKV_MAXMEMORY:
   RAFTKV_MAXMEMORY_POLICY:  # tier keeps cold values on the data volume

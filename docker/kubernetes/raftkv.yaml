@@ -1,5 +1,5 @@
 # For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
-# chart 28872e7ba7fba252
+# chart 3d495d39930a97fe
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.
@@ -135,6 +135,7 @@ spec:
             - {name: RAFTKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: RAFTKV_CLUSTER_ID, value: "$(POD_NAMESPACE).raftkv"}
             - {name: RAFTKV_PEERS, value: "raftkv-0=raftkv-0.raftkv-nodes.$(POD_NAMESPACE).svc:17379,raftkv-1=raftkv-1.raftkv-nodes.$(POD_NAMESPACE).svc:17379,raftkv-2=raftkv-2.raftkv-nodes.$(POD_NAMESPACE).svc:17379"}
+            - {name: RAFTKV_BOOTSTRAP, value: all}
             - {name: RAFTKV_LISTEN, value: "0.0.0.0:7379"}
             - {name: RAFTKV_PEER_LISTEN, value: "0.0.0.0:17379"}
             - {name: RAFTKV_HTTP_LISTEN, value: "0.0.0.0:8379"}

@@ -1,6 +1,6 @@
 # Number of pods of each shard. When changing it on a running cluster, also add or remove the member: see docs/operations/kubernetes.md.
 replicas: 3
-# Number of pods that bootstrap the cluster as its initial members. Never change it afterwards.
+# Number of pods that bootstrap the cluster as its initial members; all must start. Never change it afterwards.
 founders: 3
 # Number of shards, each a StatefulSet. Raising it adds shards and moves data to them. Before lowering it, remove the
 # highest shards with `raftkv shards remove`: see docs/operations/sharding.md.

@@ -71,8 +71,16 @@ spec:
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: RAFTKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            {{- if not (get (.Values.settings | default dict) "cluster_id") }}
             - {name: RAFTKV_CLUSTER_ID, value: "{{ include "raftkv.clusterId" . }}"}
+            {{- end }}
             - {name: RAFTKV_PEERS, value: "{{ include "raftkv.founders" . }}"}
+            {{- if not (hasKey (.Values.settings | default dict) "bootstrap") }}
+            - {name: RAFTKV_BOOTSTRAP, value: all}
+            {{- end }}
+            {{- if ne $release.Name $.Release.Name }}
+            - {name: RAFTKV_SHARD_ONLY, value: "yes"}
+            {{- end }}
             - {name: RAFTKV_LISTEN, value: "0.0.0.0:7379"}
             - {name: RAFTKV_PEER_LISTEN, value: "0.0.0.0:17379"}
             - {name: RAFTKV_HTTP_LISTEN, value: "0.0.0.0:8379"}
