@@ -27,8 +27,9 @@ def sim(
         str,
         typer.Option(
             "--engine",
-            metavar="raftkv|stock|eventual",
-            help="stock: pysyncobj without our guards; eventual: replication of eventual databases.",
+            metavar="NAME",
+            help="raftkv; stock: pysyncobj without our guards; eventual: replication of eventual databases; "
+            "mistakes: wiped disks, reused addresses and restores.",
         ),
     ] = "raftkv",
     off: Annotated[

@@ -107,6 +107,7 @@ class SimMember:
     """The node whose code is being run."""
     registers = True
     """Whether the node registers a disk id and an address with the cluster."""
+    cluster_id = "sim"
 
     def __init__(self, world: Environment, node_id: str, peers: list[str]) -> None:
         profile = world.profile
@@ -205,8 +206,10 @@ class SimMember:
         """Run the handshake with ``other``. Return why it is refused, or an empty string."""
         if not self.registers:
             return ""
-        standing = other.replica.membership.voter_configuration_index
-        return self.replica.membership.on_handshake(other.id, other.disk_id, other.address, standing, other.former)
+        theirs = other.replica.membership
+        return self.replica.membership.on_handshake(
+            other.id, other.disk_id, other.address, theirs.voter_configuration_index, other.former, theirs.ancestry
+        )
 
     def _on_configuration(self, configuration: Configuration) -> None:
         """After a membership change, reconnect to each new member with a fresh handshake, as a production node does."""
@@ -257,7 +260,9 @@ class SimMember:
             preallocate=profile.preallocate,
             compress_bytes_min=128,
         )
-        directory = DataDirectory.open("data", node_id=self.id, cluster_id="sim", new_disk_id=self.key, files=self.disk)
+        directory = DataDirectory.open(
+            "data", node_id=self.id, cluster_id=self.cluster_id, new_disk_id=self.key, files=self.disk
+        )
         try:
             self.log, store = self._open_storage(directory, options)
         except BaseException:
@@ -308,8 +313,12 @@ class SimMember:
             self.server.start()
         if self.tier is not None:
             self.tier.start()
+        self.configure(directory)
         self.replica.tick()
         world.checks.on_boot(self)
+
+    def configure(self, directory: DataDirectory) -> None:
+        """Let a subclass set up the new replica before its first tick."""
 
     def _new_tier(self) -> SimTier | None:
         world = self.world

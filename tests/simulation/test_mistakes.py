@@ -1,0 +1,33 @@
+"""An operator's mistakes never make a node overwrite the last copy of an acknowledged write."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.sim.explore.plan import MISTAKES, Plan, PlanSet
+from chaos.sim.explore.search import run
+from raftkv.errors import ConfigError
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize(
+    "seeds", [range(1, 7), pytest.param(range(7, 100), marks=pytest.mark.soak)], ids=["few", "many"]
+)
+def test_the_last_copy_survives(nodes, seeds):
+    injected = set()
+    for seed in seeds:
+        plan = Plan(seed, "storm", nodes, engine=MISTAKES)
+        result = run(plan)
+        assert not result.violation, plan.command()
+        injected |= result.faults.keys()
+    assert injected >= {"wipe_disks", "reuse_addresses", "restore_beside"}
+
+
+def test_without_the_guard_the_last_copy_is_overwritten():
+    plans = PlanSet(range(6, 200), ("storm",), off=("incarnation",), engine=MISTAKES).plans("storm")
+    assert any(run(plan).kind == "last copy overwritten" for plan in plans)
+
+
+def test_the_switch_needs_its_engine():
+    with pytest.raises(ConfigError, match="add --engine mistakes"):
+        PlanSet(range(1), ("storm",), off=("incarnation",))

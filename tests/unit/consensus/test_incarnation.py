@@ -1,0 +1,79 @@
+"""Which peers count as another incarnation, and when a node may found a cluster."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+
+import pytest
+
+from raftkv.consensus.election import ElectionGuard
+from raftkv.consensus.membership.configuration import MEMBERS_MAX
+from raftkv.consensus.membership.incarnation import FOREIGN_INCARNATION, NO_ANCESTRY, Ancestry, shorten
+from raftkv.consensus.transport.handshake import HANDSHAKE_BYTES_MAX, pack_message
+from raftkv.consensus.transport.messages import PreVoteGranted
+from tests.unit.consensus.fake_core import FakeCore
+from tests.unit.consensus.test_membership import Leader
+
+
+@pytest.mark.parametrize(
+    ("other", "conflicts"),
+    [
+        pytest.param(Ancestry("x", False, ("z",)), False, id="all members were replaced"),
+        pytest.param(Ancestry("y", True, ("a",)), True, id="another committed ID"),
+        pytest.param(Ancestry("y", False, ("a",)), False, id="an ID that will be truncated"),
+        pytest.param(Ancestry("y", False, ("z",)), True, id="a stranger's uncommitted ID"),
+        pytest.param(Ancestry(disks=("b", "c")), False, id="a member without an ID"),
+        pytest.param(Ancestry(disks=("z",)), True, id="a stranger without an ID"),
+        pytest.param(NO_ANCESTRY, False, id="a new node"),
+    ],
+)
+def test_both_sides_reach_the_same_verdict(other, conflicts):
+    own = Ancestry("x", True, ("a", "b"))
+    assert own.conflicts_with(other) == other.conflicts_with(own) == conflicts
+
+
+def test_a_truncated_id_is_forgotten_and_a_committed_one_is_known_before_replay():
+    leader = Leader()
+    membership = leader.membership
+    membership.new_incarnation = iter("xy").__next__
+    membership.tick()
+    assert (membership.latest.incarnation, membership.incarnation) == ("x", "")
+    leader.fake.log.truncate_from(2)
+    membership.on_truncated(2)
+    assert [leader.settle().index for _ in range(3)] == [2, 3, 3]
+    restarted = Leader().membership
+    restarted.start(restarted.latest, leader.fake.log, 0)
+    assert membership.incarnation == restarted.incarnation == "y"
+
+
+def test_a_higher_configuration_index_does_not_admit_a_stranger():
+    leader = Leader()
+    assert leader.membership.on_handshake("n2", "new", "db2:1", 99, (), Ancestry(disks=("new",))) == FOREIGN_INCARNATION
+    assert "runs on n2" in leader.membership.incarnation_conflict
+    leader.fake.now += 60
+    assert not leader.membership.incarnation_conflict
+
+
+def test_a_node_that_lacks_a_committed_id_must_not_lead():
+    membership, peer = Leader().membership, Ancestry("x", True, ("disk-1",))
+    assert membership.admit("n2", "disk-2", 9, (), peer) == FOREIGN_INCARNATION
+    membership.record_peer("n2", "disk-2", "db2:1", ancestry=peer)
+    assert membership.missed_founding()
+
+
+@pytest.mark.parametrize(("rule", "elections"), [("needs_all_voters", [0, 1]), ("is_barred", [0, 0])])
+def test_a_majority_of_pre_votes_is_not_always_enough(rule, elections):
+    fake = FakeCore(leads=False)
+    election = ElectionGuard(fake.core)
+    fake.core.engine._getLeader = lambda: None
+    setattr(election, rule, lambda: True)
+    election.tick(fake.now)
+    election.tick(fake.now + 60)
+    for peer, expected in zip(("n2", "n3"), elections, strict=True):
+        election.on_pre_vote_granted(peer, PreVoteGranted(fake.core.term + 1))
+        assert election.elections == expected
+
+
+def test_the_largest_cluster_leaves_room_in_the_handshake():
+    ancestry = Ancestry("0" * 32, True, shorten(["f" * 32] * MEMBERS_MAX))
+    assert len(pack_message(asdict(ancestry))) < HANDSHAKE_BYTES_MAX / 2
