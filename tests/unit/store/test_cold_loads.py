@@ -81,3 +81,13 @@ def test_only_a_read_outside_the_log_is_refused_for_holding_too_much():
     assert error_of(node.read(["SINTER", *KEYS])).startswith("OOM this command needs more than 20000 bytes")
     assert node.read(["EVAL_RO", for_each_key("'SCARD', 'k' .. i") + " return 1", 0]) == 1
     assert node.write(["SINTERSTORE", "out", *KEYS]) == 1
+
+
+@pytest.mark.parametrize("last_path", ["$.n", "$.absent.n"])
+def test_the_trial_edits_of_json_mset_do_not_reach_the_disk(last_path):
+    setup = [["JSON.SET", key, "$", b'{"n":0,"list":[1],"text":"%b"}' % (VALUE * 20)] for key in KEYS]
+    (node, _), resident = spilled(*setup), Node(*setup)
+    others = [word for key in KEYS[1:] for word in (key, "$.n", 1)]
+    command = ["JSON.MSET", "k0", "$.list[?(@==1)]", 2, *others, "k0", last_path, 1]
+    assert str(node.write(command)) == str(resident.write(command))
+    assert node.read("JSON.GET k0 $.list") == resident.read("JSON.GET k0 $.list")
