@@ -97,6 +97,7 @@ class Copies:
     def run(self, argv: Argv) -> None:
         """Run a command whose keys have been added. Raises CommandError."""
         self._changed.clear()
+        self.ctx.keyspace.loads.between_commands()
         lookup(argv).function(self.ctx, argv)
 
 

@@ -47,6 +47,7 @@ def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
     """Yield the writes up to the first that may use keys that it does not name, such as a script."""
     view = ctx.fork(ctx.keyspace)
     for argv in commands:
+        ctx.keyspace.loads.between_commands()  # finding the keys that a time series links to loads it
         with suppress(CommandError):  # the command will fail by itself
             command = lookup(argv)
             if command.name == "SELECT":

@@ -145,14 +145,12 @@ def _dry_run(ctx: Context, assignments: list[_Assignment], work: WorkBudget) -> 
     Each assignment depends on the earlier ones, so they are applied temporarily and then rolled back.
     """
     boxes: dict[bytes, list[Any]] = {}
-    held: list[Document | None] = []  # or loading a later key could spill a document with its temporary edits
     last = {assignment.key: assignment for assignment in assignments}
     undo_log: list[tuple[Edit, Any]] = []
     try:
         for assignment in assignments:
             if assignment.key not in boxes:
                 document = ctx.db.typed(assignment.key, Document)
-                held.append(document)
                 if document is None and assignment.path.segments:
                     raise _not_at_root_error()
                 boxes[assignment.key] = document.open() if assignment.path.segments else [None]

@@ -175,6 +175,8 @@ class ScriptRuntime:
 
     def _dispatch(self, argv: Argv) -> Reply:
         ctx = self._ctx
+        if ctx.keyspace.loads.total_bytes:
+            ctx.keyspace.loads.between_commands()
         if ctx.caller is not None and argv[0] != SEED:
             ctx.caller.check(ctx, _declaration_for(argv, ctx.version), argv)
         if ctx.monitor is not None and ctx.monitor.clients and argv[0] != SEED:

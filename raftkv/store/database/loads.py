@@ -4,14 +4,14 @@ The tier makes room between commands, but one script, hook or merge can visit an
 loads a value is charged here, and beyond an allowance the earlier values return to disk first.
 
 A running command may still edit a value that it has looked up. As for ``patch``, the reference count tells: a value
-stays in memory while anything but its database refers to it. **A command must therefore keep a reference to the value
-itself, not only to a part of it, until it has reported its change.** The fuzzer runs with no allowance to check this.
+stays in memory while anything but its database refers to it. That misses a command which holds only a part of a value,
+such as the root of a JSON document. So in a log entry, values with editable parts leave only between commands.
 """
 
 from __future__ import annotations
 
 import sys
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import Any, Final, Protocol
 
@@ -23,6 +23,10 @@ from raftkv.store.cold_memory import loaded_bytes
 ALLOWANCE_BYTES: Final = 2 * 1024 * 1024
 LOADS_PER_KEY_MAX: Final = 8
 """A value that one request has loaded this often stays in memory, so that a loop cannot read the disk without end."""
+_UNUSED_REFERENCES: Final = 2
+"""Those of the database, and of the argument of ``getrefcount``."""
+_FLAT: Final = frozenset({bytes, dict, deque})
+"""The classes of strings, hashes and lists, whose parts are immutable."""
 
 
 class Holder(Protocol):
@@ -45,31 +49,35 @@ def too_much_cold_data(limit: int) -> CommandError:
 class ColdLoads:
     """The values that lookups have loaded since the last :meth:`reset`."""
 
-    __slots__ = ("_counts", "_fresh_bytes", "_sizes", "allowance", "total_bytes")
+    __slots__ = ("_counts", "_fresh_bytes", "_sizes", "_store", "allowance", "total_bytes")
 
     def __init__(self) -> None:
         self.allowance = ALLOWANCE_BYTES
         self.total_bytes = 0
         self._fresh_bytes = 0
         """The part of ``total_bytes`` since values last returned to disk."""
+        self._store: ColdStore | None = None
+        """Set once the allowance is exceeded, until the command ends."""
         self._sizes: dict[tuple[Holder, bytes], int] = {}
         self._counts: dict[bytes, int] = {}
 
     def reset(self) -> None:
         """Leave the loaded values to the tier, which spills them by their use like any others."""
         self.total_bytes = self._fresh_bytes = 0
+        self._store = None
         self._sizes.clear()
         self._counts.clear()
 
-    def charge(self, database: Holder, key: bytes, stub: ColdValue, *, may_refuse: bool) -> None:
+    def charge(self, database: Holder, key: bytes, stub: ColdValue, *, is_local: bool) -> None:
         """Make room for a value that is about to be loaded.
 
-        With ``may_refuse``, raises CommandError if the values in use exceed the store's ``request_bytes_max``. A logged
+        Outside the log, raises CommandError if the values in use exceed the store's ``request_bytes_max``. A logged
         command cannot be refused here, because other replicas have other cold values.
         """
         if self._fresh_bytes > self.allowance:
-            self._spill_unused(stub.store)
-            if may_refuse and sum(self._sizes.values()) > stub.store.request_bytes_max:
+            self._store = stub.store
+            self._spill_unused(stub.store, of_any_type=is_local)
+            if is_local and sum(self._sizes.values()) > stub.store.request_bytes_max:
                 raise too_much_cold_data(stub.store.request_bytes_max)
             self._fresh_bytes = 0
         size = loaded_bytes(stub)
@@ -79,17 +87,24 @@ class ColdLoads:
         if count < LOADS_PER_KEY_MAX:
             self._sizes[database, key] = size
 
+    def between_commands(self) -> None:
+        """Make room between the commands of a script or a trial, where no part of a value is in use."""
+        if self._store is not None:
+            self._spill_unused(self._store, of_any_type=True)
+            self._store = None
+
     def moved(self, source: Holder, key: bytes, target: Holder, new_key: bytes) -> None:
         """Follow a value to its new key."""
         if (size := self._sizes.pop((source, key), None)) is not None:
             self._sizes[target, new_key] = size
 
-    def _spill_unused(self, store: ColdStore) -> None:
+    def _spill_unused(self, store: ColdStore, *, of_any_type: bool) -> None:
         unused: dict[Holder, list[bytes]] = defaultdict(list)
         for database, key in [*self._sizes]:
-            if type(database.stored(key)) in {type(None), ColdValue}:
+            kind = type(database.stored(key))
+            if kind in {type(None), ColdValue}:
                 del self._sizes[database, key]
-            elif sys.getrefcount(database.stored(key)) == 2:  # the database and the argument
+            elif (of_any_type or kind in _FLAT) and sys.getrefcount(database.stored(key)) == _UNUSED_REFERENCES:
                 del self._sizes[database, key]
                 unused[database].append(key)
         for database, keys in unused.items():

@@ -85,7 +85,7 @@ class TieredTables(SharingTables):
             _count_loaded(holders[0], key, stub, value)
 
     def _load(self, key: bytes, stub: ColdValue) -> Any:
-        self._keyspace.loads.charge(self, key, stub, may_refuse=self._keyspace.local)
+        self._keyspace.loads.charge(self, key, stub, is_local=self._keyspace.local)
         (value,) = stub.store.load((stub,))
         self.install(key, stub, value)
         return value

@@ -63,6 +63,13 @@ def test_values_that_a_command_still_holds_are_not_spilled():
     assert [node.read(["XPENDING", key, "g"])[0] for key in KEYS] == [1] * len(KEYS)
 
 
+def test_a_script_returns_values_with_editable_parts_between_its_commands():
+    node, _ = spilled(*SETS)
+    node.write(["EVAL", for_each_key("'SADD', 'k' .. i, i"), 0])
+    assert hot_keys(node) < 10
+    assert [node.read(["SCARD", key]) for key in KEYS] == [2] * len(KEYS)
+
+
 def test_a_loop_does_not_read_the_disk_without_end():
     node, store = spilled(*HASHES)
     node.write(["EVAL", "for round = 1, 50 do " + for_each_key("'HLEN', 'k' .. i") + " end", 0])
