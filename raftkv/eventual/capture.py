@@ -13,6 +13,7 @@ from raftkv.eventual.operations import (
     BIRTH,
     FOREVER,
     KEY_TTLS,
+    LIFETIMES,
     WHOLE_KEY,
     Anchor,
     Change,
@@ -20,8 +21,9 @@ from raftkv.eventual.operations import (
     Part,
     Payload,
     TtlChange,
+    key_anchors,
 )
-from raftkv.eventual.timestamps import Timestamp, VersionVector
+from raftkv.eventual.timestamps import Timestamp, VersionVector, replica_of
 from raftkv.eventual.view import EventualDatabase
 
 ANCHORS: Final = 3
@@ -145,16 +147,22 @@ class Capture:
         if not total and repr(value) == "-0.0":
             return cell.overwrite(element, value)  # a sum has no negative zero
         if old is not None:
-            return cell.add(element, stamp, total - base) or cell.overwrite(element, value)
+            # A total is removed as a whole, so one that may have expired must not grow.
+            current = self._unexpired(cell) if self.entry.lapsed else cell
+            return current.add(element, stamp, total - base) or cell.overwrite(element, value)
         change = cell.overwrite(element, None)
         change.total = (stamp, exact_numbers.packed(total))
         return change
 
+    def _unexpired(self, cell: Cell) -> Cell:
+        until = max(self.entry.lapsed)
+        return Cell({}, {epoch: item for epoch, item in cell.sums.items() if epoch > until})
+
     def _ttl_change(self, operation: Operation) -> TtlChange | None:
         """Return the change that replicates the TTL that commands set on the key or removed from it.
 
-        Return None if the key's CRDT state already has the right TTL. The value changes in ``operation`` must already
-        have been applied to that state.
+        If the key's CRDT state has the right TTL, return a witness or None. The value changes in ``operation`` must
+        already have been applied to that state.
         """
         entry, stamp = self.entry, operation.stamp
         at_ms = self.view.expiries.get(self.key, 0)
@@ -165,6 +173,8 @@ class Capture:
         if self.value is None:
             # An element that another node adds to an emptied container still expires with it.
             return None if self.emptied or not gone else TtlChange(gone)
+        expired = entry.origins(entry.lapsed)
+        origins = [item for item in entry.identity if item not in expired]
         rewritten = self.content is None and stamp in entry.contents[TEXT].cell(b"").writes
         if self.created or self.written or rewritten:
             if not at_ms:
@@ -179,9 +189,13 @@ class Capture:
                 and self.at_ms == entry.at_ms == at_ms
                 and not (anchored and self.format_version >= KEY_TTLS)
             ):
-                return None
+                own = (item for item in origins if replica_of(item) == replica_of(stamp))
+                witnessed = at_ms and operation.parts and self.format_version >= LIFETIMES
+                return entry.witness(stamp, own) if witnessed else None
+            if origins:  # a new deadline does not revive the expired part of the key
+                gone = [item for item in gone if item not in entry.lapsed]
         if self.format_version >= KEY_TTLS:
-            return TtlChange(gone, at_ms or FOREVER, [WHOLE_KEY, *((b"", item) for item in entry.identity)])
+            return TtlChange(gone, at_ms or FOREVER, key_anchors(origins or entry.identity))
         return TtlChange(gone, at_ms or FOREVER, self._anchors(operation))
 
     def _anchors(self, operation: Operation) -> list[Anchor]:

@@ -14,14 +14,14 @@ from typing import Final
 import msgspec
 
 from raftkv.errors import InvariantError
-from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, decode_chunk
+from raftkv.eventual.chunks import CHUNK_MARK, decode_chunk
 from raftkv.eventual.merging import stage
-from raftkv.eventual.operations import decode_operation
+from raftkv.eventual.operations import LIFETIMES, decode_operation
 from raftkv.eventual.states import STRIPE_MARK, decode_state, merge_stripe_state, state_of
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import STRIPES
 
-VERSION: Final = CHUNKED
+VERSION: Final = LIFETIMES
 """The newest disk format that this release reads. Each log entry and snapshot begins with its format number."""
 _REPLAY_CELLS: Final = 10_000
 _LENGTH: Final = struct.Struct("<Q")

@@ -2,11 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, TypeAlias
 
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import KINDS, TEXT, CrdtString, CrdtValue, ValueContext
-from raftkv.eventual.operations import BIRTH, FOREVER, WHOLE_KEY, Anchor, Operation, Part, TtlChange
+from raftkv.eventual.operations import (
+    BIRTH,
+    FOREVER,
+    KEY_TTLS,
+    LIFETIMES,
+    WHOLE_KEY,
+    WITNESS,
+    Anchor,
+    Operation,
+    Part,
+    TtlChange,
+    key_anchors,
+)
 from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, replica_of
 from raftkv.fast import murmur
 
@@ -24,7 +37,7 @@ class Entry:
     set concurrently does not apply to a recreated container.
     """
 
-    __slots__ = ("births", "contents", "deadlines", "digest", "orphaned_in")
+    __slots__ = ("births", "contents", "deadlines", "digest", "lapsed", "orphaned_in")
 
     def __init__(self) -> None:
         self.births: tuple[Timestamp, ...] = ()
@@ -32,6 +45,8 @@ class Entry:
         self.deadlines: dict[Timestamp, tuple[int, list[Anchor]]] = {}
         self.digest = 0
         """The entry's contribution to the stripe's digest when the entry was last stored."""
+        self.lapsed: tuple[Timestamp, ...] = ()
+        """The deadlines that have passed for only a part of the key, which awaits removal (:mod:`.lifetimes`)."""
         self.orphaned_in = 0
         """The number of the batch of tombstones in which the entry was last queued for removal as :attr:`orphaned`."""
 
@@ -77,15 +92,43 @@ class Entry:
         """
         if not self.deadlines:
             return 0
+        ttls = self.ttls
         text = self.contents.get(TEXT)
         if text is not None and text.alive:
-            known = {stamp for _, anchors in self.deadlines.values() for _, stamp in anchors}
+            known = {stamp for _, anchors in ttls.values() for _, stamp in anchors} | self.origins(self.lapsed)
             if not text.cell(b"").writes.keys() <= known:
                 return 0  # a write that no deadline is attached to is concurrent with them all, and clears the TTL
-        if not any(self._applies(anchors) for _, anchors in self.deadlines.values()):
+        if not any(self._applies(anchors) for _, anchors in ttls.values()):
             return 0
-        times = [at_ms for at_ms, _ in self.deadlines.values()]
+        times = [at_ms for at_ms, _ in ttls.values()]
         return 0 if FOREVER in times else max(times)
+
+    @property
+    def ttls(self) -> dict[Timestamp, tuple[int, list[Anchor]]]:
+        """The deadlines that decide the key's expiry time: all but witnesses and those in :attr:`lapsed`."""
+        return {
+            stamp: item for stamp, item in self.deadlines.items() if WITNESS not in item[1] and stamp not in self.lapsed
+        }
+
+    def origins(self, stamps: Iterable[Timestamp]) -> set[Timestamp]:
+        """Return the parts of :attr:`identity`, past or present, for which the deadlines ``stamps`` were set."""
+        found: set[Timestamp] = set()
+        for stamp in stamps:
+            _, anchors = self.deadlines.get(stamp, (0, []))
+            if WHOLE_KEY in anchors or anchors == [(b"", stamp)]:  # format 1 anchors to arbitrary elements
+                found.update([origin for _, origin in anchors if origin])
+        return found
+
+    def witness(self, stamp: Timestamp, origins: Iterable[Timestamp]) -> TtlChange:
+        """Return the change that records that ``origins``, and the writes of a replica up to ``stamp``, share the key's
+        current expiry time. It replaces that replica's previous witness.
+        """
+        current = [item for item in self.deadlines if item not in self.lapsed]
+        gone = [
+            item for item in current if replica_of(item) == replica_of(stamp) and WITNESS in self.deadlines[item][1]
+        ]
+        anchors = key_anchors(sorted(self.origins(current).union(origins)))
+        return TtlChange(gone, self.at_ms or FOREVER, [*anchors, WITNESS])
 
     def _applies(self, anchors: list[Anchor]) -> bool:
         """Return whether a deadline was set for the key's current value, rather than for a value that has been
@@ -114,13 +157,10 @@ class Entry:
         return [*self.births, *cell.writes, *(epoch for epoch, item in cell.sums.items() if item.alive)]
 
     @property
-    def needs_key_ttls(self) -> bool:
-        """Whether storing this entry needs version 2 or later of the CRDT data format (``KEY_TTLS``).
-
-        It does if the entry records when its container was created, or has a TTL that is attached to the whole key
-        rather than to particular writes.
-        """
-        return bool(self.births) or any(WHOLE_KEY in anchors for _, anchors in self.deadlines.values())
+    def format(self) -> int:
+        """The oldest version of the CRDT data format that can store this entry."""
+        anchors = [anchor for _, over in self.deadlines.values() for anchor in over]
+        return LIFETIMES if WITNESS in anchors else KEY_TTLS if self.births or WHOLE_KEY in anchors else 1
 
     @property
     def orphaned(self) -> bool:

@@ -65,6 +65,8 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     probe: DigestProbe | None = None
     merging: bool = False
     """Whether the sender is merging a stripe. It acknowledges nothing until the merge has finished."""
+    replica: bytes = b""
+    """With ``hello``: the sender's replica ID."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(Message).decode

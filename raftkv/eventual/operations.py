@@ -6,6 +6,7 @@ An operation lists the writes that it supersedes. A receiver must have applied t
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 import msgspec
@@ -20,6 +21,8 @@ FOREVER: Final = 1 << 62
 """The deadline that PERSIST writes. It never arrives, and it wins over all concurrent deadlines."""
 KEY_TTLS: Final = 2
 """The first format with :data:`BIRTH` and :data:`WHOLE_KEY`. Nodes that support only cluster version 3 cannot read it."""
+LIFETIMES: Final = 4
+"""The first format with :data:`WITNESS`. It needs cluster version 10."""
 BIRTH: Final = 5
 """A pseudo value type that records when a container was created at a key: it holds one empty write per creation."""
 
@@ -66,6 +69,16 @@ WHOLE_KEY: Final[Anchor] = (b"", b"")
 
 Such a deadline does not disappear with particular writes. An operation has to remove it explicitly.
 """
+WITNESS: Final[Anchor] = (b"w", b"")
+"""Placed last in :attr:`TtlChange.anchors` to record the deadline under which a replica wrote, without setting one.
+
+A concurrent delete does not observe the witness, so the writes that survive the delete still say when they were due.
+"""
+
+
+def key_anchors(origins: Iterable[Timestamp]) -> list[Anchor]:
+    """Return the anchors of a deadline for the whole value that ``origins`` identify."""
+    return [WHOLE_KEY, *((b"", origin) for origin in origins)]
 
 
 class TtlChange(msgspec.Struct, array_like=True, gc=False):

@@ -87,6 +87,8 @@ class EventualReplicator:
         self._send = send
         self._journal = journal
         self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
+        self._replicas: dict[bytes, str] = {}
+        """The member behind each replica ID that has greeted this node."""
         self._merge: StripeMerge | None = None
         self._inbox: deque[tuple[str, Peer, Message]] = deque()
         """Messages that wait for a merge to finish. They are unacknowledged, so the senders' windows bound
@@ -138,7 +140,7 @@ class EventualReplicator:
         vectors = {stripe: list(vector.values()) for stripe, vector in enumerate(self.store.seen) if vector}
         peer.sent = peer.acked = 0
         peer.in_flight.clear()
-        self._send_message(name, peer, Message(0, 0, vectors, greet), now)
+        self._send_message(name, peer, Message(0, 0, vectors, greet, replica=self.store.clock.replica), now)
 
     def _send_message(self, name: str, peer: Peer, message: Message, now: float) -> bool:
         message.number, message.ack = peer.sent + 1, peer.received
@@ -197,6 +199,7 @@ class EventualReplicator:
             peer.clock_ms, peer.passed = max(peer.clock_ms, message.clock_ms), max(peer.passed, message.passed)
             if self.retention.note_caught_up(name, message.clock_ms, message.absent, now) == "abandoned":
                 self._force_full_sync(now)
+            self._resolve_lifetimes()  # before clients read what has arrived
         peer.full_sync |= {stripe: None for stripe in message.wanted_stripes if stripe not in self.store.withheld}
         if message.probe is not None:
             self._compare(name, peer, message.probe, now)
@@ -205,6 +208,7 @@ class EventualReplicator:
 
     def _on_hello(self, name: str, peer: Peer, message: Message, now: float) -> None:
         hello = message.hello or {}
+        self._replicas[message.replica] = name
         peer.known = [{replica_of(stamp): stamp for stamp in hello.get(stripe, ())} for stripe in range(STRIPES)]
         peer.full_sync, peer.transfer = self._stripes_below_floor(peer.known), None
         self.store.staged.pop(peer.replica, None)
@@ -650,6 +654,7 @@ class EventualReplicator:
         """Remove expired keys and tombstones that no other member still needs. Return True if more work remains."""
         if self._merge is not None:
             return False
+        resolved = self._resolve_lifetimes()
         # While expiry is behind, remove one extra key for each local write since the last step, or writes could outrun
         # it. Each peer may write as much, and each of a peer's keys is examined twice before it is removed.
         written = self._written or 0
@@ -660,7 +665,19 @@ class EventualReplicator:
         unfinished = self.retention.collect(self.peers, self.backlog.head, self.publish)
         self._written = 0 if more else None
         self.backlog.spare_bytes = self.retention.budget_bytes
-        return more or unfinished
+        return more or unfinished or resolved
+
+    def _resolve_lifetimes(self) -> bool:
+        """Run one step of :meth:`Store.resolve_lifetimes`. Return whether it changed any key."""
+        if not self.store.unresolved or self._merge is not None:
+            return False
+        clock, peers = self.store.clock, self.peers
+        clocks = {replica: peers[name].clock_ms for replica, name in self._replicas.items() if name in peers}
+        clocks[clock.replica] = clock.now_ms
+        slowest_ms = min([clock.now_ms, *(peer.clock_ms for peer in peers.values())])
+        if found := self.store.resolve_lifetimes(clocks, slowest_ms, APPLY_BUDGET):
+            self.publish(found)
+        return bool(found)
 
 
 def _operation(raw: bytes) -> Operation:

@@ -24,7 +24,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 from raftkv.eventual.operations import FOREVER, EncodedOperation
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import stripe_of
-from raftkv.eventual.timestamps import COUNT_BITS, ms_of
+from raftkv.eventual.timestamps import ms_of
 
 EXPIRED_PER_STEP: Final = 50
 """The number of expired keys examined in one step, before clients are served again."""
@@ -74,7 +74,7 @@ class Retention:
         """Free bytes below ``maxmemory``; None without a limit."""
         self._store = store
         self._budget_bytes, self._grace_s, self._away_s = budget_bytes, grace_s, away_s
-        self._started_ms = self._peek_ms()
+        self._started_ms = self._store.clock.peek_ms()
         self._generations: deque[tuple[int, int]] = deque()
         """The batches of tombstones that await garbage collection, as (backlog position that peers must reach before
         the batch is collected, batch number).
@@ -112,10 +112,6 @@ class Retention:
     def _pinned_bytes(self) -> int:
         return len(self._store.pinned) * TOMBSTONE_BYTES + self._expired_bytes
 
-    def _peek_ms(self) -> int:
-        """Return the hybrid clock's time without advancing the clock."""
-        return max(self._store.clock.wall_ms(), self._store.clock.time >> COUNT_BITS)
-
     # ------------------------------------------------------------ members
     def set_members(self, names: Iterable[str], now: float) -> None:
         """Set the cluster members that garbage collection of tombstones and expired keys must wait for.
@@ -128,7 +124,7 @@ class Retention:
 
     def note_contact(self, name: str) -> None:
         """Record that a member is in contact now, and so may have received every write that this node has."""
-        self.members[name].contact_ms = self._peek_ms()
+        self.members[name].contact_ms = self._store.clock.peek_ms()
 
     def note_caught_up(self, name: str, clock_ms: int, absent: Mapping[str, int], now: float) -> Stage:
         """Record that member ``name`` has sent this node all its operations up to the time ``clock_ms``, and so counts

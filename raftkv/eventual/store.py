@@ -13,6 +13,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeAlias, cast
 
+from raftkv.eventual import lifetimes
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.conflicts import Conflict, ConflictLog
@@ -20,7 +21,7 @@ from raftkv.eventual.contents import LIST, TEXT, CrdtList, DeadSum
 from raftkv.eventual.digests import sample
 from raftkv.eventual.entries import Entry, KeyMetadata
 from raftkv.eventual.fast_writes import capture_fast
-from raftkv.eventual.operations import BIRTH, KEY_TTLS, EncodedOperation, KeyRow, Operation, Part, database_of, encode
+from raftkv.eventual.operations import BIRTH, LIFETIMES, EncodedOperation, KeyRow, Operation, Part, database_of, encode
 from raftkv.eventual.quarantine import Quarantined, Report, reraise
 from raftkv.eventual.rows import merge_entry, row_of
 from raftkv.eventual.stripes import STRIPE_BITS, STRIPES, stripe_of
@@ -79,6 +80,10 @@ class Store:
         """
         self.pinned: OrderedDict[Tombstone, None] = OrderedDict()
         """Tombstones that :meth:`collect` kept for an absent member."""
+        self.unresolved: OrderedDict[tuple[int, bytes], bool] = OrderedDict()
+        """The keys that await :meth:`resolve_lifetimes`, each with whether its values met in an earlier format. Such
+        values have been one value since, so no part of them expires separately.
+        """
         self.staged: dict[bytes, deque[Any]] = {}
         """The chunks received so far of each unfinished full sync, by the sender's replica ID."""
         self.observed: Callable[[int, bytes], VersionVector] | None = None
@@ -201,7 +206,7 @@ class Store:
         for part in operation.parts:
             if part.kind == LIST and elements is not None:
                 self._remember_popped(part, elements, stamp)
-        self.store_entry(number, view, key, mark)
+        self.store_entry(number, view, key, mark, local=True)
         return operation
 
     def _remember_popped(self, part: Part, content: CrdtList, stamp: Timestamp) -> None:
@@ -323,21 +328,30 @@ class Store:
             return mark
         return Entry() if mark is None else Entry.from_string(mark, view.raw(key), view.expiries.get(key, 0))
 
-    def store_entry(self, number: int, view: EventualDatabase, key: bytes, entry: Entry) -> None:
+    def store_entry(
+        self, number: int, view: EventualDatabase, key: bytes, entry: Entry, *, local: bool = False
+    ) -> None:
         """Store a key's changed CRDT state (``entry``) in its most compact form, and make the resulting value visible
         to commands.
 
-        Any new tombstones are queued for garbage collection.
+        Any new tombstones are queued for garbage collection. ``local`` marks the change of a command, which cannot
+        bring a second value to the key.
         """
         entry.prune()
+        if self.format < LIFETIMES:
+            self.format = max(self.format, entry.format)
+        if (entry.deadlines and not local) or (number, key) in self.unresolved:
+            joined = self.format < LIFETIMES or self.unresolved.get((number, key), False)
+            if lifetimes.review(entry, 0 if joined else self.clock.peek_ms()):
+                self.unresolved[number, key] = joined
+            else:
+                self.unresolved.pop((number, key), None)
         stripe, shown = stripe_of(key), entry.shown
         view.put(key, None if shown is None else shown.value if shown.kind == TEXT else shown, entry.at_ms)
         if not (entry.contents or entry.births or entry.deadlines):
             view.set_mark(stripe, key, None)
             return
         view.set_mark(stripe, key, entry.simple or entry)
-        if self.format < KEY_TTLS and entry.needs_key_ttls:
-            self.format = KEY_TTLS
         for kind, content in entry.contents.items():
             if content.dead is not None:
                 self.tombstones += [(self._generation, (number, key, kind, item)) for item in content.dead]
@@ -354,6 +368,7 @@ class Store:
         self.withheld[stripe_of(key)] += key not in view.quarantined
         held = view.quarantined[key] = Quarantined(number, key, self.seen[stripe_of(key)])
         mark = view.drop(key)
+        self.unresolved.pop((number, key), None)
         with suppress(Exception):  # the metadata may be broken too; anti-entropy removes sums that a purge misses
             held.track_metadata(mark)
         now = self.clock.now_ms << COUNT_BITS
@@ -469,6 +484,28 @@ class Store:
         return (writes % (1 << 64) << 64 | values).to_bytes(16, "big")
 
     # ------------------------------------------------------------ garbage collection
+    def resolve_lifetimes(self, clocks: dict[bytes, int], slowest_ms: int, limit: int) -> list[EncodedOperation]:
+        """Examine up to ``limit`` keys in :attr:`unresolved`, and return the operations that resolve them.
+
+        :func:`lifetimes.can_resolve` describes the other arguments.
+        """
+        found: list[EncodedOperation] = []
+        for number, key in list(islice(self.unresolved, limit if self.format >= LIFETIMES else 0)):
+            self.unresolved.move_to_end((number, key))
+            view, stripe = self.views[number], stripe_of(key)
+            try:
+                entry = self.load_entry(view, key, stripe)
+                self.store_entry(number, view, key, entry)  # a deadline may have passed since the last review
+                if (number, key) in self.unresolved and lifetimes.can_resolve(entry, clocks, slowest_ms):
+                    operation = lifetimes.resolve(entry, self.clock.next(), number, key, self.seen[stripe])
+                    found.append((stripe, operation.stamp, encode(operation)))
+                    advance_vector(self.seen[stripe], operation.stamp)
+                    entry.apply(operation, view.home)
+                    self.store_entry(number, view, key, entry)
+            except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+                self.quarantine(number, key, error)
+        return found
+
     def remove_due(
         self, until_ms: int, limit: int, keep: Callable[[int, bytes], bool]
     ) -> tuple[list[EncodedOperation], bool]:
@@ -489,7 +526,7 @@ class Store:
                 if keep(number, key):
                     continue
                 mark = view.entries[stripe_of(key)].get(key)
-                setter = max(mark.deadlines, default=b"") if isinstance(mark, Entry) else mark
+                setter = max(mark.ttls, default=b"") if isinstance(mark, Entry) else mark
                 replica = replica_of(setter) if type(setter) is bytes else b""
                 if replica == self.clock.replica:
                     self._delete_expired(number, key)

@@ -34,6 +34,11 @@ def ms_of(stamp: Timestamp) -> int:
     return int.from_bytes(stamp[:TIME_BYTES], "big") >> COUNT_BITS
 
 
+def last_stamp(ms: int, replica: bytes) -> Timestamp:
+    """Return the latest timestamp that ``replica`` can issue in the millisecond ``ms``."""
+    return ((ms + 1 << COUNT_BITS) - 1).to_bytes(TIME_BYTES, "big") + replica
+
+
 def covers(vector: VersionVector, stamp: Timestamp) -> bool:
     """Return whether a version vector includes ``stamp``."""
     return vector.get(stamp[TIME_BYTES:], b"") >= stamp
@@ -83,6 +88,10 @@ class HybridClock:
     def observe(self, stamp: Timestamp) -> None:
         """Advance the clock to at least the time of a remote timestamp."""
         self.time = max(self.time, int.from_bytes(stamp[:TIME_BYTES], "big"))
+
+    def peek_ms(self) -> int:
+        """Return the clock's time without advancing the clock."""
+        return max(self.wall_ms(), self.time >> COUNT_BITS)
 
     @property
     def now_ms(self) -> int:

@@ -29,7 +29,7 @@ from raftkv.errors import (
 )
 from raftkv.eventual.chunks import CHUNKED
 from raftkv.eventual.disk_format import encode_entry
-from raftkv.eventual.operations import KEY_TTLS
+from raftkv.eventual.operations import KEY_TTLS, LIFETIMES
 from raftkv.eventual.replication import EventualReplicator, Limits
 from raftkv.eventual.retention import Stage
 from raftkv.eventual.runner import INTERRUPTED, EventualRunner
@@ -49,7 +49,7 @@ from raftkv.server.memory import MemoryBudget
 from raftkv.server.telemetry import Logger, internal_errors
 from raftkv.server.writes import EVENTUAL_MARK, PeerCalls
 from raftkv.util.clock import Clock
-from raftkv.versions import V4
+from raftkv.versions import V4, V10
 
 PROPOSE_RETRY_S: Final = 2.0
 LOG_WRITE_FAILED: Final = (
@@ -412,8 +412,9 @@ class EventualDatabases:
                 self._run_group(alone, started)
 
     def _raise_format(self) -> None:
-        if self._machine.cluster_version >= V4:
-            self.store.format = CHUNKED
+        version = self._machine.cluster_version
+        if version >= V4:
+            self.store.format = max(self.store.format, LIFETIMES if version >= V10 else CHUNKED)
 
     def _context(self, database: int) -> Context:
         self._raise_format()
