@@ -3,6 +3,8 @@
 The sources need not be from one instant, so a slot that moved in between can be in two of them or in none. The copy with
 the highest epoch is the newest, and wins. A slot that was given away but not yet taken belongs to the target if that has
 staged all its keys. A slot without any copy is an error.
+
+A shard may have older sources besides its newest. These *fallbacks* supply the slots of which no newer copy is left.
 """
 
 from __future__ import annotations
@@ -13,7 +15,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
 
 from persistence.directory import write_file
 from persistence.files import Files, OsFiles
@@ -28,6 +31,8 @@ from raftkv.util.paths import is_dir
 
 MANIFEST: Final = "manifest.json"
 FORMAT_VERSION: Final = 1
+FALLBACKS_VERSION: Final = 2
+"""The format of a manifest with fallbacks, which older releases would ignore."""
 _RANGES_SHOWN: Final = 5
 
 
@@ -44,6 +49,13 @@ class Part(Struct, frozen=True):
     """The ranges that the shard owns after a restore, as (first, last)."""
     takes_from: tuple[ShardNumber, ...] = ()
     """The shards whose staged keys a restore installs."""
+    fallbacks: tuple[Part, ...] | UnsetType = UNSET
+    """Older sources of this shard, each with those of the ``slots`` that a restore takes from it."""
+
+    @property
+    def older(self) -> tuple[Part, ...]:
+        """The fallbacks, if there are any."""
+        return () if isinstance(self.fallbacks, UnsetType) else self.fallbacks
 
 
 class Manifest(Struct, frozen=True):
@@ -93,53 +105,72 @@ def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> t
     Raises OwnershipError if there are such slots, unless ``accept_lost`` is set, and RaftKVError if the sources do not
     belong together.
     """
-    states = {item.part.number: item.state for item in candidates}
-    if len(states) < len(candidates) or 0 not in states or len({item.directory.id for item in states.values()}) > 1:
-        found = ", ".join(f"{item.part.source} is shard {item.part.number}" for item in candidates)
-        raise RaftKVError(f"one source is needed for each shard of one cluster, including shard 0; {found}")
+    ordered = sorted(candidates, key=lambda item: (item.part.number, item.part.index))
+    newest = {item.part.number: at for at, item in enumerate(ordered)}
+    points = {(item.part.number, item.part.index) for item in ordered}
+    if len(points) < len(ordered) or 0 not in newest or len({item.state.directory.id for item in ordered}) > 1:
+        found = ", ".join(f"{part.source} is shard {part.number} at entry {part.index}" for part, _ in candidates)
+        raise RaftKVError(
+            "one source is needed for each shard of one cluster, including shard 0, and further ones must be older; "
+            f"{found}"
+        )
     claims = [
-        (item.epoch, number, item.first, item.last)
-        for number, state in states.items()
+        (item.epoch, at, item.first, item.last)
+        for at, (part, state) in enumerate(ordered)
         for item in state.map.ranges()
-        if item.shard == number
+        if item.shard == part.number
     ]
-    takes: dict[int, list[int]] = {number: [] for number in states}
-    for number, state in states.items():
+    takes: list[set[int]] = [set() for _ in ordered]
+    for part, state in ordered:
         move = state.outgoing
-        if move is not None and move.phase == "given" and move.target in states:
-            staged = states[move.target].incoming.get(number)
+        if move is not None and move.phase == "given" and (at := newest.get(move.target)) is not None:
+            staged = ordered[at].state.incoming.get(part.number)
             if staged is not None and (staged.move, len(staged.parts)) == (move.id, move.parts):
-                claims.append((move.epoch, move.target, move.first, move.last))
-                takes[move.target].append(number)
-    owners = _newest_claims(claims)
-    lost = [slot for slot, owner in enumerate(owners) if owner is None]
+                claims.append((move.epoch, at, move.first, move.last))
+                takes[at].add(part.number)
+    numbers = [item.part.number for item in ordered]
+    holders = _newest_claims(claims, numbers)
+    lost = [slot for slot, holder in enumerate(holders) if holder is None]
     if lost and not accept_lost:
-        named = sorted({state.map.owner(slot) for state in states.values() for slot in lost} - states.keys())
+        named = sorted({item.state.map.owner(slot) for item in ordered for slot in lost} - newest.keys())
         reason = f"shard {named[0]} has no source" if named else "they moved between the points of two sources"
         raise OwnershipError(f"no source holds the slots {format_slots(lost)}: {reason}")
-    parts = [
-        msgspec.structs.replace(
-            part,
-            slots=_runs(slot for slot, owner in enumerate(owners) if (owner or 0) == part.number),
-            takes_from=tuple(takes[part.number]),
-        )
-        for part in sorted((item.part for item in candidates), key=lambda part: part.number)
+    owners = [0 if holder is None else numbers[holder] for holder in holders]
+    fallbacks = [
+        replace(item.part, slots=_runs(slot for slot, holder in enumerate(holders) if holder == at))
+        for at, item in enumerate(ordered)
+        if at != newest[item.part.number]
     ]
-    return Manifest(FORMAT_VERSION, tuple(parts)), lost
+    parts = [
+        replace(
+            ordered[at].part,
+            slots=_runs(slot for slot, owner in enumerate(owners) if owner == number),
+            takes_from=tuple(sorted(takes[at])),
+            fallbacks=tuple(part for part in fallbacks if part.number == number) or UNSET,
+        )
+        for number, at in newest.items()
+    ]
+    return Manifest(FALLBACKS_VERSION if fallbacks else FORMAT_VERSION, tuple(parts)), lost
 
 
-def _newest_claims(claims: list[tuple[int, int, int, int]]) -> list[int | None]:
-    owners: list[int | None] = [None] * SLOTS
+def _newest_claims(claims: list[tuple[int, int, int, int]], numbers: list[int]) -> list[int | None]:
+    """Return the source of each slot. A claim is (epoch, source, first, last), and ``numbers`` has each source's shard."""
+    holders: list[int | None] = [None] * SLOTS
     epochs = [-1] * SLOTS
-    for epoch, number, first, last in sorted(claims):
+    for epoch, source, first, last in sorted(claims):
         for slot in range(first, last + 1):
-            if epochs[slot] == epoch:
+            if epochs[slot] == epoch and (other := numbers[holders[slot] or 0]) != numbers[source]:
                 raise RaftKVError(
-                    f"shards {owners[slot]} and {number} both own slot {slot} at epoch {epoch}: the sources have "
+                    f"shards {other} and {numbers[source]} both own slot {slot} at epoch {epoch}: the sources have "
                     "different histories"
                 )
-            owners[slot], epochs[slot] = number, epoch
-    return owners
+            holders[slot], epochs[slot] = source, epoch
+    return holders
+
+
+def slots_of(part: Part) -> list[int]:
+    """Return the slots of a part, in order."""
+    return [slot for first, last in part.slots for slot in range(first, last + 1)]
 
 
 def _runs(slots: Iterable[int]) -> tuple[tuple[int, int], ...]:
@@ -179,8 +210,8 @@ def read_manifest(path: Path) -> Manifest:
     with translate_errors(str(path)):
         data = path.read_bytes()
     try:
-        if (found := msgspec.json.decode(data, type=_Format).format) != FORMAT_VERSION:
-            raise RaftKVError(f"{path} has format {found}, this release reads {FORMAT_VERSION}: upgrade it")
+        if (found := msgspec.json.decode(data, type=_Format).format) not in {FORMAT_VERSION, FALLBACKS_VERSION}:
+            raise RaftKVError(f"{path} has format {found}, this release reads up to {FALLBACKS_VERSION}: upgrade it")
         manifest = msgspec.json.decode(data, type=Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise RaftKVError(f"{path} is damaged: {error}") from None
@@ -190,4 +221,7 @@ def read_manifest(path: Path) -> Manifest:
         end = last + 1 if first == end <= last else -1
     if end != SLOTS or 0 not in numbers or len(set(numbers)) < len(numbers):
         raise RaftKVError(f"{path} is damaged: it does not list each shard once, and one owner for each slot")
+    for part in manifest.shards:
+        if any(item.number != part.number or not {*slots_of(item)} <= {*slots_of(part)} for item in part.older):
+            raise RaftKVError(f"{path} is damaged: a fallback does not belong to shard {part.number}")
     return manifest

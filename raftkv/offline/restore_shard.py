@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
-from raftkv.machine.shards.transfer import drop_slots, install_part
+from raftkv.machine.shards.transfer import drop_slots, install_part, pack_slots
 from raftkv.offline.manifest import Manifest, Part, encode_manifest
 from raftkv.offline.points import RestoredState, load_point
 from raftkv.offline.restore import STATE_HASH_DIGITS
@@ -51,6 +51,21 @@ def new_directory(manifest: Manifest, layout: Layout, name: str) -> Directory:
 
 
 def load_part(folder: Path, part: Part) -> RestoredState:
+    """Load the source of a part, and add the slots of its fallbacks. Raises RaftKVError."""
+    point = load_source(folder, part)
+    machine = point.machine
+    for fallback in (item for item in part.older if item.slots):
+        older = load_source(folder, fallback).machine
+        for first, last in fallback.slots:
+            drop_slots(machine, range(first, last + 1))
+            for data in pack_slots(older, first, last):
+                install_part(machine, data, 0, machine.index)
+                if machine.tier is not None:
+                    machine.tier.after_entry(machine)
+    return point
+
+
+def load_source(folder: Path, part: Part) -> RestoredState:
     """Load the source of a part. Raises RaftKVError unless it is the state that the manifest was made from."""
     point = load_point(str(folder / part.source))
     found = (point.machine.shards.number, point.cluster_id, point.index, point.term)

@@ -46,7 +46,7 @@ MAY_IMPORT: Final = {
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",
     "raftkv.migration": "errors util tls protocol store commands machine offline client admin",
-    "raftkv.server": "errors grpc util config tls fast replicator protocol vectors documents store commands access branches machine eventual consensus offline",
+    "raftkv.server": "errors grpc util config tls fast replicator protocol vectors documents store commands access branches hooks machine eventual consensus offline",
     "raftkv.local": "errors util config client admin server",
     "raftkv.cli": "errors util config tls protocol store commands access client admin offline migration server",
     "persistence": "",

@@ -121,10 +121,10 @@ class Changes:
     # ------------------------------------------------------------------ plans
     def _start(self, *words: str | int) -> Json | None:
         """Start a plan. Return the status after it has finished, or None if the command does not wait for that."""
-        # Without FORCE, a plan that includes a large slot would never finish.
+        # A plan with a warning would never finish, or would break something.
         if not (self.dry_run or self.force) and (warnings := self.admin.change(*words, dry_run=True)["warnings"]):
-            more = f" ({len(warnings) - 1} more slots are too large)" if len(warnings) > 1 else ""
-            raise RaftKVError(f"nothing was changed: {warnings[0]}{more}")
+            more = f" (--dry-run lists {len(warnings) - 1} more warnings)" if len(warnings) > 1 else ""
+            raise RaftKVError(f"nothing was changed: {warnings[0]}{more}. --force goes ahead anyway")
         try:
             plan = self.admin.change(*words, dry_run=self.dry_run, force=self.force)
         except UnknownOutcomeError as error:

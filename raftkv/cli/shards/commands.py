@@ -40,7 +40,7 @@ _OPTIONS: Final = {
     "dry_run": (Annotated[bool, typer.Option("--dry-run", help="Print the plan and change nothing.")], False),
     "force": (
         Annotated[
-            bool, typer.Option("--force", help="Also move large slots, whose writes pause while they are copied.")
+            bool, typer.Option("--force", help="Ignore warnings, and move large slots, whose writes then pause.")
         ],
         False,
     ),

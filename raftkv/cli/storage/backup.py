@@ -153,6 +153,8 @@ def combine(
 ) -> None:
     """Make a sharded backup from one source for each shard, after checking that every slot has one owner.
 
+    Further, older sources of a shard supply the slots that have since moved to a shard that was lost.
+
     The manifest refers to the sources by relative path; they are not copied.
     """
     from raftkv.cli.storage import sharded_backup

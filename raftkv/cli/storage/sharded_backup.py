@@ -20,15 +20,17 @@ from raftkv.offline.manifest import (
     MANIFEST,
     Manifest,
     OwnershipError,
+    Part,
     assemble,
     backup_candidate,
     candidate,
     format_slots,
     read_manifest,
+    slots_of,
     write_manifest,
 )
 from raftkv.offline.points import is_data_directory, load_point, parse_point
-from raftkv.offline.restore_shard import load_part
+from raftkv.offline.restore_shard import load_source
 
 PARALLEL: Final = 8
 """The number of shards that are copied at once."""
@@ -81,7 +83,7 @@ def _take_once(
 
 
 def combine(folder: Path, sources: Sequence[str], warn: Callable[[str], None], *, accept_lost: bool) -> Manifest:
-    """Write a manifest that refers to existing sources, one for each shard. Raises RaftKVError."""
+    """Write a manifest that refers to existing sources, at least one for each shard. Raises RaftKVError."""
     with _new_directory(folder):
         candidates = []
         for source in sources:
@@ -97,12 +99,19 @@ def combine(folder: Path, sources: Sequence[str], warn: Callable[[str], None], *
         except OwnershipError as error:
             raise RaftKVError(
                 f"{error.message}. Give a source for every shard, from a time when these slots had not yet left their "
-                "old shard or had reached the new one; --accept-lost-slots restores them without keys"
+                "old shard or had reached the new one, or add an older backup of their old shard; "
+                "--accept-lost-slots restores them without keys"
             ) from None
         if lost:
             warn(f"the slots {format_slots(lost)} will be empty: no source holds them")
+        for part in (item for shard in manifest.shards for item in shard.older if item.slots):
+            warn(f"the slots {format_slots(slots_of(part))} come from {part.source}; their later writes are lost")
         write_manifest(folder, manifest)
     return manifest
+
+
+def _sources(manifest: Manifest) -> list[Part]:
+    return [part for shard in manifest.shards for part in (shard, *shard.older)]
 
 
 def inspect(folder: Path, *, verify: bool) -> Manifest:
@@ -110,12 +119,12 @@ def inspect(folder: Path, *, verify: bool) -> Manifest:
     manifest = read_manifest(folder / MANIFEST)
     if verify:
         candidates = []
-        for part in manifest.shards:
+        for part in _sources(manifest):
             if (folder / part.source).is_file():
                 files.verify(str(folder / part.source))
                 candidates.append(backup_candidate(folder, part.source))
             else:
-                machine = load_part(folder, part).machine
+                machine = load_source(folder, part).machine
                 candidates.append(candidate(part.source, part.cluster_id, part.index, part.term, machine.shards))
         if assemble(candidates, accept_lost=True)[0] != manifest:
             raise RaftKVError(f"{folder / MANIFEST} does not match its sources: one of them was replaced")
@@ -132,5 +141,6 @@ def describe(manifest: Manifest) -> str:
     return "\n".join(
         f"shard {part.number}: {sum(last + 1 - first for first, last in part.slots):,} slots, cluster {part.cluster_id} "
         f"up to entry {part.index}, in {part.source}"
+        + "".join(f"; {len(slots_of(item)):,} of them from {item.source}" for item in part.older)
         for part in manifest.shards
     )

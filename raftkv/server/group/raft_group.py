@@ -38,7 +38,7 @@ from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, Shard
 from raftkv.server.reads import Readers
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
-from raftkv.server.shards import ShardService
+from raftkv.server.shards import Memory, ShardService
 from raftkv.server.telemetry import Progress
 from raftkv.server.tier import TierService, TierSwitch
 from raftkv.server.tracking import Tracking
@@ -140,7 +140,9 @@ class RaftGroup(Component):
         self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), log)
         self.tier_switch = TierSwitch(self.tier, self.memory, machine, raft, self.calls, self._versions)
         self.disk_monitor.tier_engine = lambda: disk.tier.engine
-        self.shards = ShardService(settings, raft, machine, self._time, submit, lambda: self.memory.free_bytes, log)
+        self.shards = ShardService(
+            settings, raft, machine, self._time, submit, lambda: self.memory.free_bytes, self._memory_use, log
+        )
         self.catalog = CatalogService(self.shards, self.acl_replicator)
         self.move_hold = MoveHold(clock.monotonic)
         self.shards.control.mover.may_start_move = self.move_hold.allows_moves
@@ -273,6 +275,9 @@ class RaftGroup(Component):
             self.calls,
             self.pubsub.publish_from_script,
         )
+
+    def _memory_use(self) -> Memory:
+        return Memory(self.memory.used, self.memory.limit, self.memory.tiers)
 
     def _eventual_views(self) -> Mapping[int, Database]:
         return self.eventual.views()

@@ -18,7 +18,7 @@ replica, tasks  what is passed in, and the coroutines on top of it
 from raftkv.server.shards.control import ELECTION_S, ShardControl
 from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
-from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
+from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replica
 from raftkv.server.shards.service import ShardService
 from raftkv.server.shards.statistics import ShardStatistics
 from raftkv.server.shards.tasks import Done, Signal, Steps, Task, gather
@@ -34,6 +34,7 @@ __all__ = [
     "Done",
     "GroupStatus",
     "MemberView",
+    "Memory",
     "Method",
     "MoveSlots",
     "Plan",

@@ -21,6 +21,7 @@ from raftkv.server.shards.messages import (
     CHANGE,
     INSPECT,
     MEASURE,
+    MEMORY,
     Add,
     Cancel,
     Candidate,
@@ -35,7 +36,8 @@ from raftkv.server.shards.messages import (
 )
 from raftkv.server.shards.mover import check_clocks
 from raftkv.server.shards.planner import balance
-from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.preflight import broken_by_sharding, lack_of_room, overfilled_by_removal
+from raftkv.server.shards.replica import Memory, Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.sizes import SLOT_BYTES_MAX, measure, too_large
 from raftkv.server.shards.tasks import gather
@@ -87,6 +89,7 @@ class Administration:
         rpc.register_steps(CHANGE, self._serve_change)
         rpc.register_steps(INSPECT, lambda _request: self._serve_inspect())
         rpc.register_steps(MEASURE, lambda _request: measure(replica))
+        rpc.register_steps(MEMORY, lambda _request: self._serve_memory())
 
     async def _serve_change(self, change: Change) -> Plan:
         if self._planning:
@@ -109,6 +112,7 @@ class Administration:
         is_first = replica.state.number is None
         before = self._first_directory(change, now_ms) if is_first else replica.state.directory
         after, plan = await self._plan(change, before)
+        plan = replace(plan, warnings=(*plan.warnings, *await self._preflight(change, plan)))
         if change.dry_run or after == before:
             return replace(plan, dry_run=change.dry_run)
         after = replace(after, revision=before.revision + 1)
@@ -118,6 +122,19 @@ class Administration:
             name = type(change).__name__.lower()
             replica.log.info("shards changed", change=name, shard=plan.shard, slots=plan.slots, revision=after.revision)
         return replace(plan, revision=after.revision)
+
+    async def _preflight(self, change: Change, plan: Plan) -> list[str]:
+        new = {}
+        if isinstance(change, Add) and plan.shard is not None:
+            new[plan.shard] = TunnelTarget(change.cluster_id, change.node_id, change.peer_address)
+        warnings = await lack_of_room(self._rpc, plan.plan, new)
+        if warnings and isinstance(change, Remove) and not (change.dry_run or change.force):
+            raise CommandError(f"{warnings[0]}; nothing was done", code="OOM")
+        if isinstance(change, Remove) and not warnings:
+            warnings = await overfilled_by_removal(self._rpc, plan.plan, change.number)
+        if self._replica.state.number is None:
+            warnings += await broken_by_sharding(self._replica)
+        return warnings
 
     def _first_directory(self, change: Change, now_ms: int) -> Directory:
         if not isinstance(change, Add):
@@ -170,7 +187,14 @@ class Administration:
         check_clocks(name, before_ms, candidate.now_ms, clock.wall_ms())
         layout = await self._measure(directory)
         added = Shard(number, change.cluster_id, listed_members(candidate.members), "joining")
-        return _balanced(replace(directory, shards=(*directory.shards, added)), layout, change, number)
+        after, plan = _balanced(replace(directory, shards=(*directory.shards, added)), layout, change, number)
+        if candidate.cluster_version < (version := self._replica.machine.cluster_version):
+            warning = (
+                f"{name} is at cluster version {candidate.cluster_version} and shard 0 at {version}, so it would refuse "
+                "newer commands and values; upgrade and start all its members"
+            )
+            plan = replace(plan, warnings=(*plan.warnings, warning))
+        return after, plan
 
     async def _remove(self, change: Remove, directory: Directory) -> tuple[Directory, Plan]:
         if change.number == 0:
@@ -226,6 +250,10 @@ class Administration:
     async def _measure_shard(self, number: int) -> list[RangeSizes]:
         await self._gossip.describe(number)  # fails sooner if the shard does not answer
         return await self._rpc.request(number, MEASURE, None, MEASURE_S)
+
+    async def _serve_memory(self) -> Memory:
+        await self._replica.barrier()
+        return self._replica.memory()
 
     async def _serve_inspect(self) -> Candidate:
         now_ms = await self._replica.version_barrier()

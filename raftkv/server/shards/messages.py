@@ -11,7 +11,7 @@ from raftkv.machine.shards.directory import Directory, ShardNumber, Slot
 from raftkv.machine.shards.orders import Discard, Enlist, Stage, Take
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.state import Move
-from raftkv.server.shards.replica import MemberView
+from raftkv.server.shards.replica import MemberView, Memory
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -139,6 +139,7 @@ class RangeSizes(Struct, frozen=True, array_like=True):
 
 INSPECT: Final = Method[None, Candidate]("inspect", None, Candidate, leader_only=True)
 MEASURE: Final = Method[None, list[RangeSizes]]("measure", None, list[RangeSizes], leader_only=True)
+MEMORY: Final = Method[None, Memory]("memory", None, Memory, leader_only=True)
 LEAD: Final = Method[str, None]("lead", str, None, leader_only=True)
 """Asks a leader to transfer leadership to the given member."""
 

@@ -38,6 +38,14 @@ class MemberView(Struct, frozen=True, array_like=True):
     reachable: bool = True
 
 
+class Memory(Struct, frozen=True):
+    """A node's accounted memory, which includes its indexes. ``limit`` is 0 if there is none."""
+
+    used: int = 0
+    limit: int = 0
+    tiers: bool = False
+
+
 class GroupStatus(NamedTuple):
     """This node's Raft group, as this node sees it. ``leader_id`` is empty if no leader is known."""
 
@@ -78,6 +86,7 @@ class Replica:
     log: Report
     free_bytes: Callable[[], int | None] = lambda: None
     """Returns how much more data fits under ``maxmemory``, or None if there is no limit or room can be made."""
+    memory: Callable[[], Memory] = Memory
     transfer_leadership: TransferLeadership = _no_transfer
     run_blocking: Callable[[Callable[[], object], Done], None] = _run_here
     """Runs a function that waits for the disk, without holding up other work."""

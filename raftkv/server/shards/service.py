@@ -17,7 +17,7 @@ from raftkv.server.runtime import Component, Event, GroupEvents
 from raftkv.server.shards.control import ShardControl
 from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Method, PinLeader, Q
-from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
+from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Handler
 from raftkv.server.shards.statistics import ShardStatistics, read_statistics
 from raftkv.server.shards.tasks import Done, Task
@@ -44,6 +44,7 @@ class ShardService(Component):
         time: Clock,
         submit: Callable[[PendingRequest], None],
         free_bytes: Callable[[], int | None],
+        memory: Callable[[], Memory],
         log: Logger,
     ) -> None:
         """``time`` is the clock with which the leader stamps entries."""
@@ -67,6 +68,7 @@ class ShardService(Component):
                 send=lambda target, *rest: self.transport.send(self._routed(target), *rest),
                 log=log,
                 free_bytes=free_bytes,
+                memory=memory,
                 transfer_leadership=raft.transfer_leadership,
                 run_blocking=self._run_blocking,
             )

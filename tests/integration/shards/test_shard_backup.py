@@ -206,3 +206,17 @@ def test_a_cluster_that_is_restored_with_one_shard_is_still_sharded_for_an_impor
         assert is_sharded(Endpoint("127.0.0.1", new[0].ports[0]))
     finally:
         new.close()
+
+
+def test_slots_that_moved_to_a_lost_shard_come_from_the_backup(make_sharded, tmp_path):
+    sharded, backup, combined = make_sharded(2), tmp_path / "backup", tmp_path / "combined"
+    on_owners(sharded, "SET", "first")
+    with sharded.connect(0) as connection:
+        connection.request("ACL", "SETUSER", "ada")
+    run("backup", "-p", sharded[0].ports[0], "-o", backup)
+    sharded.move(0, 16_000, 1)
+    sharded[0].stop(0)
+    sharded[1].kill(0)
+    run("backup", "combine", "-o", combined, sharded[0].members[0].data, *backup.glob("*.backup"))
+    assert "of them from" in run("backup", "verify", combined)
+    restore_and_check(combined, tmp_path / "new", b"first")

@@ -8,9 +8,10 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.transfer import pack_slots
+from raftkv.offline import restore_shard
 from raftkv.offline.manifest import OwnershipError, assemble, candidate, encode_manifest, read_manifest
 from raftkv.offline.points import RestoredState
-from raftkv.offline.restore_shard import new_directory, settle
+from raftkv.offline.restore_shard import load_part, new_directory, settle
 from tests.unit.machine.shard_machines import SLOT, ShardMachine
 
 LAYOUT = {0: {"n1": "h:1"}, 1: {"n2": "h:2"}}
@@ -83,10 +84,33 @@ def test_sources_and_layouts_that_do_not_fit_are_refused(history):
 
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
-    [(b'"format": 1', b'"format": 2', "upgrade"), (b"16383", b"16382", "one owner"), (b"{", b"\xff", "damaged")],
+    [(b'"format": 1', b'"format": 3', "upgrade"), (b"16383", b"16382", "one owner"), (b"{", b"\xff", "damaged")],
 )
 def test_a_damaged_manifest_is_refused(history, tmp_path, old, new, reason):
     manifest, _ = assemble(load(history[0][3], history[1][2])[1])
     (tmp_path / "m").write_bytes(encode_manifest(manifest).replace(old, new))
     with pytest.raises(RaftKVError, match=reason):
         read_manifest(tmp_path / "m")
+
+
+@pytest.mark.parametrize(("target", "expected"), [(0, b"old"), (2, b"new")])
+def test_an_older_source_supplies_only_the_slots_without_a_newer_copy(history, monkeypatch, tmp_path, target, expected):
+    points = {}
+    for name, chunks in {"survivor": history[0][3], "lost": history[1][target], "backup": history[0][0]}.items():
+        shard = ShardMachine(0)
+        shard.machine.load(chunks)
+        if name == "survivor":
+            shard.run("SET b later")
+        points[name] = RestoredState(name, "c", shard.machine.index, 1, shard.machine)
+    monkeypatch.setattr(restore_shard, "load_point", lambda path: points[path.rpartition("/")[2]])
+    made, lost = assemble([candidate(name, "c", item.index, 1, item.machine.shards) for name, item in points.items()])
+    (tmp_path / "m").write_bytes(encode_manifest(made))
+    manifest, found = read_manifest(tmp_path / "m"), []
+    assert (manifest, manifest.format, lost) == (made, 2, [])
+    for part in manifest.shards:
+        point = load_part(tmp_path, part)
+        settle(point, manifest, part, new_directory(manifest, LAYOUT, "new"))
+        shard.machine = point.machine
+        shard.restart()
+        found += [reply for reply in shard.run("GET a", "GET b") if reply != "WRONGSHARD"]
+    assert sorted(found) == [b"later", expected]

@@ -1,0 +1,13 @@
+"""A removal must not make the remaining shards evict keys unasked."""
+
+from tests.forks import FORKS
+
+
+def test_a_removal_that_would_evict_keys_is_refused(make_sharded):
+    cluster = make_sharded(2, maxmemory="8mb", maxmemory_policy="allkeys-lru")
+    for number in range(2):
+        with cluster.connect(number) as connection:
+            connection.request("SET", cluster.key_in(number), b"x" * (5 << 20))
+    done = FORKS.run("shards", "remove", "1", "--address", cluster[0].addresses[0])
+    assert (done.returncode, "would evict keys" in done.stderr) == (1, True), done.stderr
+    assert [shard["keys"] for shard in cluster.status()["shards"]] == [1, 1]

@@ -1,0 +1,60 @@
+"""What a change of the shards checks before it logs its plan."""
+
+import pytest
+
+from raftkv.access.scripts import as_unrestricted
+from raftkv.errors import RaftKVError
+from raftkv.server.shards import Remove
+from raftkv.versions import LATEST, V8
+from tests.unit.cold_values import spill
+from tests.unit.server.shards.harness import World
+from tests.unit.server.shards.test_control import fill
+
+
+def library(body, flags=""):
+    register = f"redis.register_function{{function_name='f', callback=function(keys) {body} end, flags={{{flags}}}}}"
+    return ["FUNCTION", "LOAD", f"#!lua name=lib\n{register}"]
+
+
+def rule(source, target):
+    return [["TS.CREATE", source], ["TS.CREATE", target], ["TS.CREATERULE", source, target, "AGGREGATION", "sum", 10]]
+
+
+HOOK = as_unrestricted(b"HOOK.ADD audit k* AFTER f".split(), LATEST)
+
+
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        ([library("redis.call('INCR', 'count')"), HOOK], "hook 'audit'"),
+        ([library("return 1"), HOOK, ["SCHEMA.SET", "s", "k*", "{}"], *rule("{a}1", "{a}2")], None),
+        ([library("return 1", "'no-cluster'")], "library 'lib'"),
+        (rule("a", "b"), "'a' to 'b'"),
+    ],
+)
+def test_the_first_add_names_what_would_stop_working(commands, expected):
+    world = World(spares=1)
+    assert not any(isinstance(reply, RaftKVError) for reply in world[0].run(*commands))
+    for _ in ("in memory", "cold"):
+        assert [expected in text for text in world.add(1, dry_run=True).warnings] == [True] * bool(expected)
+        spill(world[0].machine.keyspace)
+
+
+def test_a_new_shard_that_is_old_and_small():
+    world = World()
+    fill(world[0], 100, 1000)
+    world.start(version=V8).free_bytes = 10_000
+    old, small = world.add(1, dry_run=True).warnings
+    assert ("cluster version 8" in old, "does not fit" in small) == (True, True)
+
+
+def test_a_removal_that_does_not_fit_is_refused():
+    world = World(shards=2)
+    fill(world[1], 100, 1000)
+    world[0].free_bytes = 10_000
+    assert "shard 0 would receive" in world.change(Remove(1, dry_run=True)).warnings[0]
+    with pytest.raises(RaftKVError, match=r"does not fit.*nothing was done"):
+        world.change(Remove(1))
+    assert world.status()["phase"] == "idle"
+    world[0].free_bytes = 100_000
+    assert not world.change(Remove(1)).warnings
