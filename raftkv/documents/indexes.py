@@ -8,8 +8,9 @@ documents, and builds a new index at its own pace (:mod:`raftkv.store.index_buil
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from msgspec import msgpack
@@ -99,6 +100,14 @@ class JsonCollection(Collection):
         return type(self)(self.name, self.prefix, [index.path for index in self.indexes])
 
 
+@dataclass(slots=True)
+class Meter:
+    """The bytes that writes to some keys have added to the indexes."""
+
+    keys: frozenset[bytes]
+    added_bytes: int = 0
+
+
 class Collections:
     """The collections of one database. A collection of JSON.INDEX exists as long as it has at least one index."""
 
@@ -108,6 +117,7 @@ class Collections:
         self.all: list[Collection] = []
         self.defers = False
         """Whether changed keys are left to the builds."""
+        self._meters: list[Meter] = []
         self._prefixes: tuple[bytes, ...] = ()
         """The prefixes of all collections, used to skip unrelated keys quickly."""
 
@@ -125,8 +135,25 @@ class Collections:
                         continue
                     if self.defers:
                         collection.defer_key(key, exists=value is not None)
+                    elif self._meters:
+                        self._update_metered(collection, key, value)
                     else:
                         collection.update_key(key, value)
+
+    @contextmanager
+    def metering(self, keys: Iterable[bytes]) -> Iterator[Meter]:
+        """Count what the block's writes to ``keys`` add. Builds and writes to other keys do not count."""
+        self._meters.append(Meter(frozenset(keys)))
+        try:
+            yield self._meters[-1]
+        finally:
+            self._meters.pop()
+
+    def _update_metered(self, collection: Collection, key: bytes, value: Any) -> None:
+        before = collection.document_bytes
+        collection.update_key(key, value)
+        if key in (meter := self._meters[-1]).keys:
+            meter.added_bytes += collection.document_bytes - before
 
     def clear_entries(self) -> None:
         """Remove all index entries after a flush, keeping the definitions."""

@@ -28,7 +28,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.store.index_builds import document_bytes, estimated_bytes, finish_builds
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import direct_bytes, element_bytes, is_container
-from raftkv.versions import V4, V8
+from raftkv.versions import V4, V8, V10
 
 ARGUMENT_OVERHEAD_BYTES: Final = 48
 """The memory overhead of a stored argument, in addition to its bytes."""
@@ -229,8 +229,14 @@ class GrowthLimit:
         database = context.db
         keys = [key for owner, key in before if owner is database]
         indexes = _index_bytes(context, database, keys)
-        replies = run(context, (argv,))
-        self.grown += _index_bytes(context, database, keys) - indexes
+        if context.keyspace.write_gate is not None and context.version >= V10 and keys and database.collections:
+            # A hook may finish a build, or write a document that only some replicas have indexed so far.
+            with database.collections.metering(keys) as meter:
+                replies = run(context, (argv,))
+            self.grown += meter.added_bytes
+        else:
+            replies = run(context, (argv,))
+            self.grown += _index_bytes(context, database, keys) - indexes
         for key_ref, (old_bytes, old) in before.items():
             new_bytes, new = _size_sample(*key_ref)
             growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
