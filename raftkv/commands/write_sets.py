@@ -8,10 +8,12 @@ at any point of the first step and leave nothing half done. It must declare ``gr
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import Context
+from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import total_bytes
 from raftkv.store.value_types.registry import value_type_of
@@ -51,10 +53,16 @@ def write_all(ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
     Raises CommandError, with nothing changed, if one of them is refused.
     """
     check_writes(ctx, db_index, writes)
-    keyspace = ctx.keyspace
-    db = keyspace.databases[db_index]
+    db = ctx.keyspace.databases[db_index]
     if ctx.in_script and ctx.version >= V10:
         ctx.examined += sum([_index_steps(db, write) for write in writes])
+    # A script has paid for its index updates. Those of an atomic merge or revert could block the node for many seconds.
+    with deferred_indexing(db) if ctx.version >= V10 and not ctx.in_script else nullcontext():
+        _store(ctx, db, writes)
+
+
+def _store(ctx: Context, db: Database, writes: Sequence[KeyWrite]) -> None:
+    keyspace = ctx.keyspace
     for key, value, expire_at_ms in writes:
         ctx.added_bytes += total_bytes(key, value) - total_bytes(key, db.raw(key))
         if value is None:

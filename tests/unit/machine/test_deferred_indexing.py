@@ -1,8 +1,11 @@
 """Loading a snapshot and moving a slot leave large index updates to the background build."""
 
+import pytest
+
 from raftkv.machine.shards.transfer import drop_slots, install_part, pack_slots
 from raftkv.store.index_builds import finish_builds
 from raftkv.store.slots import SLOTS
+from tests.unit.history import command_node
 from tests.unit.server.test_background_jobs import CREATE, DOCUMENTS, HASHES, LIMIT, Pair, index_of
 from tests.unit.server.test_memory import Node, commands
 
@@ -30,3 +33,16 @@ def test_both_sides_of_a_move_defer_their_index_updates():
         assert len(index_of(node).keys) != documents
         finish_builds(node.machine.keyspace[0])
         assert len(index_of(node).keys) == documents
+
+
+@pytest.mark.parametrize("command", ["BRANCH.MERGE b", "HISTORY.REVERT INDEX {index} PREFIX h:"])
+def test_a_large_merge_or_revert_defers_its_index_updates(command):
+    first, second = ([f"HSET h:{number} t {word}" for number in range(1000)] for word in ("first", "second"))
+    node = command_node.Node("HISTORY.KEEP h:", "FT.CREATE i PREFIX 1 h: SCHEMA t TEXT")
+    node.apply(*first)
+    index = node.machine.index
+    node.apply(*second, "BRANCH.CREATE b DB 15 NOINDEXES")
+    node.apply(*first, database=15)
+    node.write(command.format(index=index))
+    assert index_of(node).build is not None
+    assert [node.write(f"FT.SEARCH i {word} LIMIT 0 0").resp2 for word in ("first", "second")] == [[1000], [0]]
