@@ -12,12 +12,14 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import scan, split_replies
-from raftkv.machine.batch import MODES, PLAIN, RUN, TXN, WAITING, Group, commands_in, groups
+from raftkv.machine.batch import MODES, ORDER, PLAIN, RUN, TXN, WAITING, Group, commands_in, groups
 from raftkv.machine.blocked_clients import ASK
 from raftkv.machine.cold_keys import ColdKeys
+from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.required_versions import VersionRequirement, command_requirement, group_requirement
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import PendingRequest
 from raftkv.store.database.loads import too_much_cold_data
@@ -61,9 +63,11 @@ def screen_cold_values(request: PendingRequest, machine: StateMachine) -> list[P
     Apply cannot refuse them, because each replica has other cold values.
     """
     group = request.group
-    if group is not None and group.kind not in {PLAIN, TXN, RUN}:
+    if group is not None and group.kind not in {PLAIN, TXN, RUN, ORDER}:
         return [request]
     raw = request.raw or encode_commands(request.commands)
+    if group is not None and group.kind == ORDER:
+        raw = encode_commands(_commands_of(group))
     if group is not None and group.kind == RUN:
         raw = b"".join([inner.data for inner in groups(raw, 0)])
     if not _exceeded_limit(machine, request.database, raw):
@@ -75,16 +79,24 @@ def _screen_cold_one(request: PendingRequest, machine: StateMachine) -> PendingR
     group = request.group
     refused: dict[int, RaftKVError] = {
         at: too_much_cold_data(limit)
-        for at, argv in enumerate(request.commands if group is None else commands_in(group))
+        for at, argv in enumerate(request.commands if group is None else _commands_of(group))
         if (limit := _exceeded_limit(machine, request.database, encode_commands([argv])))
         and not _is_script(argv)  # a script loads its keys one after another
     }
     if group is None or not refused:
         return _without(request, refused)
     error = refused[min(refused)]
-    # An earlier attempt of a session's request may have been applied. Only TRYAGAIN leaves that open.
-    request.fail(error if group.run is None else BusyError(error.message))
+    # An earlier attempt of a session's request or of RAFT.ONCE may have been applied. Only TRYAGAIN leaves that open.
+    request.fail(error if group.run is None and group.kind != ORDER else BusyError(error.message))
     return None
+
+
+def _commands_of(group: Group) -> list[Argv]:
+    """Return the data commands of a group. Among control records, only that of RAFT.ONCE has any."""
+    commands = commands_in(group)
+    if group.kind != ORDER:
+        return commands
+    return [argv for record in commands if record[0] == RECEIPTS for argv in parse_commands(record[-1])]
 
 
 def _is_script(argv: Argv) -> bool:

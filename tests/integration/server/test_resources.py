@@ -87,5 +87,10 @@ def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
             db.pipeline().incr("n").bitop("OR", "out", *keys).execute()
         with pytest.raises(RaftKVError, match="fewer keys"):
             session.bitop("OR", "out", *keys)
+        with node.connect(0) as connection:
+            for command in (["MULTI"], ["INCR", "n"], ["BITOP", "OR", "out", *keys]):
+                connection.request(*command)
+            with pytest.raises(RaftKVError, match="fewer keys"):
+                connection.request("RAFT.ONCE", "name", "")
         assert (session.incr("n"), db.exists("out")) == (3, 0)
         assert db.eval("for _, key in ipairs(KEYS) do redis.call('APPEND', key, 'x') end return 1", 600, *keys) == 1
