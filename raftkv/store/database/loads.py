@@ -22,7 +22,9 @@ from raftkv.store.cold_memory import loaded_bytes
 
 ALLOWANCE_BYTES: Final = 2 * 1024 * 1024
 LOADS_PER_KEY_MAX: Final = 8
-"""A value that one request has loaded this often stays in memory, so that a loop cannot read the disk without end."""
+"""A value that one request has loaded this often stays in memory, so that a loop cannot read the disk without end.
+Such values may take up to the store's ``request_bytes_max``.
+"""
 _UNUSED_REFERENCES: Final = 2
 """Those of the database, and of the argument of ``getrefcount``."""
 _FLAT: Final = frozenset({bytes, dict, deque})
@@ -49,13 +51,14 @@ def too_much_cold_data(limit: int) -> CommandError:
 class ColdLoads:
     """The values that lookups have loaded since the last :meth:`reset`."""
 
-    __slots__ = ("_counts", "_fresh_bytes", "_sizes", "_store", "allowance", "total_bytes")
+    __slots__ = ("_counts", "_fresh_bytes", "_pinned_bytes", "_sizes", "_store", "allowance", "total_bytes")
 
     def __init__(self) -> None:
         self.allowance = ALLOWANCE_BYTES
         self.total_bytes = 0
         self._fresh_bytes = 0
         """The part of ``total_bytes`` since values last returned to disk."""
+        self._pinned_bytes = 0
         self._store: ColdStore | None = None
         """Set once the allowance is exceeded, until the command ends."""
         self._sizes: dict[tuple[Holder, bytes], int] = {}
@@ -63,7 +66,7 @@ class ColdLoads:
 
     def reset(self) -> None:
         """Leave the loaded values to the tier, which spills them by their use like any others."""
-        self.total_bytes = self._fresh_bytes = 0
+        self.total_bytes = self._fresh_bytes = self._pinned_bytes = 0
         self._store = None
         self._sizes.clear()
         self._counts.clear()
@@ -84,8 +87,13 @@ class ColdLoads:
         self.total_bytes += size
         self._fresh_bytes += size
         count = self._counts[key] = self._counts.get(key, 0) + 1
-        if count < LOADS_PER_KEY_MAX:
-            self._sizes[database, key] = size
+        if count >= LOADS_PER_KEY_MAX:
+            if self._pinned_bytes < stub.store.request_bytes_max:
+                self._pinned_bytes += size
+                return
+            if is_local:
+                raise too_much_cold_data(stub.store.request_bytes_max)
+        self._sizes[database, key] = size
 
     def between_commands(self) -> None:
         """Make room between the commands of a script or a trial, where no part of a value is in use."""

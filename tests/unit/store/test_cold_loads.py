@@ -98,3 +98,12 @@ def test_the_trial_edits_of_json_mset_do_not_reach_the_disk(last_path):
     command = ["JSON.MSET", "k0", "$.list[?(@==1)]", 2, *others, "k0", last_path, 1]
     assert str(node.write(command)) == str(resident.write(command))
     assert node.read("JSON.GET k0 $.list") == resident.read("JSON.GET k0 $.list")
+
+
+def test_a_loop_keeps_no_more_than_a_command_may_hold():
+    loop = f"for round = 0, {LOADS_PER_KEY_MAX} do " + for_each_key("'HLEN', 'k' .. i") + " end return 1"
+    node, store = spilled(*HASHES)
+    store.request_bytes_max = 15_000
+    assert node.write(["EVAL", loop, 0]) == 1
+    assert hot_keys(node) < 20
+    assert error_of(node.read(["EVAL_RO", loop, 0])).startswith("OOM")
