@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, TypeAlias
 
-import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.branches.fingerprints import KeptFingerprint
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import key_slot
 from raftkv.versions import V10
@@ -26,8 +26,6 @@ ROW_BYTES: Final = 200
 
 Row: TypeAlias = tuple[bytes, KeptFingerprint | None]
 """A written key and its base, which is None if the key did not exist."""
-
-_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def row_bytes(key: bytes, base: KeptFingerprint | None) -> int:
@@ -99,7 +97,7 @@ class Base:
     def _account(self, key: bytes, base: KeptFingerprint | None, sign: int) -> None:
         self.count += sign
         self.memory_bytes += sign * row_bytes(key, base)
-        self.checksum ^= xxh3_64_intdigest(_encode((key, base)))
+        self.checksum ^= xxh3_64_intdigest(encode_msgpack((key, base)))
 
     def by_slot(self, start: int = 0) -> Iterator[tuple[int, list[Row]]]:
         """Yield each hash slot from ``start`` on that has rows, with its rows in key order."""

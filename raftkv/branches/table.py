@@ -17,6 +17,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.branches.base import Base, Row, row_bytes
 from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError
+from raftkv.serialization import encode_msgpack
 from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.extensions import Extension, extensions_of, register
 from raftkv.store.keyspace import DATABASES, Keyspace
@@ -99,10 +100,10 @@ class Branches(Extension):
         return [(header.database, header.parent) for header in self.headers()]
 
     def records(self) -> Iterator[bytes]:
-        yield msgspec.msgpack.encode(self.headers())
+        yield encode_msgpack(self.headers())
         for name, branch in self.by_name.items():
             for rows in _in_batches(branch.base):
-                yield msgspec.msgpack.encode((name, rows))
+                yield encode_msgpack((name, rows))
 
     def load_record(self, record: bytes, /) -> None:
         if not self.by_name:
@@ -131,7 +132,7 @@ class Branches(Extension):
     @property
     def checksum(self) -> int:
         checksums = [branch.base.checksum for branch in self.by_name.values()]
-        return xxh3_64_intdigest(msgspec.msgpack.encode((self.headers(), checksums)))
+        return xxh3_64_intdigest(encode_msgpack((self.headers(), checksums)))
 
     # ------------------------------------------------------------ monitoring
     @property

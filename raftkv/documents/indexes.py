@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self, TypeAlias
 
-from msgspec import msgpack
 from xxhash import xxh3_64_intdigest
 
 from raftkv.documents.budget import WorkBudget
@@ -23,6 +22,7 @@ from raftkv.documents.evaluator import Segments, is_definite
 from raftkv.documents.paths import Path, parse_path
 from raftkv.documents.search_index import SearchDefinition, SearchIndex
 from raftkv.errors import CommandError
+from raftkv.serialization import encode_msgpack
 
 INDEXES_MAX: Final = 64
 """The maximum number of JSON indexes per database, and also of search indexes."""
@@ -81,7 +81,7 @@ class JsonCollection(Collection):
 
     @property
     def fingerprint(self) -> int:
-        return xxh3_64_intdigest(msgpack.encode([self.name, self.prefix, [index.path.given for index in self.indexes]]))
+        return xxh3_64_intdigest(encode_msgpack([self.name, self.prefix, [index.path.given for index in self.indexes]]))
 
     def index_on(self, segments: Segments) -> Index | None:
         """Return the index on a parsed path, regardless of how the path was spelled, or None."""

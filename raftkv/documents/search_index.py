@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Self
 
-from msgspec import Struct, msgpack
+from msgspec import Struct
 from xxhash import xxh3_64_intdigest
 
 from raftkv.documents.collection import Collection
 from raftkv.documents.fields import InvalidValueError, field_index, source_of
 from raftkv.documents.schema import parse_schema
+from raftkv.serialization import encode_msgpack
 
 DOCUMENT_BYTES_MAX: Final = 2 * 1024 * 1024
 """The most that one document may add to an index (:meth:`FieldIndex.size_of`), which takes about a second."""
@@ -55,7 +56,7 @@ class SearchIndex(Collection):
         self.fields = {field.name: field_index(field, schema) for field in schema.fields}
         self.failures: dict[bytes, tuple[bytes, str]] = {}
         """The documents that are left out, each with its first invalid field and the reason."""
-        self._fingerprint = xxh3_64_intdigest(msgpack.encode(definition.parts))
+        self._fingerprint = xxh3_64_intdigest(encode_msgpack(definition.parts))
 
     @property
     def fingerprint(self) -> int:

@@ -20,12 +20,12 @@ from raftkv.eventual.operations import LIFETIMES, decode_operation
 from raftkv.eventual.states import STRIPE_MARK, decode_state, merge_stripe_state, state_of
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import STRIPES
+from raftkv.serialization import encode_msgpack
 
 VERSION: Final = LIFETIMES
 """The newest disk format that this release reads. Each log entry and snapshot begins with its format number."""
 _REPLAY_CELLS: Final = 10_000
 _LENGTH: Final = struct.Struct("<Q")
-_encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
@@ -33,7 +33,7 @@ def encode_entry(records: list[bytes], format_version: int = VERSION) -> bytes:
     """Encode operations, stripe states and full-sync chunks (``records``) as one entry of the eventual
     databases' log.
     """
-    return bytes([format_version]) + _encode(records)
+    return bytes([format_version]) + encode_msgpack(records)
 
 
 def replay(store: Store, entry: bytes) -> None:
@@ -68,7 +68,7 @@ def dump(store: Store) -> Iterator[bytes]:
             state = state_of(store, stripe)
             if state is None:
                 raise InvariantError(f"stripe {stripe} of the eventual databases has a quarantined key")
-            encoded = _encode(state)
+            encoded = encode_msgpack(state)
             yield _LENGTH.pack(len(encoded)) + encoded
 
 

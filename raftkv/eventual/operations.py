@@ -13,6 +13,7 @@ import msgspec
 
 from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.timestamps import Timestamp, VersionVector, replica_of
+from raftkv.serialization import encode_msgpack
 
 Payload: TypeAlias = bytes | float
 """The value in a cell: bytes for a string, field or list element, the score for a sorted set, ``b""`` for a set."""
@@ -195,7 +196,7 @@ class KeyRow(msgspec.Struct, array_like=True, gc=False):
         return None
 
 
-encode: Final = msgspec.msgpack.Encoder().encode
+encode: Final = encode_msgpack
 decode_operation: Final = msgspec.msgpack.Decoder(Operation).decode
 decode_row: Final = msgspec.msgpack.Decoder(KeyRow).decode
 

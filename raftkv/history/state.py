@@ -20,6 +20,7 @@ from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError
 from raftkv.history.rule import Rule, RuleHeader
 from raftkv.history.versions import Natural, Recorder, Version
+from raftkv.serialization import encode_msgpack
 from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.extensions import Extension, register
 from raftkv.store.keyspace import DATABASES, Keyspace
@@ -154,13 +155,13 @@ class History(Extension):
 
     # ------------------------------------------------------------ snapshots and digests
     def _rules_record(self) -> bytes:
-        return msgspec.msgpack.encode([(number, rule.header()) for number, rule in self._all])
+        return encode_msgpack([(number, rule.header()) for number, rule in self._all])
 
     def records(self) -> Iterator[bytes]:
         yield self._rules_record()
         for number, rule in self._all:
             for batch in _in_batches(rule.all_versions()):
-                yield msgspec.msgpack.encode((number, rule.prefix, batch))
+                yield encode_msgpack((number, rule.prefix, batch))
 
     def load_record(self, record: bytes, /) -> None:
         if not self._all:

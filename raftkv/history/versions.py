@@ -12,6 +12,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.errors import ColdReadError
+from raftkv.serialization import encode_msgpack
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import is_container, total_bytes
@@ -36,7 +37,6 @@ DEFERRED: Final = 3
 """A gap because the entry changed too much to record. A later entry records the key's value."""
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Point(NamedTuple):
@@ -83,7 +83,7 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def checksum(self) -> int:
         """A hash of all fields."""
-        return xxh3_64_intdigest(_encode(self))
+        return xxh3_64_intdigest(encode_msgpack(self))
 
     def value(self) -> Any:
         """Return a new copy of the value. The version must be neither a deletion nor a gap."""

@@ -12,6 +12,7 @@ from msgspec import Struct
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
 from raftkv.hooks.hook import Hook
+from raftkv.serialization import encode_msgpack
 
 FAILURES_MAX: Final = 128
 """How many failures are kept, of all databases together."""
@@ -71,7 +72,7 @@ class FailureLog:
 
     def pack(self) -> bytes:
         """Serialize the log for a snapshot."""
-        return msgspec.msgpack.encode(([*self.latest], sorted(self.counts.items())))
+        return encode_msgpack(([*self.latest], sorted(self.counts.items())))
 
     def load(self, packed: bytes) -> None:
         """Replace the log with the output of :meth:`pack`. Raises ValueError if that is damaged."""

@@ -19,6 +19,7 @@ from raftkv.hooks.checks import is_built_in, validator_of
 from raftkv.hooks.failures import FailureLog, HookId
 from raftkv.hooks.gate import HookGate
 from raftkv.hooks.hook import CHECK, LUA, Hook
+from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import Extension, register
 from raftkv.store.keyspace import DATABASES, Keyspace
 
@@ -56,7 +57,7 @@ class HookTable(Extension):
         """Replace all hooks, with effect from the next command. Raises CommandError if they are too large."""
         ordered = {hook_id: hooks[hook_id] for hook_id in sorted(hooks)}
         rows = [(hook_id[0], hook) for hook_id, hook in ordered.items()]
-        packed = msgspec.msgpack.encode(rows)
+        packed = encode_msgpack(rows)
         if len(packed) > TABLE_BYTES_MAX:
             if not self.hooks:
                 self.detach()

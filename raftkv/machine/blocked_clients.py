@@ -46,7 +46,6 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, Protocol, TypeAlias
 
-import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.registry import Argv, Blocking, Context, lookup
@@ -57,6 +56,7 @@ from raftkv.machine.sessions import Sessions
 from raftkv.machine.shards.guard import SlotError
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import DATABASES, Keyspace, type_name
 from raftkv.store.slots import key_slot
 from raftkv.versions import V5, V8
@@ -531,7 +531,7 @@ class BlockedClients:
 
         Call this twice around each change to ``blocked``: first to remove the old hash, then to add the new one.
         """
-        self.checksum ^= xxh3_64_intdigest(msgspec.msgpack.encode(blocked.packed()))
+        self.checksum ^= xxh3_64_intdigest(encode_msgpack(blocked.packed()))
 
     def _register(self, blocked: BlockedCommand) -> None:
         self.by_origin.setdefault(blocked.origin, {})[blocked.client] = blocked

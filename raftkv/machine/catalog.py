@@ -36,6 +36,7 @@ from raftkv.machine.shards.state import ShardState
 from raftkv.machine.users import Users
 from raftkv.protocol.replies import OK, Reply
 from raftkv.schemas.commands import has_version_10_schema
+from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import set_shared_definitions, shared_definitions
 from raftkv.store.index_builds import add_index, finish_builds
 from raftkv.store.keyspace import Database, Keyspace
@@ -95,7 +96,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 def catalog_group(order: Order) -> Group:
     """Build the log record of an order."""
-    return control_group(CATALOG, msgspec.msgpack.encode(order))
+    return control_group(CATALOG, encode_msgpack(order))
 
 
 class Content(NamedTuple):
@@ -300,7 +301,7 @@ class Catalog:
         return xxh3_64_intdigest(packed) if (packed := self.packed()) else 0
 
     def packed(self) -> bytes:
-        return msgspec.msgpack.encode(self._state) if self._state.changes or self._state.generation else b""
+        return encode_msgpack(self._state) if self._state.changes or self._state.generation else b""
 
     def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
         try:

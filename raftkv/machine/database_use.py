@@ -17,6 +17,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
 from raftkv.protocol.replies import OK, Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import DATABASES, Keyspace
 
 DATABASE_USE: Final = b"databases"
@@ -53,7 +54,7 @@ class DatabaseUseState:
 
     def packed(self) -> bytes:
         written, claims = self._use.written, self._use.claims
-        return msgspec.msgpack.encode((sorted(written), dict(sorted(claims.items())))) if written or claims else b""
+        return encode_msgpack((sorted(written), dict(sorted(claims.items())))) if written or claims else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace, /) -> None:
         self._use = keyspace.use

@@ -10,6 +10,7 @@ from xxhash import xxh3_64
 from raftkv.errors import BadValue
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.snapshot import StagedSnapshot
+from raftkv.serialization import encode_msgpack
 from raftkv.store.digest import scan
 from raftkv.versions import V8
 
@@ -25,7 +26,7 @@ def full_digest(machine: StateMachine) -> tuple[int, list[BadValue]]:
     # The format version, the round and the order of the parts depend on the writer, not on the log.
     parts = dict(sorted(header.state.parts.items()))
     state = msgspec.structs.replace(header.state, version=0, audit_round=0, parts=parts)
-    digest = xxh3_64(msgspec.msgpack.encode(state))
+    digest = xxh3_64(encode_msgpack(state))
     bad: list[BadValue] = []
     digest.update(scan(machine.keyspace, bad, by_value_digests=machine.cluster_version >= V8))
     return digest.intdigest(), bad

@@ -32,6 +32,7 @@ from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
 from raftkv.versions import V7
@@ -210,7 +211,7 @@ class IdempotencyCache:
         self.checksum ^= xxh3_64_intdigest(name + record[: _HEAD.size])
 
     def packed(self) -> bytes:
-        return msgspec.msgpack.encode(dict(self.by_name)) if self.by_name else b""
+        return encode_msgpack(dict(self.by_name)) if self.by_name else b""
 
     def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
         self.by_name.clear()

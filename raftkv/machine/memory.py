@@ -31,6 +31,7 @@ from raftkv.machine.components import control_group
 from raftkv.machine.forced_eviction import choose_victims
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import reclaim
 from raftkv.store.index_builds import all_indexes
 from raftkv.store.jobs import JobLimits
@@ -84,7 +85,7 @@ def ceiling_group(revision: int, ceiling: int | None, evictable: bytes = NONE) -
 
 def jobs_group(limits: JobLimits | None) -> Group:
     """Build the log record that sets the limits of background jobs. None removes them."""
-    return control_group(MEMORY, b"JOBS", msgspec.msgpack.encode(limits))
+    return control_group(MEMORY, b"JOBS", encode_msgpack(limits))
 
 
 class _Packed(msgspec.Struct, array_like=True):
@@ -150,7 +151,7 @@ class MemoryState:
 
     @property
     def checksum(self) -> int:
-        jobs = 0 if self.job_limits is None else xxh3_64_intdigest(msgspec.msgpack.encode(self.job_limits))
+        jobs = 0 if self.job_limits is None else xxh3_64_intdigest(encode_msgpack(self.job_limits))
         return (self.revision ^ jobs) + self._runner.full + abs(self.headroom or 0)
 
     def apply(self, context: Context, args: Argv) -> Reply:
@@ -192,7 +193,7 @@ class MemoryState:
 
     def _set(self, settings: Mapping[bytes, bytes]) -> None:
         self.settings = {name: value for name, value in sorted(settings.items()) if value}
-        self.revision = xxh3_64_intdigest(msgspec.msgpack.encode(self.settings)) if self.settings else 0
+        self.revision = xxh3_64_intdigest(encode_msgpack(self.settings)) if self.settings else 0
         self.on_settings()
 
     def _set_job_limits(self, keyspace: Keyspace, packed: bytes) -> None:
@@ -238,10 +239,10 @@ class MemoryState:
         growth = self._runner.growth
         ceiling = None if growth.ceiling is None else (growth.ceiling, growth.grown, self.evictable)
         if self.job_limits is not None:
-            return msgspec.msgpack.encode(_Packed(self.settings, self.full, ceiling, self.job_limits))
+            return encode_msgpack(_Packed(self.settings, self.full, ceiling, self.job_limits))
         if ceiling is not None:
-            return msgspec.msgpack.encode((self.settings, self.full, ceiling))
-        return msgspec.msgpack.encode((self.settings, self.full)) if self.settings or self.full else b""
+            return encode_msgpack((self.settings, self.full, ceiling))
+        return encode_msgpack((self.settings, self.full)) if self.settings or self.full else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         state = _unpack(packed)

@@ -24,6 +24,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group, groups_in
 from raftkv.machine.results import Requester
 from raftkv.protocol.replies import Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 
 ORIGINS: Final = b"origins"
@@ -150,7 +151,7 @@ class ForwardingSessions:
         raise CommandError("forwarding sessions are changed by forwarded writes only")
 
     def packed(self) -> bytes:
-        return msgspec.msgpack.encode(self.last) if self.last else b""
+        return encode_msgpack(self.last) if self.last else b""
 
     def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
         try:

@@ -20,6 +20,7 @@ from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
 from raftkv.protocol.encoder import encode_command
 from raftkv.protocol.replies import Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 
 PLUGINS: Final = b"plugins"
@@ -88,7 +89,7 @@ class Plugins:
             raise CommandError(f"all plugins together may have {TOTAL_BYTES_MAX} bytes; remove one with PLUGIN.DELETE")
 
     def packed(self) -> bytes:
-        return msgspec.msgpack.encode(dict(sorted(self.by_name.items()))) if self.by_name else b""
+        return encode_msgpack(dict(sorted(self.by_name.items()))) if self.by_name else b""
 
     def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
         try:

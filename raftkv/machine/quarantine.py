@@ -30,6 +30,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
 from raftkv.protocol.replies import Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 
 QUARANTINE: Final = b"quarantine"
@@ -153,7 +154,7 @@ class Quarantine:
         return refused
 
     def packed(self) -> bytes:
-        return msgspec.msgpack.encode((self.strikes, self._unconfirmed)) if self.strikes or self._unconfirmed else b""
+        return encode_msgpack((self.strikes, self._unconfirmed)) if self.strikes or self._unconfirmed else b""
 
     def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
         try:

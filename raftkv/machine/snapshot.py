@@ -22,6 +22,7 @@ from raftkv.machine.memory import MEMORY, job_limits_in, settings_in
 from raftkv.machine.sessions import PackedSession
 from raftkv.machine.tier import Tier
 from raftkv.machine.watches import PackedWatch
+from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import extensions_of
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.loader import IncrementalLoader
@@ -66,7 +67,7 @@ class SnapshotHeader(msgspec.Struct, array_like=True):
 def encode_header(state: SnapshotHeader) -> bytes:
     """Encode the length-prefixed header with which a snapshot begins."""
     version = max(_FORMATS.get(state.cluster_version, VERSION), _format_of_content(state))
-    head = msgspec.msgpack.encode((version, *msgspec.structs.astuple(state)[1 : _FIELDS[version]]))
+    head = encode_msgpack((version, *msgspec.structs.astuple(state)[1 : _FIELDS[version]]))
     return len(head).to_bytes(HEADER_BYTES, "big") + head
 
 

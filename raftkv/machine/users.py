@@ -20,6 +20,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
 from raftkv.protocol.replies import Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 
 USERS: Final = b"USERS"
@@ -35,7 +36,7 @@ class UserTable(msgspec.Struct, frozen=True, array_like=True):
 
 def pack(table: UserTable) -> bytes:
     """Serialize the users. Return ``b""`` for a cluster that never had users."""
-    return msgspec.msgpack.encode(table) if table.revision else b""
+    return encode_msgpack(table) if table.revision else b""
 
 
 def unpack(packed: bytes) -> UserTable:
@@ -53,7 +54,7 @@ def change_group(seen: UserTable, actor: str, users: Mapping[str, User]) -> Grou
     changed since ``seen`` was read.
     """
     changes = {name: users.get(name) for name in {**seen.users, **users} if users.get(name) != seen.users.get(name)}
-    return control_group(USERS, b"%d" % seen.revision, actor.encode(), msgspec.msgpack.encode(changes))
+    return control_group(USERS, b"%d" % seen.revision, actor.encode(), encode_msgpack(changes))
 
 
 class Users:

@@ -26,6 +26,7 @@ from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.state import ShardState
 from raftkv.offline.backup import open_backup, translate_errors
 from raftkv.offline.state import shard_state_of
+from raftkv.serialization import encode_json
 from raftkv.store.slots import SLOTS
 from raftkv.util.paths import is_dir
 
@@ -194,7 +195,7 @@ def is_sharded_backup(path: Path) -> bool:
 
 def encode_manifest(manifest: Manifest) -> bytes:
     """Return the content of the file."""
-    return msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n"
+    return msgspec.json.format(encode_json(manifest), indent=1) + b"\n"
 
 
 def write_manifest(directory: Path, manifest: Manifest, files: Files | None = None) -> None:

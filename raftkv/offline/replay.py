@@ -37,6 +37,7 @@ from raftkv.offline.past import PastBatch, past_keys
 from raftkv.offline.points import RestoreTarget, from_archive
 from raftkv.offline.state import load_snapshot
 from raftkv.offline.tier import TIERED_RESIDENT_BYTES, bounded_machine
+from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Database
 from raftkv.util import forked
 
@@ -126,13 +127,13 @@ def _send_changes(
             machine.shards.handover_listeners.append(changes.handed_over)
             if index > 1 and machine.shards.number is not None:
                 known = [Marker(b"known", *astuple(item)) for item in machine.shards.map.ranges()]
-                parent.sendall(framed(index - 1, msgspec.msgpack.encode(Entry([], known))))
+                parent.sendall(framed(index - 1, encode_msgpack(Entry([], known))))
         aborts.replay(machine, index, payload)
         found = changes.take().get(index, [])
         if request.is_added_shard and machine.shards.number is None:
             found = []
         if found or index == request.last:
-            parent.sendall(framed(index, msgspec.msgpack.encode(Entry.of(found))))
+            parent.sendall(framed(index, encode_msgpack(Entry.of(found))))
 
 
 def _send_past(
@@ -148,8 +149,8 @@ def _send_past(
         aborts.replay(machine, index, payload)
     machine.keyspace.now_ms = machine.stamp_ms
     for keys in past_keys(number, machine.keyspace.databases[number], past, prefix):
-        parent.sendall(framed(request.first - 1, msgspec.msgpack.encode(PastBatch(time_ms, keys))))
-    parent.sendall(framed(request.last, msgspec.msgpack.encode(PastBatch(time_ms, []))))
+        parent.sendall(framed(request.first - 1, encode_msgpack(PastBatch(time_ms, keys))))
+    parent.sendall(framed(request.last, encode_msgpack(PastBatch(time_ms, []))))
 
 
 def _load_base(machine: StateMachine, base: ReplayBase, first: int, aborts: Aborts) -> _Entries:

@@ -15,12 +15,12 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain, islice
 from typing import Any, Final
 
-import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.documents.indexes import Definition, definitions_of
 from raftkv.errors import BAD_VALUES_MAX, BadValue, BadValuesError, ColdReadError
 from raftkv.fast import ColdValue, holds_cold_values
+from raftkv.serialization import encode_msgpack
 from raftkv.store.cold import in_batches
 from raftkv.store.deltas import Layout, differences
 from raftkv.store.dump_format import (
@@ -148,7 +148,7 @@ def _delta_bodies(index: int, copy: Database, source: Database) -> Iterator[byte
 
     yield from _key_bodies(index, own_keys())
     for start in range(0, len(layouts), _BLOCK_LAYOUTS_MAX):
-        yield b"D" + msgspec.msgpack.encode(layouts[start : start + _BLOCK_LAYOUTS_MAX])
+        yield b"D" + encode_msgpack(layouts[start : start + _BLOCK_LAYOUTS_MAX])
     yield from _index_bodies(index, copy)
 
 

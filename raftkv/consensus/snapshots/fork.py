@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 import msgspec
 
 from raftkv.errors import BadValue, BadValuesError
+from raftkv.serialization import encode_msgpack
 from raftkv.util import forked
 
 MAILBOX_BYTES: Final = 256 * 1024
@@ -35,7 +36,7 @@ class _Mailbox(Generic[T]):
         self._memory = mmap.mmap(-1, MAILBOX_BYTES)
 
     def put(self, value: T) -> None:
-        data = msgspec.msgpack.encode(value)
+        data = encode_msgpack(value)
         self._memory[_LENGTH_BYTES : _LENGTH_BYTES + len(data)] = data
         self._memory[:_LENGTH_BYTES] = len(data).to_bytes(_LENGTH_BYTES)  # written last, in case the child is killed
 

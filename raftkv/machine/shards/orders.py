@@ -17,6 +17,7 @@ from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
 from raftkv.machine.shards.directory import Directory, Natural, ShardNumber, Slot
 from raftkv.machine.shards.slot_map import SlotRange
+from raftkv.serialization import encode_msgpack
 
 SHARDS: Final = b"shards"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
@@ -110,7 +111,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 def order_group(order: Order) -> Group:
     """Build the log record of an order."""
-    return control_group(SHARDS, msgspec.msgpack.encode(order))
+    return control_group(SHARDS, encode_msgpack(order))
 
 
 def decode_order(data: bytes) -> Order:

@@ -26,6 +26,7 @@ from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.transfer import SlotData, check_part, drop_slots, expire_slots, install_part
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import Reply
+from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import check_may_shard
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
@@ -359,7 +360,7 @@ class ShardState:
     def packed(self) -> bytes:
         if self.number is None:
             return b""
-        return msgspec.msgpack.encode(
+        return encode_msgpack(
             _Packed(self.number, self.directory, self.map.ranges(), self._last_move, self.outgoing, self.incoming)
         )
 

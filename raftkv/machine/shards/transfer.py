@@ -18,6 +18,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.fast import ColdValue
 from raftkv.machine.idempotency import IdempotencyCache, belongs_to
 from raftkv.machine.modes import EventualPlaceholder
+from raftkv.serialization import encode_msgpack
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.slots import key_slot
@@ -91,7 +92,7 @@ class UnreadPart:
         for stub, record, (table, at) in zip(self.stubs, records, self._gaps, strict=True):
             stub.store.decode(stub, record)  # verifies it: the target has no digest to compare with
             table.values[at] = record
-        return msgspec.msgpack.encode(self.content)
+        return encode_msgpack(self.content)
 
 
 def pack_slots(machine: SlotData, first: int, last: int) -> Iterator[bytes]:

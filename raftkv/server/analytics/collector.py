@@ -10,6 +10,7 @@ import msgspec
 
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import ProtocolError
+from raftkv.serialization import encode_msgpack
 from raftkv.server.analytics.anomalies import LEARNING_S, Anomaly, anomalies
 from raftkv.server.analytics.histories import Usage
 from raftkv.server.analytics.sampler import Sampler, short_name
@@ -51,7 +52,6 @@ class _Message(msgspec.Struct, array_like=True):
 
 
 _decode = msgspec.msgpack.Decoder(_Message).decode
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class AnalyticsCollector(Component):
@@ -72,7 +72,7 @@ class AnalyticsCollector(Component):
         raft, number = self._raft, secrets.randbits(63)  # random, so that replies to an earlier incarnation never match
         question = msgspec.structs.replace(question, key=short_name(question.key))
         reports: dict[str, Report | None] = dict.fromkeys(() if local else raft.status().peers)
-        data = ANALYTICS_MARK + _encode(_Message(number, question))
+        data = ANALYTICS_MARK + encode_msgpack(_Message(number, question))
         awaited = self._pending[number] = {
             peer: asyncio.get_running_loop().create_future()
             for peer in reports
@@ -94,7 +94,7 @@ class AnalyticsCollector(Component):
             raise ProtocolError(f"message of {len(data)} bytes about analytics cannot be read ({error})") from error
         if message.question is not None:
             answer = _Message(message.number, report=self._report(message.question))
-            self._raft.send_application(peer, ANALYTICS_MARK + _encode(answer), answers=True)
+            self._raft.send_application(peer, ANALYTICS_MARK + encode_msgpack(answer), answers=True)
         elif (awaited := self._pending.get(message.number, {}).get(peer)) is not None and not awaited.done():
             awaited.set_result(message.report)
 

@@ -24,6 +24,7 @@ from raftkv.machine.batch import Group
 from raftkv.machine.blocked_clients import BlockedCommand, node_of, origin_exited_group, origin_unreachable_group
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied
+from raftkv.serialization import encode_msgpack
 from raftkv.server.blocking.blocked_clients import BlockedClients, EncodedReply
 
 BLOCKING_MARK: Final = b"W"
@@ -68,7 +69,6 @@ class Message(msgspec.Struct, array_like=True):
     """Whether the message is relayed by a node other than the origin."""
 
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Message).decode
 
 
@@ -362,4 +362,4 @@ def _reply_of(wait: BlockedCommand) -> BlockedReply:
 
 
 def _encode_message(message: Message) -> bytes:
-    return BLOCKING_MARK + _encode(message)
+    return BLOCKING_MARK + encode_msgpack(message)

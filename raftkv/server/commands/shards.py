@@ -8,13 +8,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.machine.shards.directory import SHARDS_MAX
 from raftkv.protocol.replies import Reply
+from raftkv.serialization import encode_json
 from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help, printable
 from raftkv.server.context import ServerContext
@@ -55,7 +54,7 @@ def _name(word: bytes, what: str) -> str:
 
 
 async def _administer(context: ServerContext, change: Change) -> Reply:
-    return msgspec.json.encode(await completed(partial(context.node.shards.control.administer, change)))
+    return encode_json(await completed(partial(context.node.shards.control.administer, change)))
 
 
 @command(
@@ -69,7 +68,7 @@ async def _administer(context: ServerContext, change: Change) -> Reply:
     complexity="O(N) with N the number of shards",
 )
 async def shards_status(context: ServerContext, _argv: Argv) -> Reply:
-    return msgspec.json.encode(await completed(context.node.shards.control.status))
+    return encode_json(await completed(context.node.shards.control.status))
 
 
 @_change_command(

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Annotated, Final
 
-import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.serialization import encode_json
 from raftkv.server.telemetry import internal_errors
 
 PROBLEM_JSON: Final = "application/problem+json"
@@ -87,7 +87,7 @@ class ProblemError(RaftKVError):
         """Build the HTTP response for this error."""
         return web.Response(
             status=self.status,
-            body=msgspec.json.encode(self.document()) + b"\n",
+            body=encode_json(self.document()) + b"\n",
             content_type=PROBLEM_JSON,
             headers={**_HEADERS.get(self.status, {}), **self._headers},
         )

@@ -12,11 +12,11 @@ from collections.abc import Collection
 from contextlib import closing
 from typing import Final
 
-import msgspec
 from aiohttp import web
 
 from raftkv import __version__
 from raftkv.config import Settings
+from raftkv.serialization import encode_json
 from raftkv.server import console
 from raftkv.server.client_state import CONSOLE_CLIENT_NAME
 from raftkv.server.http_api import browsers, parsing
@@ -177,4 +177,4 @@ def _response(body: object) -> web.Response:
     if isinstance(body, bytes):
         return web.Response(body=body, content_type=BYTES)
     # Without the charset, Windows PowerShell reads Latin-1.
-    return web.Response(body=msgspec.json.encode(body) + b"\n", content_type=JSON, charset="utf-8")
+    return web.Response(body=encode_json(body) + b"\n", content_type=JSON, charset="utf-8")

@@ -12,9 +12,9 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Final
 
-import msgspec
 from aiohttp import web
 
+from raftkv.serialization import encode_json
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.problems import ProblemError, internal_problem
 
@@ -52,7 +52,7 @@ class EventStream:
                 raise
             problem = error if isinstance(error, ProblemError) else internal_problem(error, self._request.method)
             with suppress(ConnectionError):
-                await self._send(b"event: problem\ndata: %b\n\n" % msgspec.json.encode(problem.document()))
+                await self._send(b"event: problem\ndata: %b\n\n" % encode_json(problem.document()))
         return self._response
 
     async def _supervise(self, events: AsyncGenerator[object, None]) -> None:
@@ -75,7 +75,7 @@ class EventStream:
         async with aclosing(events):
             async for event in events:
                 self._caller.check()
-                await self._send(b"data: %b\n\n" % msgspec.json.encode(event))
+                await self._send(b"data: %b\n\n" % encode_json(event))
                 await asyncio.sleep(0)  # a generator that never waits must not starve the node
 
     async def _send(self, data: bytes) -> None:

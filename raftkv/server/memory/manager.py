@@ -17,6 +17,7 @@ from raftkv.config import TIER_POLICY
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.machine.memory import MemoryState
+from raftkv.serialization import encode_msgpack
 from raftkv.server.memory.budget import MemoryBudget
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
@@ -173,7 +174,7 @@ class MemoryManager(Component):
         budget = self._budget
         reads = {number: usage.ledger.take_reads() for number, usage in budget.usages.items() if usage.ledger}
         report = _Report(budget.own_limit, self._memory.revision, reads, bool(budget.tier_limit), budget.is_overfilled)
-        data = MEMORY_MARK + msgspec.msgpack.encode(report)
+        data = MEMORY_MARK + encode_msgpack(report)
         for peer in list(self._raft.links.info):
             if self._raft.supports(peer, V3):
                 self._raft.send_application(peer, data)

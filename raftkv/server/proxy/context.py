@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import Client, Consistency
 
 REQUEST_KEY: Final = "upstream"
@@ -81,12 +82,12 @@ def sender_of(client: Client, consistency: Consistency) -> Sender:
 def login_of(client: Client) -> bytes:
     """Return a digest of what decides who may log in as the client's user."""
     user = client.account
-    return sha256(msgspec.msgpack.encode((user.secret, user.nopass, user.passwords))).digest()
+    return sha256(encode_msgpack((user.secret, user.nopass, user.passwords))).digest()
 
 
 def encode_frame(context: Context) -> bytes:
     """Return the frame that announces a context."""
-    body = msgspec.msgpack.encode(context)
+    body = encode_msgpack(context)
     return _HEAD.pack(FRAME_MARK, len(body)) + body
 
 

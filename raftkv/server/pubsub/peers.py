@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import msgspec
 
 from raftkv.errors import CommandError, ProtocolError
+from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import SubscriptionType
 from raftkv.server.pubsub.table import KINDS, SubscriptionTable
 from raftkv.server.telemetry import containment
@@ -61,7 +62,6 @@ class Published(msgspec.Struct, array_like=True, tag=2):
 
 Item: TypeAlias = SubscriptionUpdate | SubscriptionAck | Published
 _decode = msgspec.msgpack.Decoder(list[Item]).decode
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class Links(Protocol):
@@ -139,7 +139,7 @@ class PeerSubscriptions:
     def _flush(self) -> None:
         outbox, self._outbox = self._outbox, {}
         for peer, items in outbox.items():
-            if not self._links.send_application(peer, CHANNELS_MARK + _encode(items)):
+            if not self._links.send_application(peer, CHANNELS_MARK + encode_msgpack(items)):
                 # The link was full, so resend the full state later.
                 self.call_later(ACK_TIMEOUT_S, partial(self.on_link, peer, True))
 

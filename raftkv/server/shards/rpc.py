@@ -14,6 +14,7 @@ import msgspec
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, ForwardedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.identity import IdentityCheck, ShardIdentity
 from raftkv.server.shards.messages import Method, Q, R
 from raftkv.server.shards.replica import Replica
@@ -45,9 +46,6 @@ class _Response(msgspec.Struct, array_like=True):
     """(code, message, definite)."""
     refusal: str = ""
     """Why this member did nothing, if another may be able to answer."""
-
-
-_encode: Final = msgspec.msgpack.encode
 
 
 def _decode(data: bytes | msgspec.Raw, kind: Any) -> Any:
@@ -95,8 +93,8 @@ class Rpc:
         request: Q,
         timeout_s: float,
     ) -> R:
-        clock, body = self._replica.clock, msgspec.Raw(_encode(request))
-        data = _encode(_Request(method.name, None if recipient is None else recipient[:2], body, recipient))
+        clock, body = self._replica.clock, msgspec.Raw(encode_msgpack(request))
+        data = encode_msgpack(_Request(method.name, None if recipient is None else recipient[:2], body, recipient))
         deadline = clock.monotonic() + timeout_s
         untried = sorted(targets, key=lambda target: target.node_id in self.unreachable)
         problems: dict[str, str] = {}
@@ -169,7 +167,7 @@ class Rpc:
             return
         expected = None if request.recipient is None else request.identity or ShardIdentity(*request.recipient)
         if expected is not None and (refusal := self.identity.refusal(expected)):
-            reply(_encode(_Response(0, "", "", msgspec.Raw(_encode(None)), refusal=refusal)))
+            reply(encode_msgpack(_Response(0, "", "", msgspec.Raw(encode_msgpack(None)), refusal=refusal)))
         elif not (status := self._replica.status()).leader_id and method.needs_quorum:
             reply(self._response(None, None, "knows no leader, so a majority of the members may be down"))
         elif method.leader_only and not status.is_leader:
@@ -186,5 +184,5 @@ class Rpc:
         status = self._replica.status()
         address = next((member.peer_address for member in status.members if member.node_id == status.leader_id), "")
         failure = None if error is None else (error.code, error.message, error.definite)
-        body = msgspec.Raw(_encode(result))
-        return _encode(_Response(status.term, status.leader_id, address, body, failure, refusal))
+        body = msgspec.Raw(encode_msgpack(result))
+        return encode_msgpack(_Response(status.term, status.leader_id, address, body, failure, refusal))

@@ -10,13 +10,13 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.machine.shards.directory import Directory, Shard, ShardPhase
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Cursor, DirectoryChange, Poll, ShardReport, ShardStatus, Update
 from raftkv.server.shards.replica import MemberView, Replica
@@ -143,7 +143,7 @@ class ClusterView:
         if state.number == 0 or directory.id != state.directory.id:
             directory = state.directory
         if directory.revision > self._directory.revision or directory.id != self._directory.id:
-            self._directory, self._digest = directory, xxh3_64_intdigest(msgspec.msgpack.encode(directory))
+            self._directory, self._digest = directory, xxh3_64_intdigest(encode_msgpack(directory))
             self._directories[self._digest] = directory
             if len(self._directories) > DIRECTORIES_MAX:
                 del self._directories[next(iter(self._directories))]

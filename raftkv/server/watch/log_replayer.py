@@ -35,6 +35,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import translate_errors
 from raftkv.offline.past import PastBatch
 from raftkv.offline.replay import FRAME, ReplayBase, ReplayRequest, framed, serve
+from raftkv.serialization import encode_msgpack
 from raftkv.util import forked
 from raftkv.util.temporary import remove_abandoned
 
@@ -157,7 +158,7 @@ class LogReplayer:
                 child_end.close()
                 try:
                     reader, writer = await asyncio.open_unix_connection(sock=parent_end.dup())
-                    writer.write(framed(0, msgspec.msgpack.encode(request)))
+                    writer.write(framed(0, encode_msgpack(request)))
                     feeding = asyncio.create_task(self._send_entries(writer, base.index + 1, last))
                     try:
                         index = 0

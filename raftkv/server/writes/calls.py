@@ -17,6 +17,7 @@ from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import BusyError, ForwardedError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.replicator import Compacted
+from raftkv.serialization import encode_msgpack
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.util.clock import Clock
 
@@ -53,7 +54,6 @@ class _Message(msgspec.Struct, array_like=True):
 
 
 _decode = msgspec.msgpack.Decoder(_Message).decode
-_encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(slots=True)
@@ -108,7 +108,7 @@ class PeerCalls(Component):
         self._pending[self._number] = _PendingCall(peer, self._clock.monotonic() + timeout_s, done)
 
     def _send(self, peer: str, message: _Message) -> bool:
-        return self._raft.send_application(peer, CALL_MARK + _encode(message), answers=message.is_response)
+        return self._raft.send_application(peer, CALL_MARK + encode_msgpack(message), answers=message.is_response)
 
     # ------------------------------------------------------------ events
     def on_link(self, peer: str, up: bool) -> None:

@@ -14,6 +14,7 @@ import msgspec
 from raftkv.errors import ForwardedError, ProtocolError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import OPEN, TXN, WATCH, encode_group, header, plain
 from raftkv.protocol.replies import NIL_ARRAY, Raw
+from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import PendingRequest
 
 MESSAGE_BYTES: Final = 16 * 1024 * 1024
@@ -81,7 +82,7 @@ class Message(msgspec.Struct, array_like=True):
 Send: TypeAlias = Callable[[str, Message], bool]
 """Sends a message to a node, which may be this one. Returns False if it definitely was not sent."""
 
-encode_message: Final = msgspec.msgpack.Encoder().encode
+encode_message: Final = encode_msgpack
 _decode: Final = msgspec.msgpack.Decoder(Message).decode
 
 

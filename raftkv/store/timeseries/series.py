@@ -17,6 +17,7 @@ from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 import msgspec
 from msgspec import Meta
 
+from raftkv.serialization import encode_msgpack
 from raftkv.store.timeseries.aggregation import AGGREGATORS, bucket_start
 from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Samples
 
@@ -144,9 +145,7 @@ class TimeSeries:
         """Serialize the series as MessagePack, with the samples as two little-endian columns."""
         times, values = self.samples.between(0, TIMESTAMP_MAX)
         _swap_if_big_endian(times, values)
-        return msgspec.msgpack.encode(
-            _Packed(self.settings, self.source, self.rules, times.tobytes(), values.tobytes())
-        )
+        return encode_msgpack(_Packed(self.settings, self.source, self.rules, times.tobytes(), values.tobytes()))
 
     @classmethod
     def unpack(cls, raw: bytes) -> TimeSeries:
