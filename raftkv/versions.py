@@ -29,7 +29,7 @@ V8: Final = 8
 V9: Final = 9
 """History, branches, hooks, schemas, plugins and learned eviction."""
 V10: Final = 10
-"""Incarnation IDs, explicit rights in log entries, one work budget per request, and JavaScript's schema patterns."""
+"""Incarnation IDs, explicit rights in log entries, limits for background jobs, and JavaScript's schema patterns."""
 LATEST: Final = V10
 """The highest version that this build supports."""
 
