@@ -84,11 +84,23 @@ def assess(reports: Sequence[Report]) -> Health:
     blockers += [f"writes that need disk space are rejected: {alarm}" for alarm in view.status.get("alarms", ())]
     if view.memory_full:
         blockers.append("writes that need memory are rejected (OOM): delete keys or raise maxmemory")
-    verdict = UNAVAILABLE if blockers else DEGRADED if problems else HEALTHY
+    reasons = _founding_problems(reports) + blockers + problems
+    verdict = UNAVAILABLE if blockers else DEGRADED if reasons else HEALTHY
     running = [member["node"] for member in members if member["node"] in by_node and member["state"] != "halted"]
     eventual_at = running if outage and view.membership.get("eventual_databases") else []
     recovering = bool(outage) and not view.status.get("apply_paused") and _quorum_expected(members)
-    return Health(verdict, blockers + problems, view.membership | {"members": members}, eventual_at, recovering)
+    return Health(verdict, reasons, view.membership | {"members": members}, eventual_at, recovering)
+
+
+def _founding_problems(reports: Sequence[Report]) -> list[str]:
+    """Return the signs that nodes restarted empty. They come first, because the only member with data may then appear
+    to be down, and must not be replaced.
+    """
+    reporters: dict[str, str] = {}
+    for report in reports:
+        if problem := report.status.get("incarnation_conflict") or report.status.get("bootstrapping"):
+            reporters.setdefault(problem, report.node)
+    return [f"{node} reports: {problem}" for problem, node in reporters.items()]
 
 
 def _quorum_expected(members: list[Fields]) -> bool:

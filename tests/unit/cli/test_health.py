@@ -43,6 +43,9 @@ def follower(name, status=None, confirmed=False, **fields):
         ([leader(status={"apply_paused": "entry 9", "waiting_for": ["n3"]}, confirmed=False)], "unavailable: apply is"),
         ([leader(status={"alarms": ["n2 NOSPACE: 1 MB free"]})], "unavailable: writes that need disk space"),
         ([leader(memory_full=True)], "unavailable: writes that need memory"),
+        ([leader(DEAD, status={"incarnation_conflict": "on n4"})], "degraded: n1 reports: on n4"),
+        ([leader(), follower("n2", {"incarnation_conflict": "on n4"}, confirmed=True)], "degraded: n2 reports: on n4"),
+        ([follower("n2", {"bootstrapping": "start n3"}, leader_id="")], "unavailable: n2 reports: start n3"),
     ],
 )
 def test_verdict(reports, first):
