@@ -74,9 +74,10 @@ from raftkv.machine.batch import (
 )
 from raftkv.machine.blocked_clients import block_group
 from raftkv.machine.components import control_group
+from raftkv.machine.database_use import claim_group
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.memory import evict_group, full_group, settings_group
+from raftkv.machine.memory import evict_group, full_group, jobs_group, settings_group
 from raftkv.machine.modes import modes_group
 from raftkv.machine.plugins import PLUGINS, load_group
 from raftkv.machine.sessions import RESULT
@@ -85,6 +86,7 @@ from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Trans
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.transfer import pack_slots
 from raftkv.machine.summary import StateSummary
+from raftkv.machine.transactions import ALL_OR_NOTHING
 from raftkv.machine.users import UserTable, change_group
 from raftkv.offline import manifest
 from raftkv.offline.entries import explain, members
@@ -95,12 +97,14 @@ from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import files
 from raftkv.store.cold import ColdStore
 from raftkv.store.dump_format import COLD_VERSION, EXTENSIONS_VERSION
+from raftkv.store.jobs import JobLimits
 from raftkv.store.rdb.rebuild import index_commands
-from raftkv.versions import V4, V7, V8, V9
+from raftkv.versions import V4, V7, V8, V9, V10
 
 HERE = Path(__file__).parent
 STAMP_MS = 1_700_000_000_000
 MEMBERS = Configuration.of([Member("n1", "h1:1", "d1"), Member("n2", "h2:2", "d2"), Member("n3", "h3:3", voter=False)])
+INCARNATION = "0123456789abcdef" * 2
 FILES = OsFiles()
 
 
@@ -378,6 +382,40 @@ def hooked_machine() -> StateMachine:
     return machine
 
 
+def version_10_batch() -> bytes:
+    """Return an entry that pauses background jobs, claims a database, and runs the writes of a plugin call."""
+    call = [[b"SET", b"n:1", b"1"], [b"SET", b"n:2", b"2"], [ALL_OR_NOTHING]]
+    groups = (
+        jobs_group(JobLimits(is_paused=True, admitted=((0, 0x0123456789ABCDEF),), pending_bytes_max=4096)),
+        claim_group(b"n1", [2, 5]),
+        Group(TXN, 3, len(call), encode_commands(call)),
+    )
+    return header(STAMP_MS, V10) + b"".join(map(encode_group, groups))
+
+
+def version_10_machine() -> StateMachine:
+    """Return a state with job limits, used databases, a paused history rule, and a schema of each dialect."""
+    machine = StateMachine()
+    old = plain_group(b"SET user:1 Ada".split(), b'SCHEMA.SET old a:* {"pattern":"^.$"}'.split())
+    new = plain_group(b"HISTORY.KEEP user:".split(), b'SCHEMA.SET new b:* {"pattern":"^.$"}'.split())
+    machine.apply(8, header(STAMP_MS, V9) + encode_group(old))
+    machine.apply(9, version_10_batch())
+    machine.apply(10, header(STAMP_MS, V10) + encode_group(new))
+    return machine
+
+
+def incarnation_orders() -> bytes:
+    """Return an entry with a directory that has the incarnation of one of its two shards."""
+    directory = Directory(1, (Shard(0, "c0", incarnation=INCARNATION), Shard(1, "c1")), id="sharded")
+    return header(STAMP_MS, V10) + encode_group(orders.order_group(orders.Enlist(1, directory)))
+
+
+def write_incarnation_snapshot(path: Path) -> None:
+    machine = StateMachine()
+    machine.apply(10, incarnation_orders())
+    write_machine_snapshot(path, machine)
+
+
 def write_machine_snapshot(path: Path, machine: StateMachine) -> None:
     writer = SnapshotStore(str(path.parent)).begin(SnapshotMeta(10, 4, wrap(MEMBERS, b"\x01")))
     writer.write(b"".join(machine.dump()))
@@ -386,6 +424,9 @@ def write_machine_snapshot(path: Path, machine: StateMachine) -> None:
 
 def write_batch(path: Path, version: int) -> None:
     """Write one batch entry with commands that are allowed from ``version`` on."""
+    if version == V10:
+        path.write_bytes(version_10_batch())
+        return
     if version == V9:
         session = bytes(range(SESSION_ID_BYTES))
         load = control_group(PLUGINS, b"ADD", b"plugin", b"module", b"function")
@@ -431,6 +472,7 @@ def write_eventual(path: Path) -> None:
         "ZADD zset 1.5 m inf n",
         "ZINCRBY zset 0.1 m",
         "EXPIRE hash 100",
+        "HSET hash g 3",
         "PERSIST text",
         "RENAME set renamed",
         "SET gone 1",
@@ -492,6 +534,9 @@ def read_snapshot(path: Path) -> Any:
         "users": _users(machine.users.table),
         "memory": {name.decode(): value.decode() for name, value in machine.memory.settings.items()},
         "full": machine.memory.full,
+        "job_limits": msgspec.to_builtins(machine.memory.job_limits),
+        "written_databases": sorted(machine.keyspace.use.written),
+        "claimed_databases": {node.decode(): numbers for node, numbers in machine.keyspace.use.claims.items()},
         "indexes": [b" ".join(argv).decode() for argv in index_commands(machine.keyspace[0])],
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
         "receipts": {name.hex(): item.hex() for name, item in machine.idempotency.by_name.items()},
@@ -642,9 +687,9 @@ def write_catalog_orders(path: Path) -> None:
     path.write_bytes(header(STAMP_MS, V7) + b"".join(encode_group(catalog.catalog_group(order)) for order in sent))
 
 
-def write_extended_copy(path: Path) -> None:
-    (*_, copy) = hooked_machine().catalog.content()._replace(revision=9).orders_after(None)
-    path.write_bytes(header(STAMP_MS, V9) + encode_group(catalog.catalog_group(copy)))
+def write_extended_copy(path: Path, machine: StateMachine) -> None:
+    (*_, copy) = machine.catalog.content()._replace(revision=9).orders_after(None)
+    path.write_bytes(header(STAMP_MS, machine.cluster_version) + encode_group(catalog.catalog_group(copy)))
 
 
 def read_catalog_orders(path: Path) -> Any:
@@ -655,6 +700,8 @@ def read_catalog_orders(path: Path) -> Any:
         machine.apply(1, header(STAMP_MS, V7) + encode_group(orders.order_group(orders.Enlist(number, Directory()))))
         machine.apply(2, path.read_bytes())
         content = machine.catalog.content()._asdict() | {"scripts": [*machine.keyspace.library.scripts.values()]}
+        if not content["needs_version_10"]:
+            del content["needs_version_10"]
         hooks = {"hooks": _hooks(machine)} if content.pop("extensions") else {}
         found.append({"packed": machine.catalog.packed().hex(), **msgspec.to_builtins(content), **hooks})
     return found
@@ -762,6 +809,9 @@ def current() -> Iterator[tuple[str, Any]]:
     plugin = load_group(b"empty", b"\0asm\1\0\0\0", [b"f", b"g"], replace=False)
     yield "snapshot-1-state-6-plugins", lambda path: write_snapshot(path, plugin, cluster_version=V9)
     yield f"orders-{V7}", write_shard_orders
+    yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
+    yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())
+    yield "snapshot-1-state-6-cluster-10-shards", write_incarnation_snapshot
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
         yield f"identity-{kind}", lambda path, item=kind: write_identity(path, item)
@@ -773,8 +823,9 @@ def current() -> Iterator[tuple[str, Any]]:
         yield f"batch-{version}", lambda path, item=version: write_batch(path, item)
     yield f"abort-{aborts.VERSION}", lambda path: path.write_bytes(aborts.AbortRecord(7, Position(1, 2)).encode())
     yield f"catalog-{V7}", write_catalog_orders
-    yield f"catalog-{V9}", write_extended_copy
-    founded = Configuration(MEMBERS.members, removed=("d0",), incarnation="0123456789abcdef" * 2)
+    yield f"catalog-{V9}", lambda path: write_extended_copy(path, hooked_machine())
+    yield f"catalog-{V10}", lambda path: write_extended_copy(path, version_10_machine())
+    founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())
     yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest
     yield f"manifest-{manifest.FALLBACKS_VERSION}", write_manifest_with_fallback
