@@ -101,6 +101,17 @@ class ForkServer:
         words = topology.server_command(member, members, extra)
         return self.fork(words[words.index("server") :], member.log, member.log, env, patch)
 
+    def run(self, *args, timeout=90.0):
+        """Run ``raftkv`` with these arguments, and return the completed process with its output as text."""
+        with tempfile.TemporaryDirectory() as folder:
+            out, err = Path(folder, "out"), Path(folder, "err")
+            process = self.fork(args, out, err)
+            try:
+                code = process.wait(timeout)
+            finally:
+                process.kill()
+            return subprocess.CompletedProcess(args, code, out.read_text(), err.read_text())
+
     def close(self):
         self._process.communicate()
 
@@ -132,15 +143,7 @@ class ForkServerPool:
         return self._server(member.number).spawn(member, members, extra, env, patch)
 
     def run(self, *args, timeout=90.0):
-        """Run ``raftkv`` with these arguments, and return the completed process with its output as text."""
-        with tempfile.TemporaryDirectory() as folder:
-            out, err = Path(folder, "out"), Path(folder, "err")
-            process = self._server(0).fork(args, out, err)
-            try:
-                code = process.wait(timeout)
-            finally:
-                process.kill()
-            return subprocess.CompletedProcess(args, code, out.read_text(), err.read_text())
+        return self._server(0).run(*args, timeout=timeout)
 
     def start(self, *words, output, patch=""):
         """Start ``raftkv`` in the background, with its output going to the file ``output``."""

@@ -61,6 +61,12 @@ class Releases:
             subprocess.run(["tar", "-x"], cwd=tree, input=archive, check=True)
         return tree
 
+    def forks(self, release: str) -> ForkServer:
+        """Return the fork server that runs the nodes and tools of a release."""
+        if release not in self._forks:
+            self._forks[release] = ForkServer(USE_RELEASE.format(tree=str(self.tree(release))))
+        return self._forks[release]
+
     def start(self, cluster: Cluster, place: int, release: str, *args: str) -> None:
         """Start a stopped node with the given release and extra command line ``args``."""
         if release == CURRENT:
@@ -68,10 +74,8 @@ class Releases:
             cluster.start(place)
             return
         tree = self.tree(release)
-        if release not in self._forks:
-            self._forks[release] = ForkServer(USE_RELEASE.format(tree=str(tree)))
         founders, env = [] if "--join" in args else cluster.founders, cluster.environment(place) | search_path(tree)
-        cluster.processes[place] = self._forks[release].spawn(cluster.members[place], founders, args, env)
+        cluster.processes[place] = self.forks(release).spawn(cluster.members[place], founders, args, env)
 
     def found(self, cluster: Cluster, release: str) -> Cluster:
         """Start all initial members of a new cluster, and wait until each is registered with its disk."""

@@ -1,0 +1,86 @@
+"""A sharded cluster of the previous release is upgraded node by node, while that release's client writes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from chaos.cluster import wait_until
+from raftkv.admin.children import search_path
+from raftkv.client import RaftKV
+from tests.integration.conftest import wait_for_version
+from tests.integration.consensus.test_previous_release import HELD_BACK, LIBRARY, save
+from tests.integration.consensus.test_upgrades import lead, version
+from tests.integration.releases import CURRENT, PREVIOUS, SUPPORTS
+
+OLD_CLIENT = """
+import os, select, sys, raftkv.client
+assert raftkv.client.__file__.startswith(os.getcwd())
+db, turn = raftkv.client.RaftKV(sys.argv[1:], deadline_s=60), 0
+while not select.select([sys.stdin], [], [], 0.2)[0]:
+    turn += 1
+    assert [db.incr(key) for key in "abcd"] == [turn] * 4
+print(turn)
+"""
+KEYS = [f"n:{number}" for number in range(6)]
+
+
+def check_every_route(sharded):
+    """Use each node's proxy, and the current client, with keys of both shards."""
+    for shard in (0, 1):
+        for node in sharded[shard].running:
+            with sharded.connect_proxy(shard, node) as proxy:
+                values = [b"%d" % proxy.request("INCR", key) for key in KEYS]
+                assert values == values[:1] * len(KEYS)
+                assert len(proxy.request("KEYS", "n:*")) == len(KEYS)
+                assert all(proxy.call("SET", key, "text").startswith("REJECTED") for key in KEYS)
+                for queue in ("{a}queue", "{b}queue"):
+                    assert proxy.request("BLPOP", queue, "0.05") is None
+                    proxy.request("EVAL", "return redis.call('RPUSH', KEYS[1], 'job')", 1, queue)
+                    assert proxy.request("BLPOP", queue, 5)[1] == b"job"
+    with RaftKV(sharded.addresses) as db:
+        assert [db.get(key) for key in KEYS] == values
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("first", [0, 1])
+def test_shards_are_upgraded_in_either_order(make_sharded, releases, first):
+    sharded = make_sharded(shards=0, nodes=2, proxy=True, fsync="no", segment_bytes="8mb", digest_interval=50)
+    for shard in (sharded.prepare(), sharded.prepare()):
+        releases.found(shard, PREVIOUS)
+    wait_until(lambda: all(version(item, 0) == SUPPORTS[PREVIOUS] for item in sharded.shards), "the release's version")
+    with sharded.connect() as connection:
+        connection.request("FUNCTION", "LOAD", LIBRARY)
+        connection.request("SCHEMA.SET", "numbers", "n:*", '{"type":"integer"}')
+    sharded.add(1)
+    tree, early, late = releases.tree(PREVIOUS), sharded[first], sharded[1 - first]
+    command, env = [sys.executable, "-c", OLD_CLIENT, *sharded.addresses], os.environ | search_path(tree)
+    with subprocess.Popen(command, cwd=tree, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as old_client:
+        releases.restart(early, 0, CURRENT)
+        lead(early, 0)
+        check_every_route(sharded)
+        releases.restart(early, 1, CURRENT)
+        wait_for_version(early)
+        check_every_route(sharded)
+        releases.restart(late, 0, CURRENT, *HELD_BACK)
+        for leader in (1, 0):  # slots move between the cluster versions, in both directions
+            lead(late, leader)
+            for key in "ab":
+                sharded.move_key(key, 1 - sharded.owner(key))
+            check_every_route(sharded)
+        save(late, 0)
+        releases.restart(late, 0, PREVIOUS)
+        for node in (1, 0):
+            check_every_route(sharded)
+            releases.restart(late, node, CURRENT)
+        wait_for_version(late)
+        check_every_route(sharded)
+        turns = old_client.communicate(timeout=90)[0].strip()
+    assert old_client.returncode == 0
+    with sharded.connect_proxy() as proxy:
+        assert [proxy.request("GET", key) for key in "abcd"] == [turns] * 4
+    for shard in sharded.shards:
+        shard.wait_converged()
