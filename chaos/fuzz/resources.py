@@ -82,6 +82,9 @@ REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "sort": lambda: _lines("SORT ids BY h:*->n STORE sorted"),
     "wide read": lambda: [["MGET", *_each("s:{}")]],
     "wide write": lambda: [["BITOP", "OR", "bits", *_each("s:{}")]],
+    "wide script": lambda: [["EVAL", "return redis.call('BITOP', 'OR', 'bits', unpack(ARGV))", "0", *_each("s:{}")]],
+    "wide sort": lambda: _lines("SORT ids GET s:* STORE sorted"),
+    "wide transaction": lambda: _lines("MULTI", "DEL absent", *_each("GET s:{}"), "EXEC"),
     "snapshot": lambda: _lines("SAVE"),
 }
 

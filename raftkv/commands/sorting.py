@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import LIST, emits_or_deletes
+from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.slots import check_pattern
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
@@ -23,7 +24,8 @@ from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import Reply
 from raftkv.store.cold import is_cold
-from raftkv.store.keyspace import Database, type_name
+from raftkv.store.database.loads import too_much_cold_data
+from raftkv.store.keyspace import type_name
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.strings import STRING
@@ -106,7 +108,7 @@ def _option_pairs(argv: Argv) -> Iterator[tuple[bytes, bytes]]:
         at += 1 + _ARG_COUNTS.get(word, 0)
 
 
-def _lookup(db: Database, pattern: bytes, elements: Iterable[bytes]) -> Lookup:
+def _lookup(ctx: Context, pattern: bytes, elements: Iterable[bytes]) -> Lookup:
     """Return a function that looks up the value that a BY or GET pattern of SORT gives for an element.
 
     ``*`` in the pattern stands for the element: ``weight_*`` reads a string, and ``person_*->name`` reads a hash field.
@@ -122,6 +124,7 @@ def _lookup(db: Database, pattern: bytes, elements: Iterable[bytes]) -> Lookup:
     is_field = 0 <= arrow < len(read) - 2
     before, after = pattern[:star], pattern[star + 1 : arrow if is_field else None]
     name, kind = pattern[arrow + 2 :], HASH if is_field else STRING
+    db = ctx.db
     cold = ReadAhead(db, kind, lambda: (before + element + after for element in dict.fromkeys(elements)))
     from_disk: dict[bytes, bytes | None] = {}  # so that the repeats of an element share one read and one result
 
@@ -138,7 +141,23 @@ def _lookup(db: Database, pattern: bytes, elements: Iterable[bytes]) -> Lookup:
         found: bytes | None = db.live_fields(value).get(name) if is_field else value
         return found
 
-    return find
+    return _limited(find, limit) if (limit := held_bytes_max(ctx)) else find
+
+
+def _limited(find: Lookup, limit: int) -> Lookup:
+    """Wrap a lookup, so that it raises CommandError once its distinct results exceed ``limit`` bytes."""
+    seen: set[bytes] = set()
+    size = 0
+
+    def counted(element: bytes) -> bytes | None:
+        nonlocal size
+        if (found := find(element)) and element not in seen:
+            seen.add(element)
+            if (size := size + len(found)) > limit:
+                raise too_much_cold_data(limit)
+        return found
+
+    return counted
 
 
 def _number(text: bytes) -> float:
@@ -170,7 +189,7 @@ def _sort_tuples(elements: Iterable[bytes], by: Lookup | None, *, alpha: bool) -
     return ((_number(by(element) or b""), element, at) for at, element in enumerate(elements))
 
 
-def _elements(db: Database, value: Any, options: _Options, *, orders_sets: bool) -> Sequence[bytes]:
+def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool) -> Sequence[bytes]:
     """Return the elements that LIMIT selects, in sorted order. ``orders_sets`` sorts a set even under BY nosort."""
     kind, (start, stop) = type_name(value), options.span(len(value))
     by, alpha = options.by, options.alpha
@@ -182,7 +201,7 @@ def _elements(db: Database, value: Any, options: _Options, *, orders_sets: bool)
             backwards = options.descending and kind == "list"
             return list(islice(reversed(value) if backwards else iter(value), start, stop))
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
-    ordered = sorted_in_chunks(_sort_tuples(value, None if by is None else _lookup(db, by, value), alpha=alpha))
+    ordered = sorted_in_chunks(_sort_tuples(value, None if by is None else _lookup(ctx, by, value), alpha=alpha))
     if options.descending:
         ordered.reverse()
     column = 0 if alpha and by is None else -2
@@ -199,13 +218,13 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     if value is not None and type_name(value) not in ("list", "set", "zset"):
         raise WrongTypeError
     orders_sets = options.target is not None or (ctx.in_script and ctx.version >= V8)
-    elements = [] if value is None else _elements(ctx.db, value, options, orders_sets=orders_sets)
+    elements = [] if value is None else _elements(ctx, value, options, orders_sets=orders_sets)
     found: Sequence[bytes | None] = elements
     is_bounded = bool(options.get) and ctx.version >= V4
     if is_bounded and len(options.get) > 1 and len(found) * len(options.get) > LOOKUPS_MAX:
         raise CommandError(f"SORT would return more than {LOOKUPS_MAX} values and was not run; use LIMIT or fewer GETs")
     if options.get:
-        lookups = [_lookup(ctx.db, pattern, elements) for pattern in options.get]
+        lookups = [_lookup(ctx, pattern, elements) for pattern in options.get]
         found = [find(element) for element in elements for find in lookups]
     if options.target is None:
         return list(found)

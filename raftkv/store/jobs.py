@@ -19,3 +19,5 @@ class JobLimits(msgspec.Struct, frozen=True, array_like=True):
     """The indexes that are known to fit, each as its database number and fingerprint."""
     pending_bytes_max: int
     """The size that all other indexes may have together, for a logged command to use one of them."""
+    command_bytes_max: int = 0
+    """With tiering, the size of the values that one command may hold (:mod:`raftkv.commands.held_values`)."""

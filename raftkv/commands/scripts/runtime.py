@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
+from raftkv.commands.held_values import check_held_values, held_bytes_max
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import TABLE, Argv, Command, Context
@@ -156,6 +157,8 @@ class ScriptRuntime:
             return None
         if (ctx.monitor is not None and ctx.monitor.clients) or (has_search_indexes(db) and not self._read_only):
             return None
+        if ctx.keyspace.job_limits is not None and _limits_values(ctx):
+            return None
         # The first write to an empty database is left to Python, so that a read does not allocate its slots.
         states = None if ctx.keyspace.slot_states is None else self._slot.states
         return db, db._fast_path_args([], states, writes=db.size > 0 and not self._read_only)
@@ -223,6 +226,10 @@ class ScriptRuntime:
         self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost | None, *, writes: bool
     ) -> Reply:
         ctx = self._ctx
+        if ctx.keyspace.job_limits is not None and _limits_values(ctx):
+            command = _find(argv, ctx.version)
+            if command.keys != (1, 1, 1):
+                check_held_values(ctx, command.values_read(argv))
         if writes and ctx.keyspace.write_gate is not None:
             return self._call_through_gate(ctx.keyspace.write_gate, argv, cost)
         if cost is not None:
@@ -296,6 +303,11 @@ def _fast_costs() -> dict[bytes, tuple[int, int]]:
         per_call, with_one = (cost(ExecutedCommand(db, argv, None, 0, 0)) for argv in ([], [name]))
         costs[name] = per_call, with_one - per_call
     return costs
+
+
+def _limits_values(ctx: Context) -> bool:
+    """Outside the log, the loads themselves are refused."""
+    return bool(held_bytes_max(ctx)) and not ctx.keyspace.local
 
 
 def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Argv) -> Reply:

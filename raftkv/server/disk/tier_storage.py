@@ -17,6 +17,7 @@ from raftkv.server.disk.failure import exit_at_once, exit_for_damaged_tier
 from raftkv.server.disk.tier_sharing import share_with_children
 from raftkv.server.memory import effective_settings, memory_available, tier_limit
 from raftkv.store.cold import ColdStore, Placement
+from raftkv.store.database.loads import REQUEST_SHARE
 from raftkv.versions import V8
 
 MISSING_PACKAGE: Final = "maxmemory-policy tier needs the package rocksdict (pip install 'raftkv[tier]')"
@@ -25,8 +26,6 @@ EXIT_UNSUPPORTED: Final = 2
 STALL_RETRY_S: Final = 0.005
 ENGINE_SHARE: Final = 8
 """The engine's write buffers take at most this fraction of ``maxmemory``."""
-REQUEST_SHARE: Final = 8
-"""One command may hold this fraction of the machine's memory in cold values. Its result or reply takes as much again."""
 REBUILD_SHARE: Final = 8
 """A state that is being rebuilt beside the live one keeps this fraction of ``maxmemory`` in memory."""
 

@@ -26,6 +26,7 @@ from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, evict_grou
 from raftkv.server.memory.eviction import DrawKeys, EvictionSelector
 from raftkv.server.memory.limits import effective_settings, tier_limit
 from raftkv.store.cold import ColdStore
+from raftkv.store.database.loads import REQUEST_SHARE
 from raftkv.store.extensions import extension_bytes, reclaimable_bytes
 from raftkv.store.index_builds import all_indexes, is_pending
 from raftkv.store.jobs import JobLimits
@@ -351,11 +352,15 @@ class MemoryBudget:
             else:
                 allowed += index.memory
         limits = JobLimits(
-            room <= 0, tuple(admitted), max(0, min(allowed, self.limit + self.slack, MAX_HEADROOM_BYTES))
+            room <= 0,
+            tuple(admitted),
+            max(0, min(allowed, self.limit + self.slack, MAX_HEADROOM_BYTES)),
+            min(self.tier_limit + self.available // REQUEST_SHARE, MAX_HEADROOM_BYTES) if self.tiers else 0,
         )
         if (
             logged is not None
             and (logged.is_paused, logged.admitted) == (limits.is_paused, limits.admitted)
+            and logged.command_bytes_max == limits.command_bytes_max
             and 2 * abs(logged.pending_bytes_max - limits.pending_bytes_max) <= self.slack
         ):
             return []

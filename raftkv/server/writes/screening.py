@@ -83,6 +83,10 @@ def _screen_cold_one(request: PendingRequest, machine: StateMachine) -> PendingR
         if (limit := _exceeded_limit(machine, request.database, encode_commands([argv])))
         and not _is_script(argv)  # a script loads its keys one after another
     }
+    if group is not None and not refused:  # the replies of a transaction's reads keep their values in memory
+        reads = [argv for argv in _commands_of(group) if (found := TABLE.get(argv[0].upper())) and not found.write]
+        if limit := _exceeded_limit(machine, request.database, encode_commands(reads)):
+            refused[0] = too_much_cold_data(limit)
     if group is None or not refused:
         return _without(request, refused)
     error = refused[min(refused)]

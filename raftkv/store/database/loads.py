@@ -21,6 +21,8 @@ from raftkv.store.cold import ColdStore
 from raftkv.store.cold_memory import loaded_bytes
 
 ALLOWANCE_BYTES: Final = 2 * 1024 * 1024
+REQUEST_SHARE: Final = 8
+"""One command may hold this fraction of the machine's memory in cold values. Its result or reply takes as much again."""
 LOADS_PER_KEY_MAX: Final = 8
 """A value that one request has loaded this often stays in memory, so that a loop cannot read the disk without end.
 Such values may take up to the store's ``request_bytes_max``.

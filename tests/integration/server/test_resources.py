@@ -47,7 +47,17 @@ def node(make_cluster):
 
 def test_requests_and_background_jobs_stay_within_the_memory(node):
     requests = "schema, script appends, sort, wide read, index, logged search, drop jobs, history"
-    resources.run(node, [*requests.split(", "), "transaction expires", "transaction deletes"])
+    resources.run(
+        node,
+        [
+            "wide script",
+            "wide sort",
+            "wide transaction",
+            *requests.split(", "),
+            "transaction expires",
+            "transaction deletes",
+        ],
+    )
 
 
 @pytest.mark.soak

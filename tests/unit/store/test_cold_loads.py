@@ -7,8 +7,10 @@ import pytest
 from chaos.tier import MemoryEngine
 from raftkv.errors import CommandError
 from raftkv.machine.batch import TXN
+from raftkv.machine.memory import jobs_group
 from raftkv.store.cold import ColdStore, is_cold
 from raftkv.store.database.loads import LOADS_PER_KEY_MAX
+from raftkv.store.jobs import JobLimits
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node
 
@@ -61,6 +63,23 @@ def test_values_that_a_command_still_holds_are_not_spilled():
     node, _ = spilled(*setup)
     node.write(["XREADGROUP", "GROUP", "g", "c", "STREAMS", *KEYS, *[">"] * len(KEYS)])
     assert [node.read(["XPENDING", key, "g"])[0] for key in KEYS] == [1] * len(KEYS)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["EVAL", "return redis.call('BITOP', 'OR', 'out', unpack(ARGV))", 0, *KEYS],
+        ["EVAL", "return #redis.call('MGET', unpack(ARGV))", 0, *KEYS],
+        "SORT ids GET k* STORE out",
+    ],
+)
+def test_replicas_refuse_alike_what_exceeds_the_logged_limit(command):
+    setup = [*(["SET", key, VALUE] for key in KEYS), ["RPUSH", "ids", *range(len(KEYS))]]
+    for node in (spilled(*setup)[0], Node(*setup)):
+        node.apply_group(jobs_group(JobLimits(False, (), 0, 59_999)))
+        assert error_of(node.write(command)).startswith("OOM this command needs more than 59999 bytes")
+        node.apply_group(jobs_group(JobLimits(False, (), 0, 60_000)))
+        assert node.write(command) > 0
 
 
 def test_a_script_returns_values_with_editable_parts_between_its_commands():
