@@ -51,11 +51,13 @@ DELETED_MAX: Final = 256
 """How many names of deleted libraries are remembered, so that a repeated FUNCTION DELETE succeeds."""
 
 
-class Run(Struct, frozen=True, tag=True):
+class Run(Struct, frozen=True, tag=True, omit_defaults=True):
     """Runs a cluster-wide command on shard 0. The result is its reply."""
 
     database: Natural
     argv: list[bytes]
+    as_version_9: bool = False
+    """Whether to run it as under cluster version 9, so that a shard of that version can copy the result."""
 
 
 class AddScripts(Struct, frozen=True, tag=True):
@@ -235,10 +237,13 @@ class Catalog:
         context.db_index = order.database
         if argv is not order.argv:
             context.caller = RestrictedCaller.of(order.argv[1], order.argv[2])
+        version = context.version
+        if order.as_version_9:
+            context.version = min(version, V9)
         try:
             reply = handler(context, argv)
         finally:
-            context.caller = None
+            context.caller, context.version = None, version
         state.changes += 1
         if command.full_name == "SCRIPT FLUSH":
             state.generation += 1

@@ -692,6 +692,11 @@ def write_extended_copy(path: Path, machine: StateMachine) -> None:
     path.write_bytes(header(STAMP_MS, machine.cluster_version) + encode_group(catalog.catalog_group(copy)))
 
 
+def write_run_as_version_9(path: Path) -> None:
+    order = catalog.Run(0, b"SCHEMA.SET any a:* {}".split(), as_version_9=True)
+    path.write_bytes(header(STAMP_MS, V10) + encode_group(catalog.catalog_group(order)))
+
+
 def read_catalog_orders(path: Path) -> Any:
     """Apply the orders on shard 0 and on another shard. Each refuses those meant for the other."""
     found = []
@@ -825,6 +830,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"catalog-{V7}", write_catalog_orders
     yield f"catalog-{V9}", lambda path: write_extended_copy(path, hooked_machine())
     yield f"catalog-{V10}", lambda path: write_extended_copy(path, version_10_machine())
+    yield f"catalog-{V10}-run", write_run_as_version_9
     founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())
     yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest

@@ -11,7 +11,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from raftkv.access.scripts import unwrap_script
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, PartialError, RaftKVError
@@ -19,7 +21,7 @@ from raftkv.machine.catalog import AddScripts, Copy, ExtendedCopy, Run, Version1
 from raftkv.machine.users import UserTable, change_group
 from raftkv.protocol.encoder import encode
 from raftkv.server.catalog.publisher import Publisher
-from raftkv.server.shards import ELECTION_S, Done, Method, ShardControl, Task, gather
+from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, Task, gather
 
 CALL_S: Final = 10.0
 """The timeout of a request to another shard."""
@@ -141,8 +143,23 @@ class CatalogControl:
                     )
 
     async def _serve_run(self, order: Run) -> bytes:
+        # A schema that a shard cannot copy would hold back all later changes there, including those of users.
+        if unwrap_script(order.argv or [b""])[0].upper() == b"SCHEMA.SET" and not await self._others_have_version_10():
+            order = replace(order, as_version_9=True)
         reply = await self._replica.commit_group(catalog_group(order))
         return bytes(encode(reply, 2))  # on a follower it is a Raw, which msgspec cannot encode
+
+    async def _others_have_version_10(self) -> bool:
+        """Return whether every other shard is known to have an incarnation, which it gets with that version."""
+        for shard in self._replica.state.directory.live_shards:
+            if shard.number and shard.state != "joining" and not shard.incarnation:
+                try:
+                    description = await self._rpc.request(shard.number, DESCRIBE, None)
+                except RaftKVError:
+                    return False
+                if not description.report.incarnation:
+                    return False
+        return True
 
     async def _serve_read_users(self, _request: bool) -> UserTable:
         await self._replica.barrier()

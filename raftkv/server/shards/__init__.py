@@ -17,7 +17,7 @@ replica, tasks  what is passed in, and the coroutines on top of it
 
 from raftkv.server.shards.control import ELECTION_S, ShardControl
 from raftkv.server.shards.identity import ShardIdentity
-from raftkv.server.shards.messages import Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
+from raftkv.server.shards.messages import DESCRIBE, Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
 from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replica
 from raftkv.server.shards.service import ShardService
 from raftkv.server.shards.statistics import ShardStatistics
@@ -26,6 +26,7 @@ from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
 
 __all__ = [
+    "DESCRIBE",
     "ELECTION_S",
     "SERVICE",
     "Add",

@@ -45,6 +45,26 @@ def check_every_route(sharded):
         assert [db.get(key) for key in KEYS] == values
 
 
+def test_schemas_and_users_reach_a_shard_that_is_not_upgraded_yet(make_sharded, releases):
+    sharded = make_sharded(shards=1, fsync="no")
+    old = releases.found(sharded.prepare(), PREVIOUS)
+    wait_for_version(sharded[0])
+    wait_until(lambda: version(old, 0) == SUPPORTS[PREVIOUS], "the release's version")
+    sharded.add(1)
+    only_version_9 = ("SCHEMA.SET", "letters", "key*", r'{"type":"string","pattern":"\\pL"}')
+    with sharded.connect(0) as home:
+        home.request("ACL", "SETUSER", "leaver", "on")
+        home.request("SCHEMA.SET", "numbers", "n*", '{"type":"integer"}')
+        home.request(*only_version_9)
+        home.request("ACL", "DELUSER", "leaver")
+        with sharded.connect(1) as other:
+            assert other.request("ACL", "USERS") == [b"default"]
+            assert other.call("SET", sharded.key_in(1, "n"), "text").startswith("REJECTED")
+        releases.restart(old, 0, CURRENT)
+        wait_for_version(old)
+        wait_until(lambda: home.call(*only_version_9).startswith("ERR"), "the rules of version 10")
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("first", [0, 1])
 def test_shards_are_upgraded_in_either_order(make_sharded, releases, first):
