@@ -21,6 +21,7 @@ too.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -79,6 +80,11 @@ def new_cluster_id(wanted: str, random: str, point: RestoredState, members: dict
             f"--cluster-id is {point.cluster_id}, the ID of the source cluster: old nodes could mix with the new; choose another"
         )
     return chosen
+
+
+def is_restored_id(cluster_id: str) -> bool:
+    """Return whether ``cluster_id`` ends in the hash that a restore onto several nodes appends."""
+    return re.search(rf"\.[0-9a-f]{{{STATE_HASH_DIGITS}}}$", cluster_id) is not None
 
 
 def check_destination(path: str, files: Files | None = None) -> None:

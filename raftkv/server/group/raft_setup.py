@@ -17,6 +17,7 @@ from raftkv.consensus.snapshots.fork import ForkedWriter
 from raftkv.consensus.transport.connectors import Connector
 from raftkv.consensus.transport.links import NodeIdentity
 from raftkv.offline.repair import former_ancestry, known_members
+from raftkv.offline.restore import is_restored_id
 from raftkv.replicator import Report
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.telemetry import logs
@@ -94,7 +95,8 @@ def make_replica(
     raft.links.routes, raft.links.connector = settings.peer_routes, connector
     raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
     membership = raft.replica.membership
-    membership.needs_all_founders = settings.bootstrap == "all"
+    # A restored member knows no disk ids at first, so it would follow a cluster that empty members founded without it.
+    membership.needs_all_founders = settings.bootstrap == "all" or is_restored_id(raft.me.cluster_id)
     if directory.repairs:
         membership.former_ancestry = former_ancestry(directory)
     membership.persist_refusal(directory)

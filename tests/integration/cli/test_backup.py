@@ -250,3 +250,18 @@ def names_in(point: Any) -> set[int]:
 def pairs(reply: Any) -> Any:
     texts = [item.decode() if isinstance(item, bytes) else item for item in reply]
     return zip(texts[::2], texts[1::2], strict=True)
+
+
+def test_members_that_were_not_restored_found_no_empty_cluster(backed_up, make_cluster, wait_until):
+    new = empty_cluster(make_cluster, 3)
+    peers = ",".join(f"{member.node_id}=127.0.0.1:{member.peer_port}" for member in new.members)
+    words = ["--data", new.members[0].data, "--id", "n1", "--peers", peers, "--cluster-id", "again"]
+    restored = as_json("restore", backed_up[1], *words)
+    for node in range(3):
+        new.extra_args[node] = ["--cluster-id", restored["cluster_id"]]
+    new.start(1)
+    new.start(2)
+    wait_until(lambda: "start n1." in (new.status(1) or {}).get("bootstrapping", ""), "they wait for n1")
+    new.start(0)
+    assert new.leader() == 0
+    new.wait_converged()
