@@ -369,7 +369,10 @@ class RaftNode:
         return self.replica.leader_id
 
     def propose(self, payload: bytes, done: Applied) -> None:
-        self.replica.propose(payload, done)
+        if self._stopped:
+            done(None, Cause.STOPPED.error("this node is shutting down; nothing was done"))
+        else:
+            self.replica.propose(payload, done)
 
     def refusal(self) -> RaftKVError | None:
         """Return the error with which to fail requests immediately, or None if they may proceed or wait for a leader.

@@ -65,6 +65,16 @@ def test_schemas_and_users_reach_a_shard_that_is_not_upgraded_yet(make_sharded, 
         wait_until(lambda: home.call(*only_version_9).startswith("ERR"), "the rules of version 10")
 
 
+def test_a_leader_whose_proxy_was_used_stops_without_an_internal_error(make_sharded):
+    sharded = make_sharded(shards=2, proxy=True, fsync="no")
+    with sharded.connect() as connection:
+        connection.request("SCHEMA.SET", "numbers", "n:*", '{"type":"integer"}')
+    check_every_route(sharded)
+    for shard in sharded.shards:
+        assert shard.stop(0) == 0
+        assert "internal error" not in shard.log(0, 100)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("first", [0, 1])
 def test_shards_are_upgraded_in_either_order(make_sharded, releases, first):
