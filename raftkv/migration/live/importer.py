@@ -318,7 +318,7 @@ def _report(source: ImportSource, counts: Counts, sent: int, seconds: float) -> 
 def format_skipped(skipped: dict[str, Any], label: str = "LEFT OUT", limit: int | None = NAMES_SHOWN) -> Iterator[str]:
     """Format the result of :meth:`Counts.skipped_report` as lines of text."""
     for kind, item in skipped.items():
-        shown = item["names"][:limit]
+        shown = [name if name.isprintable() else repr(name) for name in item["names"][:limit]]
         more = ", ... (--json lists all)" if len(item["names"]) > len(shown) else ""
         yield f"{label} {item['count']:,} x {kind}: {', '.join(shown)}{more}"
 
