@@ -11,6 +11,7 @@ every founder, and when the nodes reach the cluster version that has incarnation
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from typing import Final, cast
@@ -169,7 +170,11 @@ class MistakeSimulation(Simulation):
 
     # -- mistakes
     def inject(self, kind: str, rng: Random) -> InjectedFault | None:
-        mistakes = {"wipe_disks": self._wipe, "reuse_addresses": self._reuse, "restore_beside": self._restore}
+        mistakes: dict[str, Callable[[list[_Host], Random], bool]] = {
+            "wipe_disks": self._wipe,
+            "reuse_addresses": self._reuse,
+            "restore_beside": self._restore,
+        }
         if kind not in mistakes:
             return super().inject(kind, rng)
         self._check_copies()

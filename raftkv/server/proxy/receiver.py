@@ -173,12 +173,12 @@ def _mark_scripts(request: PendingRequest, *, restricted: bool) -> None:
     group = request.group
     if group is None or group.kind == TXN:
         if request.counts is None and request.client is not None:
-            request.counts = Counter(argv[0] for argv in request.commands)
+            request.counts = Counter(argv[0] for argv in request.commands)  # type: ignore[misc]  # a pipeline has the slot
         # A restricted user's script that carries no rights must stay as it is, and be refused.
         request.parsed = [argv if restricted and argv[0] != AS else mark_proxied(argv) for argv in request.commands]
         request.raw = encode_commands(request.parsed)
         if group is not None:
-            request.group = group._replace(data=request.raw)
+            request.group = group._replace(data=request.raw)  # type: ignore[misc]  # so has any request with a group
 
 
 class _Survey(PendingRequest):
