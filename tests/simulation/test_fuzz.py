@@ -326,8 +326,8 @@ def test_an_eviction_from_a_frozen_slot_is_found(monkeypatch):
 def test_a_script_that_leaves_its_slot_only_in_c_is_found(monkeypatch):
     begin = ScriptSlot.begin
 
-    def serve_every_slot(slot, keys):
-        begin(slot, keys)
+    def serve_every_slot(slot, keys, **options):
+        begin(slot, keys, **options)
         slot.states[:] = bytes(len(slot.states))
 
     monkeypatch.setattr(ScriptSlot, "begin", serve_every_slot)
