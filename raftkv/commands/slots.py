@@ -79,8 +79,8 @@ def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: 
     if FOREIGN not in keyspace.slot_states or _is_confined(_matched_prefix(command, argv), slot):
         return
     raise CommandError(
-        f"{command.full_name} in a script would miss the keys of other shards; send it outside the script. KEYS and "
-        "SCAN may use a pattern that begins with the hash tag of a declared key, as in {user:1}:*"
+        f"{command.full_name} in a script would miss the keys of other shards; send it outside transactions and "
+        "scripts. KEYS and SCAN may use a pattern that begins with the hash tag of a declared key, as in {user:1}:*"
     )
 
 
