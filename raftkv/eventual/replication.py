@@ -94,6 +94,8 @@ class EventualReplicator:
         """Messages that wait for a merge to finish. They are unacknowledged, so the senders' windows bound
         the queue.
         """
+        self.is_within_message = False
+        """Whether only the first operations of a received message have been applied."""
         store.staged.clear()  # transfers that a crash interrupted
         self._applied = 0.0
         """The keys and elements that received operations have touched since the last step, less an allowance per local
@@ -190,6 +192,7 @@ class EventualReplicator:
         if message.operations:  # the rest follows in the next step
             peer.received -= 1
             self._inbox.appendleft((name, peer, message))
+            self.is_within_message = True
             return
         for stripe, stamps in message.stripes.items():
             join_vector(peer.known[stripe], stamps)
@@ -309,9 +312,11 @@ class EventualReplicator:
         self._continue_merge()
         while self._merge is None and self._inbox:
             name, peer, message = self._inbox.popleft()
+            resumed, self.is_within_message = self.is_within_message, False
             if self.peers.get(name) is peer:
                 self._handle(name, peer, message, now)
-                if message.chunk is not None or self._applied >= APPLY_BUDGET:
+                # A step ends with a resumed message, or `on_received` might never run between two messages.
+                if resumed or message.chunk is not None or self._applied >= APPLY_BUDGET:
                     return
 
     def _announce_floor(self, stripe: int, now: float, source: Peer | None = None) -> None:

@@ -138,6 +138,19 @@ def test_remote_writes_applied_in_later_steps_are_not_counted_as_local():
     caches.assert_full()
 
 
+def test_a_member_does_not_evict_for_writes_whose_deletes_are_in_the_same_message():
+    caches = Caches(nodes=2)
+    caches.write("n1", "key", 520)
+    caches.converge()
+    counters = [b"counter:%d" % n for n in range(1500)]  # several times the slack, applied in many steps
+    caches.evictors["n1"].before_commands()
+    caches.world.members["n1"].transaction([("INCR", key) for key in counters])
+    caches.evictors["n1"].after_commands()
+    caches.converge()
+    assert caches.machines["n2"].memory.evicted_keys == 0
+    caches.assert_full()
+
+
 @pytest.mark.parametrize("drain_threshold", [50, 10_000], ids=["stripes", "operations"])
 def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_threshold):
     caches = Caches(drain_threshold=drain_threshold, drain_batch=20)

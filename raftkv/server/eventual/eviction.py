@@ -7,8 +7,8 @@ the growth decides which member evicts:
 * Growth from a node's own clients is freed by that node, in the same event loop iteration. Other members receive the
   writes and the deletes together.
 * Growth from other members' writes is freed only if usage exceeds the limit by more than a tolerated margin, as when a
-  partition heals. All members choose keys for this in the same order, so members that evict at the same time evict the
-  same keys.
+  partition heals, and only between two messages. All members choose keys for this in the same order, so members that
+  evict at the same time evict the same keys.
 * Any other excess (from a lowered limit, or from growth of linearizable databases) is freed by the connected member
   with the lowest name. The other members take over one by one if the excess does not fall.
 
@@ -181,6 +181,8 @@ class Evictor:
                     else self._own
                 )
                 self._own = _remaining(self._own, self._by_policy(wanted, max_keys))
+            elif self._exchange.is_within_message:
+                pass  # the sender's evictions follow its writes
             elif self._received:
                 self._received = _remaining(self._received, self._in_common_order(self._received, max_keys))
                 self._progress_s = self._monotonic()
