@@ -36,7 +36,7 @@ from raftkv.server.shards.messages import (
 )
 from raftkv.server.shards.mover import check_clocks
 from raftkv.server.shards.planner import balance
-from raftkv.server.shards.preflight import broken_by_sharding, lack_of_room, overfilled_by_removal
+from raftkv.server.shards.preflight import broken_by_sharding, lack_of_room, memory_of, overfilled
 from raftkv.server.shards.replica import Memory, Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.sizes import SLOT_BYTES_MAX, measure, too_large
@@ -130,8 +130,8 @@ class Administration:
         warnings = await lack_of_room(self._rpc, plan.plan, new)
         if warnings and isinstance(change, Remove) and not (change.dry_run or change.force):
             raise CommandError(f"{warnings[0]}; nothing was done", code="OOM")
-        if isinstance(change, Remove) and not warnings:
-            warnings = await overfilled_by_removal(self._rpc, plan.plan, change.number)
+        if isinstance(change, Add | Remove) and not warnings:
+            warnings = await overfilled(self._replica, self._rpc, plan.plan, new)
         if self._replica.state.number is None:
             warnings += await broken_by_sharding(self._replica)
         return warnings
@@ -253,7 +253,7 @@ class Administration:
 
     async def _serve_memory(self) -> Memory:
         await self._replica.barrier()
-        return self._replica.memory()
+        return memory_of(self._replica)
 
     async def _serve_inspect(self) -> Candidate:
         now_ms = await self._replica.version_barrier()

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from raftkv.commands.args import printable_arg
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.fast import ColdValue
 from raftkv.hooks.table import HookTable
-from raftkv.server.shards.messages import MEMORY, PREPARE, PlannedTransfer
+from raftkv.server.shards.messages import MEMORY, PREPARE, Method, PlannedTransfer, Q, R
 from raftkv.server.shards.replica import Memory, Replica
 from raftkv.server.shards.rpc import Rpc
-from raftkv.server.shards.sizes import KEYS_PER_STEP
+from raftkv.server.shards.sizes import KEYS_PER_STEP, used_databases
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import known_type_of
 from raftkv.store.value_types.timeseries import TIME_SERIES
@@ -28,16 +31,10 @@ _COLD_READ_WORK: Final = 128
 
 async def lack_of_room(rpc: Rpc, plan: Sequence[PlannedTransfer], new: dict[int, TunnelTarget]) -> list[str]:
     """Ask each shard that would grow whether all of that fits. ``new`` has the shards that are not listed yet."""
-    growth, found = Counter[int](), []
-    for item in plan:
-        growth[item.target] += item.bytes
-        growth[item.source] -= item.bytes
-    for number, size in sorted((+growth).items()):
+    found = []
+    for number, size in _growth(plan, lambda item: item.bytes).items():
         try:
-            if number in new:
-                await rpc.request_group([new[number]], PREPARE, size)
-            else:
-                await rpc.request(number, PREPARE, size)
+            await _ask(rpc, new, number, PREPARE, size)
         except RaftKVError as error:
             if error.code not in {"OOM", "NOSPACE"}:
                 raise RaftKVError(f"{error.message}; nothing was done", code=error.code) from None
@@ -49,19 +46,24 @@ async def lack_of_room(rpc: Rpc, plan: Sequence[PlannedTransfer], new: dict[int,
     return found
 
 
-async def overfilled_by_removal(rpc: Rpc, plan: Sequence[PlannedTransfer], removed: int) -> list[str]:
+async def overfilled(
+    replica: Replica, rpc: Rpc, plan: Sequence[PlannedTransfer], new: dict[int, TunnelTarget]
+) -> list[str]:
     """Find the shards that would accept the keys, but then evict others or have no room for their index entries."""
-    shares, found = Counter[int](), []
-    for item in plan:
-        if item.source == removed:
-            shares[item.target] += item.bytes
-    if not (total := shares.total()):
-        return []
-    leaving = max(total, (await _memory(rpc, removed)).used)
-    for number, share in sorted((+shares).items()):
-        memory = await _memory(rpc, number)
-        needed = memory.used + leaving * share // total
-        if 0 < memory.limit < needed and not memory.tiers:
+    numbers = {number for item in plan if item.keys for number in (item.source, item.target)}
+    memories = {0: memory_of(replica)} | {number: await _memory(rpc, new, number) for number in sorted(numbers - {0})}
+
+    def overhead(item: PlannedTransfer) -> int:
+        return item.keys and item.keys * (ACCOUNTING_BYTES + memories[item.source].index_bytes_per_key)
+
+    pinned, found = _growth(plan, lambda item: overhead(item) + item.keys * KEY_BYTES), []
+    for number, size in _growth(plan, lambda item: overhead(item) + item.bytes).items():
+        memory = memories[number]
+        if memory.tiers:  # only values can move to disk
+            needed = memory.keys * (KEY_BYTES + ACCOUNTING_BYTES + memory.index_bytes_per_key) + pinned.get(number, 0)
+        else:
+            needed = memory.used + size
+        if 0 < memory.limit < needed:
             found.append(
                 f"shard {number} would need about {needed / 2**20:.1f} MiB, so it would evict keys or refuse writes; "
                 "raise its maxmemory, or delete keys"
@@ -69,9 +71,34 @@ async def overfilled_by_removal(rpc: Rpc, plan: Sequence[PlannedTransfer], remov
     return found
 
 
-async def _memory(rpc: Rpc, number: int) -> Memory:
+def memory_of(replica: Replica) -> Memory:
+    """Return this node's memory with the size of its indexes, which is known even while accounting is off."""
+    databases = used_databases(replica.machine.keyspace)
+    keys = sum(database.size for database in databases)
+    indexes = (index for item in databases for index in (item.collections, item.labels) if index is not None)
+    return replace(
+        replica.memory(), keys=keys, index_bytes_per_key=sum(index.memory for index in indexes) // (keys or 1)
+    )
+
+
+def _growth(plan: Sequence[PlannedTransfer], size: Callable[[PlannedTransfer], int]) -> dict[int, int]:
+    """Return the net growth of each shard that grows, by number."""
+    growth = Counter[int]()
+    for item in plan:
+        growth[item.target] += size(item)
+        growth[item.source] -= size(item)
+    return dict(sorted((+growth).items()))
+
+
+async def _ask(rpc: Rpc, new: dict[int, TunnelTarget], number: int, method: Method[Q, R], request: Q) -> R:
+    if number in new:
+        return await rpc.request_group([new[number]], method, request)
+    return await rpc.request(number, method, request)
+
+
+async def _memory(rpc: Rpc, new: dict[int, TunnelTarget], number: int) -> Memory:
     try:
-        return await rpc.request(number, MEMORY, None)
+        return await _ask(rpc, new, number, MEMORY, None)
     except RaftKVError as error:
         if error.code != "ERR":
             raise RaftKVError(f"{error.message}; nothing was done", code=error.code) from None

@@ -44,6 +44,8 @@ class Memory(Struct, frozen=True):
     used: int = 0
     limit: int = 0
     tiers: bool = False
+    keys: int = 0
+    index_bytes_per_key: int = 0
 
 
 class GroupStatus(NamedTuple):

@@ -9,7 +9,7 @@ from raftkv.machine.batch import PLAIN, TICK, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.shards import Add, GroupStatus, MemberView, Replica, ShardControl
+from raftkv.server.shards import Add, GroupStatus, MemberView, Memory, Replica, ShardControl
 from raftkv.store.slots import SLOTS
 from raftkv.versions import LATEST
 
@@ -34,6 +34,7 @@ class Node:
                 send=world.send,
                 log=SimpleNamespace(info=world.record, warning=world.record, error=world.record),
                 free_bytes=lambda: group.free_bytes,
+                memory=lambda: group.memory,
                 transfer_leadership=lambda target, done: (group.elect(target), done(None)),
             )
         )
@@ -50,7 +51,7 @@ class RaftGroup:
     def __init__(self, world, index, size, prefix=None):
         self.world, self.index, self.cluster_id = world, index, f"c{index}"
         self.machine, self.term, self.skew_ms, self.free_bytes, self.version = StateMachine(), 1, 0, None, LATEST
-        self.incarnation = ""
+        self.incarnation, self.memory = "", Memory()
         self.after_order = lambda order: None
         ids = [f"{prefix or f's{index}'}-n{at}" for at in range(size)]
         self.leader = ids[0]

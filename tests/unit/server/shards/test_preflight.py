@@ -4,7 +4,7 @@ import pytest
 
 from raftkv.access.scripts import as_unrestricted
 from raftkv.errors import RaftKVError
-from raftkv.server.shards import Remove
+from raftkv.server.shards import Memory, Remove
 from raftkv.versions import LATEST, V8
 from tests.unit.cold_values import spill
 from tests.unit.server.shards.harness import World
@@ -58,3 +58,23 @@ def test_a_removal_that_does_not_fit_is_refused():
     assert world.status()["phase"] == "idle"
     world[0].free_bytes = 100_000
     assert not world.change(Remove(1)).warnings
+
+
+@pytest.mark.parametrize(
+    ("limit", "tiers", "indexed", "warns"),
+    [
+        pytest.param(30_000, False, False, True, id="eviction"),
+        pytest.param(80_000, False, False, False, id="room for the keys"),
+        pytest.param(80_000, False, True, True, id="no room for their index entries"),
+        pytest.param(30_000, True, False, False, id="values go to disk"),
+        pytest.param(30_000, True, True, True, id="index entries do not"),
+    ],
+)
+def test_a_new_shard_must_hold_its_keys_and_their_index_entries(limit, tiers, indexed, warns):
+    world = World(spares=1)
+    if indexed:
+        world[0].run(["FT.CREATE", "index", "SCHEMA", "text", "TEXT"])
+    words = [" ".join(f"word{number}x{at}" for at in range(80)) for number in range(100)]
+    world[0].run(*(["HSET", f"k{number}", "text", text] for number, text in enumerate(words)))
+    world[1].memory = Memory(0, limit, tiers)
+    assert ["shard 1 would need" in text for text in world.add(1, dry_run=True).warnings] == [True] * warns
