@@ -7,6 +7,7 @@ the same backup once more has both, and differs in its incarnation.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -35,7 +36,10 @@ class IdentityCheck:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._replaced: ShardIdentity | None = None
+        self.replaced: ShardIdentity | None = None
+        """The shard whose place this group has taken, according to another shard."""
+        self.on_replaced: Callable[[], None] = lambda: None
+        """Called when :attr:`replaced` has changed."""
         self._is_confirming = False
 
     def refusal(self, expected: ShardIdentity) -> str:
@@ -46,10 +50,13 @@ class IdentityCheck:
         elif expected.incarnation and expected.incarnation != self._replica.status().incarnation:
             problem = f"is not in incarnation {expected.incarnation} of {name}"
         else:
+            if self.replaced is not None and expected.incarnation:  # the others now expect exactly this group
+                self.replaced = None
+                self.on_replaced()
             return ""
         if not expected.is_live:
             return problem
-        if self._replaces(expected) and self._replaced != expected and not self._is_confirming:
+        if self._replaces(expected) and self.replaced != expected and not self._is_confirming:
             self._is_confirming = True  # a node that is still applying its log looks the same
             self._replica.read_barrier(partial(self._confirm, expected))
         return f"{problem}; unless it is still starting, it has lost the shard's data: {_REMEDY}"
@@ -57,10 +64,10 @@ class IdentityCheck:
     @property
     def loss(self) -> str:
         """The error for this node's own clients if its group has taken a shard's place, or an empty string."""
-        if self._replaced is None or not self._replaces(self._replaced):
+        if self.replaced is None or not self._replaces(self.replaced):
             return ""
         return (
-            f"the other shards know this node as part of shard {self._replaced.number}, whose data it lacks; {_REMEDY}"
+            f"the other shards know this node as part of shard {self.replaced.number}, whose data it lacks; {_REMEDY}"
         )
 
     def _replaces(self, expected: ShardIdentity) -> bool:
@@ -72,5 +79,6 @@ class IdentityCheck:
     def _confirm(self, expected: ShardIdentity, _now_ms: int, error: RaftKVError | None) -> None:
         self._is_confirming = False
         if error is None and self._replaces(expected):
-            self._replaced = expected
+            self.replaced = expected
+            self.on_replaced()
             self._replica.log.error("shard has lost its data", shard=expected.number, remedy=_REMEDY)

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
+import msgspec
+
+from persistence.directory import write_file
+from persistence.files import OsFiles
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.slot_map import SlotRange
+from raftkv.serialization import encode_json
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.runtime import Component, Event, GroupEvents
 from raftkv.server.shards.control import ShardControl
@@ -28,6 +34,8 @@ from raftkv.util.clock import Clock
 
 REDIRECT_TRUST_S: Final = 0.5
 """How long a redirect overrides the slot map. By then, the shard that it named has been asked for its slots."""
+REPLACED_FILE: Final = "replaced-shard"
+"""The file in the data directory that keeps :attr:`IdentityCheck.replaced` across restarts."""
 _NOT_ADDED: Final = (
     "this node has shard_only set and is not in a shard; use a node of the sharded cluster, or run 'raftkv shards add'"
 )
@@ -75,6 +83,17 @@ class ShardService(Component):
         )
         self.transport: TunnelTransport = TunnelTransport(raft.links.tunnels, control.rpc.serve)
         self._view = control.view
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            saved = (settings.data_dir / REPLACED_FILE).read_bytes()
+            control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | None)
+        control.rpc.identity.on_replaced = self._save_replaced
+
+    def _save_replaced(self) -> None:
+        content = encode_json(self.control.rpc.identity.replaced)
+        try:
+            write_file(str(self._settings.data_dir), REPLACED_FILE, content, OsFiles())
+        except OSError as error:
+            self._log.warning("a restart will forget the state of this shard's refusal", reason=error.strerror)
 
     def _run_blocking(self, work: Callable[[], object], done: Done) -> None:
         def finished(future: asyncio.Future[object]) -> None:

@@ -57,3 +57,15 @@ def test_a_removed_and_emptied_shard_takes_no_writes_until_it_is_added_again(mak
             cluster.add(1)
             assert direct.request("SET", cluster.key_in(2, "other"), 1) == "OK"
         assert staler.incr(key) == 4
+
+
+def test_an_emptied_shard_keeps_refusing_after_a_restart(make_sharded):
+    cluster = make_sharded(2, fsync="no")
+    restart_empty(cluster[0])
+    with cluster.connect(0) as direct:
+        wait_until(lambda: direct.call("GET", "key"), "the node refuses")
+    cluster[1].kill(0)
+    cluster[0].kill(0)
+    cluster[0].heal()
+    with cluster.connect(0) as direct:
+        assert "whose data it lacks" in direct.call("SET", "key", 1)

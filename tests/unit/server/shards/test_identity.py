@@ -74,3 +74,16 @@ def test_a_caller_with_an_old_directory_does_not_stop_a_group_that_was_added_aga
     assert check.refusal(former)
     world.wait(1)
     assert not check.loss
+
+
+def test_a_group_serves_again_once_the_others_expect_it():
+    """This happens when a whole cluster is restored from one backup a second time, shard by shard."""
+    world = World(2)
+    check, expected = check_of(world, 1), world.node(0).view.identity(1)
+    world[1].incarnation = "second"
+    assert check.refusal(expected._replace(incarnation="first"))
+    world.until(lambda: check.loss)
+    assert not check.refusal(expected)
+    assert check.loss
+    assert not check.refusal(expected._replace(incarnation="second"))
+    assert not check.loss
