@@ -1,5 +1,5 @@
 # For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
-# chart 3d495d39930a97fe
+# chart 34b41efa7129375b
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.

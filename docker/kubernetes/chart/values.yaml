@@ -34,6 +34,7 @@ tls:
 
 # Settings from docs/reference/configuration.md, by name: {fsync: everysec, maxclients: 500}
 # For data larger than memory: {maxmemory: 50%, maxmemory_policy: tier}
+# After a restore or recovery, cluster_id is the new ID, or a list with that of each shard.
 settings: {}
 
 # The HTTP API (docs/guides/http-api.md), on port 9379 of the Service. hosts: accepted host names besides the Service's own.

@@ -216,3 +216,13 @@ def test_each_shard_is_a_cluster_of_its_own_and_a_job_adds_it(release):
 def test_adding_shards_does_not_restart_the_first_one():
     sharded = documents(render(shards=2))
     assert all(item in sharded for item in documents(MANIFESTS.read_text(encoding="utf-8")))
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"), [("new", ["new", "$(POD_NAMESPACE).raftkv-s1"]), (["s0.ab", "s1.ab"], ["s0.ab", "s1.ab"])]
+)
+def test_each_recovered_shard_gets_its_own_cluster_id(given, expected):
+    made = documents(render(shards=2, settings={"cluster_id": given}))
+    pods = [item["spec"]["template"]["spec"] for item in made if item["kind"] == "StatefulSet"]
+    variables = [item for pod in pods for item in pod["containers"][0]["env"]]
+    assert [item["value"] for item in variables if item["name"] == "RAFTKV_CLUSTER_ID"] == expected

@@ -1,4 +1,7 @@
-{{- range $release := include "raftkv.releases" . | fromJsonArray }}
+{{- /* Each shard is a cluster with its own id, so cluster_id lists them in order. */ -}}
+{{- $settings := .Values.settings | default dict }}
+{{- $clusterIds := get $settings "cluster_id" | default (get $settings "cluster-id") | include "raftkv.text" | splitList "," | compact }}
+{{- range $shard, $release := include "raftkv.releases" . | fromJsonArray }}
 {{- with dict "Release" $release "Values" $.Values "Chart" $.Chart }}
 ---
 apiVersion: apps/v1
@@ -71,11 +74,13 @@ spec:
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: RAFTKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            {{- if not (get (.Values.settings | default dict) "cluster_id") }}
+            {{- if lt $shard (len $clusterIds) }}
+            - {name: RAFTKV_CLUSTER_ID, value: {{ index $clusterIds $shard | quote }}}
+            {{- else }}
             - {name: RAFTKV_CLUSTER_ID, value: "{{ include "raftkv.clusterId" . }}"}
             {{- end }}
             - {name: RAFTKV_PEERS, value: "{{ include "raftkv.founders" . }}"}
-            {{- if not (hasKey (.Values.settings | default dict) "bootstrap") }}
+            {{- if not (hasKey $settings "bootstrap") }}
             - {name: RAFTKV_BOOTSTRAP, value: all}
             {{- end }}
             {{- if ne $release.Name $.Release.Name }}
@@ -116,7 +121,7 @@ spec:
             {{- range $name, $value := .Values.settings }}
             {{- $name = replace "-" "_" $name }}
             {{- /* Eventual databases exist only on shard 0. */}}
-            {{- if not (or (kindIs "invalid" $value) (and (eq $name "eventual") (ne $release.Name $.Release.Name))) }}
+            {{- if not (or (kindIs "invalid" $value) (eq $name "cluster_id") (and (eq $name "eventual") (ne $release.Name $.Release.Name))) }}
             - name: RAFTKV_{{ upper $name }}
               {{- if has $name (list "requirepass" "admin_password" "peer_secret") }}
               value: {{ include "raftkv.password" $value }}
