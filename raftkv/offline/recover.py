@@ -97,6 +97,8 @@ class SurvivorReport:
     """One message per corrupt file."""
     unusable: str
     """Why the directory cannot form a new cluster and what to do instead, or empty if it can."""
+    incarnation: str = ""
+    """The incarnation ID in the newest configuration, or empty if that has none."""
 
 
 class StoppedNode:
@@ -161,7 +163,7 @@ class StoppedNode:
                 return self._report(log, newest, None, damage, f"{_text(error)}; {OTHER_SURVIVOR_ADVICE}")
             unusable = (
                 ""
-                if holding.last_index
+                if holding.last_term  # a new node writes a first entry of term 0 by itself
                 else "the directory holds no entry and no snapshot: there is nothing to recover"
             )
             return self._report(log, newest, holding, damage, unusable)
@@ -197,6 +199,7 @@ class StoppedNode:
             others=tuple(_member_report(member) for member in dropped.members if member.node_id != identity.node_id),
             damage=tuple(damage),
             unusable=unusable,
+            incarnation=configuration.incarnation,
         )
 
     def _snapshot_report(self, info: SnapshotInfo) -> SnapshotReport:

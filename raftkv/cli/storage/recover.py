@@ -30,6 +30,7 @@ EXIT_REFUSED: Final = 2
 SURVIVOR_ADVICE: Final = (
     "If quorum is permanently lost: stop all survivors, run this on each, and compare the first line.\n"
     "Choose the highest last term, then the highest last index (as in an election).\n"
+    "Leave out a cluster that empty nodes founded: it has another incarnation, and has NEVER MET the survivors.\n"
     "Copy that directory to a safe place, then, on that node only:\n"
     "  raftkv recover --force-new-cluster --data {path}\n"
     "If a majority of the voters can still be restarted with their data, do that instead: it loses nothing."
@@ -115,6 +116,8 @@ def format_report(report: SurvivorReport) -> Iterable[str]:
     yield f"cluster      {report.cluster_id}"
     if report.next_cluster_id:
         yield f"             moving to {report.next_cluster_id}: a recovery was interrupted; run it again"
+    if report.incarnation:
+        yield f"incarnation  {report.incarnation}"
     yield f"disk         {report.disk_id or 'without an id (written by an older version)'}"
     log, snapshot = report.log, report.snapshot
     if log is not None:
@@ -144,7 +147,8 @@ def _format_members(report: SurvivorReport) -> Iterable[str]:
     yield f"members      as of entry {report.configuration_index}:"
     for member in report.members:
         here = ", this node" if member.node_id == report.node_id and report.is_member else ""
-        yield f"  {_member_label(member)}{'' if member.voter else ', learner'}{here}"
+        unmet = ", NEVER MET" if not member.disk_id and any(item.disk_id for item in report.members) else ""
+        yield f"  {_member_label(member)}{'' if member.voter else ', learner'}{here or unmet}"
     if not report.is_member:
         yield "             THIS NODE IS NOT AMONG THEM (removed, or never fully added)"
 

@@ -177,10 +177,20 @@ def test_a_directory_that_is_not_a_data_directory_is_not_touched(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-# ------------------------------------------------------------------- refusals
-def test_a_directory_without_data_is_refused():
+def test_the_report_shows_a_cluster_that_was_founded_without_a_member():
     disk = Disk()
-    build(disk, hard=(0, None))
+    second = Configuration((*THREE.members[:2], Member("n3", "h3:1")), incarnation="second")
+    build(disk, entries=member_entries(configuration=second))
+    lines = list(format_report(inspect_node(disk)))
+    assert "incarnation  second" in lines
+    assert [line for line in lines if "NEVER MET" in line] == ["  n3 at h3:1, NEVER MET"]
+
+
+# ------------------------------------------------------------------- refusals
+@pytest.mark.parametrize("entries", [[], [(1, 0, NO_OP)]], ids=["never started", "started"])
+def test_a_directory_without_data_is_refused(entries):
+    disk = Disk()
+    build(disk, entries=entries, hard=(0, None))
     assert inspect_node(disk).unusable.startswith("the directory holds no entry and no snapshot")
     before = image(disk)
     with pytest.raises(RaftKVError, match="nothing to recover"):
