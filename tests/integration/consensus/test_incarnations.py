@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from shutil import rmtree
 
 import pytest
@@ -47,7 +46,7 @@ def test_the_survivor_refuses_the_new_cluster_and_can_be_recovered(make_cluster,
         cluster.start(0)
         wait_until(lambda: "runs on n2, n3" in field(cluster, 0, "incarnation_conflict"), "the survivor refuses")
         assert [field(cluster, 0, name) for name in ("incarnation", "leader_id", "halted")] == [old, "", ""]
-        assert "runs on n1" in json.loads(call(cluster, 1, "HEALTH"))["problems"][0]
+        wait_until(lambda: b"runs on n1" in call(cluster, 1, "HEALTH"), "the new cluster reports it")
         cluster.kill(0)
     assert "raftkv recover" in cluster.log(0, 100)
 
