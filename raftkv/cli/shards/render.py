@@ -75,7 +75,10 @@ def removal_advice(shard: Json) -> str:
             f"{text}. Keep its nodes running until it is retired, which happens when its client sessions "
             f"({shard['sessions']:,} now) have expired."
         )
-    return f"{text}. Its nodes can be stopped and their data deleted."
+    return (
+        f"{text}. Its nodes can be stopped and their data deleted. Start them again only with shard_only = yes, or "
+        "they accept writes from clients that still have their addresses."
+    )
 
 
 def plan_text(plan: Json) -> str:

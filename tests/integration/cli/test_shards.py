@@ -64,7 +64,9 @@ def test_grow_move_rebalance_and_shrink(make_sharded):
         client.delete(cluster.key_in(1, "absent"))  # opens a session on shard 1
         for _ in range(2):
             assert "Keep its nodes running" in shards(cluster, "remove", 1).stdout
-        assert "Its nodes can be stopped" in shards(cluster, "remove", 1, "--force").stdout
+        advice = shards(cluster, "remove", 1, "--force").stdout
+        assert "Its nodes can be stopped" in advice
+        assert "shard_only" in advice
     assert "stays removed" in shards(cluster, "add", second).stdout
     assert (sum(sizes(cluster)), sizes(cluster)[1]) == (KEYS, 0)
     assert set(cluster.assert_one_owner_per_slot()) == {0, 2}
