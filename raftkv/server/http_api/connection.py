@@ -19,6 +19,7 @@ from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import Push
 from raftkv.server.connections import Connection
+from raftkv.server.http_api.element_count import ElementCount
 from raftkv.server.http_api.problems import ProblemError, to_problem
 from raftkv.server.proxy import ProxyHost
 
@@ -40,6 +41,8 @@ class NodeConnection(ABC):
         super().__init__()
         self.timeout_s: float | None = None
         """How long a call waits for its replies."""
+        self.elements_max: int | None = None
+        """The most elements that the replies to one call may have."""
         self._parser = ReplyParser()
         self._pushes: deque[Push] = deque()
         self._turn = asyncio.Lock()
@@ -110,12 +113,15 @@ class NodeConnection(ABC):
             if self.is_closing():
                 raise ProblemError("CLOSED", "the node closed this request before running it")
             replies: list[Any] = []
+            elements = None if self.elements_max is None else ElementCount(self.elements_max)
             try:
                 self._send(encode_commands(commands), None if raw is None else raw.limit)
                 async with asyncio.timeout(self.timeout_s):
                     while len(replies) < len(commands) and (data := await self._receive()):
                         if raw is not None:
                             raw.add(data, writes=writes)
+                        if elements is not None and not elements.admits(data):
+                            raise too_large(f"the replies have more than {self.elements_max} elements", writes=writes)
                         replies += self._parse(data)
             except TimeoutError:
                 late = f"the node did not reply within {self.timeout_s:g} s"

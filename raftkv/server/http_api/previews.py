@@ -14,8 +14,7 @@ from msgspec import Meta
 
 from raftkv.errors import RaftKVError
 from raftkv.protocol import typed
-from raftkv.server.http_api.connection import too_large
-from raftkv.server.http_api.replies import REPLY_BYTES_MAX, REPLY_ELEMENTS_MAX, to_json
+from raftkv.server.http_api.replies import REPLY_BYTES_MAX, to_json
 from raftkv.server.http_api.schemas import Text, to_bytes, to_text
 
 CLIP_BYTES_MIN: Final = 64
@@ -59,12 +58,11 @@ def matches(expected: Preview, reply: Any) -> bool:
 
 
 def _collect_lengths(replies: list[Any], lengths: list[int]) -> None:
-    """Append the length of each string, and 0 for each other element. Raises ProblemError if there are too many."""
-    if len(lengths) + len(replies) > REPLY_ELEMENTS_MAX:
-        raise too_large(f"the replies have more than {REPLY_ELEMENTS_MAX} elements", writes=False)
+    """Append the length of each string."""
     for reply in replies:
-        lengths.append(len(reply) if isinstance(reply, bytes) else 0)
-        if isinstance(reply, list | dict):
+        if isinstance(reply, bytes):
+            lengths.append(len(reply))
+        elif isinstance(reply, list | dict):
             _collect_lengths(reply if isinstance(reply, list) else _pairs(reply), lengths)
 
 

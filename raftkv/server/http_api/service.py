@@ -25,9 +25,10 @@ from raftkv.server.http_api.connection import LocalConnection
 from raftkv.server.http_api.execution import log_in, run
 from raftkv.server.http_api.openapi import BYTES, JSON, describe
 from raftkv.server.http_api.problems import ProblemError, internal_problem, not_serving
+from raftkv.server.http_api.replies import check_escaped_size
 from raftkv.server.http_api.routes import ROUTES
 from raftkv.server.http_api.routing import Route
-from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, QueryParams
+from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, QueryParams, ReadParams, Value, Values
 from raftkv.server.http_api.streams import EventStream
 from raftkv.server.monitoring import KEEPALIVE_TIMEOUT_S
 from raftkv.server.proxy import ProxyHost
@@ -107,7 +108,10 @@ class Api(web.Server):
             if route.kind == "plan":
                 assert isinstance(params, QueryParams)
                 plan = route.function(**{take: given[take] for take in route.takes})
-                return _response(await run(connection, plan, params, name, headers))
+                result = await run(connection, plan, params, name, headers)
+                if isinstance(result, Value | Values) and isinstance(params, ReadParams):  # a pop would lose its values
+                    check_escaped_size(result, node.settings.client_output_buffer_limit)
+                return _response(result)
             if request.method not in {"GET", "HEAD"} and IDEMPOTENCY_KEY in request.headers:
                 raise ProblemError("INVALID", f"this route cannot run exactly once; send it without {IDEMPOTENCY_KEY}")
             with closing(Caller(connection)) as caller:

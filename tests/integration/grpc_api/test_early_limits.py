@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.grpc import kv_pb2 as kv
 from tests.integration.grpc_api.calls import TIMEOUT_S, grpc
-from tests.integration.web import ask
+from tests.integration.web import ask, setting
 
 GROWTH_KIB_MAX = 48 * 1024
 
@@ -79,3 +79,19 @@ def test_requests_at_the_limits_run(node, web, execute):
     commands = [["EXISTS", *["key"] * 9999]] + [["PING"]] * 999
     assert len(web("POST /commands", {"commands": commands}).ok["replies"]) == 1000
     assert not execute(kv.ExecuteRequest(commands=[kv.Command(args=[b"EXISTS"] * 100)] * 1000).SerializeToString())
+
+
+@pytest.mark.parametrize(("path", "is_definite"), [("/preview", True), ("/transaction", False)])
+def test_many_elements_in_a_preview(node, web, path, is_definite):
+    ask(node, "RPUSH", "l", *["xy"] * 9000)
+    with little_memory(node):
+        problem = web(f"POST {path}", {"commands": [["LRANGE", "l", "0", "-1"]] * 130}).problem
+    assert (problem["code"], problem["definite"]) == ("TOOLARGE", is_definite)
+
+
+def test_escapes_count_towards_the_output_limit(node, web):
+    ask(node, "SETRANGE", "k", "1000000", "x")
+    with setting(node, "client-output-buffer-limit", "10mb"):
+        assert len(web("POST /batch/get", {"keys": ["k", "missing"]}).body) > 6_000_000
+        with little_memory(node):
+            assert web("POST /batch/get", {"keys": ["k"] * 9}).refused == (413, "TOOLARGE")

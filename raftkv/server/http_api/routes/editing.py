@@ -14,7 +14,7 @@ from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.connection import LocalConnection, NodeConnection
 from raftkv.server.http_api.previews import CLIP_BYTES_MIN, Preview, matches, preview
 from raftkv.server.http_api.problems import ProblemError, to_problem
-from raftkv.server.http_api.replies import REPLY_BYTES_MAX
+from raftkv.server.http_api.replies import REPLY_BYTES_MAX, REPLY_ELEMENTS_MAX
 from raftkv.server.http_api.routing import route
 from raftkv.server.http_api.schemas import QueryParams, ReadParams, Strict, Texts, to_bytes
 
@@ -79,6 +79,7 @@ async def preview_replies(caller: Caller, query: ReadParams, body: Reads) -> Pre
     """Run read-only commands, and clip the long strings in their replies."""
     commands = [_data_command(words, read_only=True) for words in body.commands]
     connection = await caller.connect(db=query.db)
+    connection.elements_max = REPLY_ELEMENTS_MAX
     if query.consistency is not None:
         await connection.set_consistency(query.consistency)
     replies = await _read(connection, commands)
@@ -92,6 +93,7 @@ async def compare_and_set(caller: Caller, query: QueryParams, body: Transaction)
     commands = [_data_command(words, read_only=False) for words in body.commands]
     keys = sorted({key for argv in checks for key in lookup(argv).keys_of(argv)})
     connection = await caller.connect(db=query.db)
+    connection.elements_max = REPLY_ELEMENTS_MAX
     atomic = not _is_eventual(connection)
     # An eventual database has no WATCH. Repeating the checks in the transaction at least reveals what it overwrote.
     repeated = [] if atomic else checks
@@ -103,11 +105,8 @@ async def compare_and_set(caller: Caller, query: QueryParams, body: Transaction)
         await connection.execute([b"MULTI"])  # sent alone: if it were rejected, the commands would run individually
         replies = await connection.execute(*repeated, *commands, [b"EXEC"], writes=True)
         if replies is not None:
-            try:
-                actual = await _differences(replies[: len(repeated)], body) if repeated else None
-                results = await _preview(replies[len(repeated) :], body)
-            except ProblemError as error:
-                raise ProblemError(error.code, f"the commands ran, but {error.message}", definite=False) from None
+            actual = await _differences(replies[: len(repeated)], body) if repeated else None
+            results = await _preview(replies[len(repeated) :], body)
             return Outcome(applied=True, atomic=atomic, actual=actual, replies=results)
     raise ProblemError(
         "TRYAGAIN",
