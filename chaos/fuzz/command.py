@@ -27,6 +27,7 @@ def fuzz(
             "mixed: those three in turn; sharded: two shards with moving slots; "
             "tiered: every value spilled after every command; "
             "extensions: what history, branches, hooks and schemas promise; "
+            "permissions: what a restricted user can read and change; "
             "resources: the memory and CPU time of a real node with tiering, for --seeds only; "
             "process: against a process without the C extension; release: against --release.",
         ),

@@ -9,13 +9,23 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
-from chaos.fuzz import eventual, extensions, processes, replicated, sharded, single, tiered
+from chaos.fuzz import eventual, extensions, permissions, processes, replicated, sharded, single, tiered
 from chaos.fuzz.cases import CaseGenerator, Step
 from chaos.fuzz.checks import CheckError
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 from raftkv.versions import LATEST, V3
 
-MODES: Final = ("replicated", "single", "eventual", "sharded", "tiered", "extensions", "process", "release")
+MODES: Final = (
+    "replicated",
+    "single",
+    "eventual",
+    "sharded",
+    "tiered",
+    "extensions",
+    "permissions",
+    "process",
+    "release",
+)
 MIXED: Final = "mixed"
 """A pseudo-mode in which the seed selects one of the in-process modes."""
 _MIX: Final = ("single", "replicated", "eventual", "replicated")
@@ -26,6 +36,7 @@ _RUNNERS: Final = {
     "sharded": sharded.run,
     "tiered": tiered.run,
     "extensions": extensions.run,
+    "permissions": permissions.run,
 }
 EXTENDED_EVERY: Final = 3
 """Only every third seed uses the extensions, because they keep writes off the fast path."""
@@ -62,6 +73,8 @@ class Case(NamedTuple):
     def steps(self) -> list[Step]:
         """Generate the steps. The result is the same in every process."""
         rng = Random(f"{self.mode}/{self.seed}")  # noqa: S311 -- seeded on purpose
+        if self.mode == "permissions":
+            return permissions.steps_of(rng, self.length)
         without = tuple(NOT_EVENTUAL_GROUPS) if self.mode == "eventual" else ()
         extended = self.mode == "extensions" or self.seed % EXTENDED_EVERY == 0
         generator = CaseGenerator(rng, without=without, extended=extended)
