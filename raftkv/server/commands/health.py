@@ -83,8 +83,8 @@ async def health(context: ServerContext, _argv: Argv) -> Reply:
 async def _why_unavailable(node: Node) -> str:
     """Return why a linearizable read fails, or "" if it succeeds. Only a read can detect a recent partition."""
     status = node.replicator.status()
-    if status.halted or status.apply_paused:
-        return status.halted or status.apply_paused
+    if reason := status.halted or status.apply_paused or node.shards.data_loss:
+        return reason
     try:
         await asyncio.wait_for(completed(node.replicator.read_barrier), QUORUM_TIMEOUT_S)
     except TimeoutError:

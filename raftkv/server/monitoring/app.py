@@ -242,6 +242,8 @@ async def _probe(node: Node, barriers: _Barriers) -> str:
         return status.apply_paused
     if status.repairing:
         return status.repairing
+    if node.shards.data_loss:
+        return node.shards.data_loss
     if not status.is_member:
         own = f"{status.node_id} {node.settings.peer_advertise}"
         if status.place_taken:

@@ -164,11 +164,14 @@ class ShardService(Component):
         elif refusal := self.control.rpc.identity.refusal(expected):
             raise RaftKVError(f"it {refusal}")
 
+    @property
+    def data_loss(self) -> str:
+        """What to do if this node's group has taken the place of a shard whose data it lacks; otherwise empty."""
+        return self.control.rpc.identity.loss
+
     def data_refusal(self) -> str:
         """Return why this node must not serve data to its own clients, or an empty string."""
-        if loss := self.control.rpc.identity.loss:
-            return loss
-        return _NOT_ADDED if self._settings.shard_only and not self.enabled else ""
+        return self.data_loss or (_NOT_ADDED if self._settings.shard_only and not self.enabled else "")
 
     # ------------------------------------------------------------ calls
     def register(self, method: Method[Q, Any], handler: Handler[Q]) -> None:

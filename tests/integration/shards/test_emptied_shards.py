@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import pytest
 
@@ -69,3 +72,9 @@ def test_an_emptied_shard_keeps_refusing_after_a_restart(make_sharded):
     cluster[0].heal()
     with cluster.connect(0) as direct:
         assert "whose data it lacks" in direct.call("SET", "key", 1)
+        health = json.loads(direct.request("HEALTH"))
+        assert (health["status"], "whose data it lacks" in health["problems"][0]) == ("unavailable", True)
+    with pytest.raises(HTTPError, match="503") as refusal:
+        urlopen(f"http://127.0.0.1:{cluster[0].http_ports[0]}/ready")
+    with refusal.value as response:
+        assert "whose data it lacks" in json.load(response)["reason"]

@@ -90,7 +90,7 @@ def node():
         archiver=None,
         eventual=None,
         plugins=SimpleNamespace(running=0),
-        shards=SimpleNamespace(enabled=False),
+        shards=SimpleNamespace(enabled=False, data_loss=""),
         integrity=SimpleNamespace(verified_age_s=1.0, digest_cpu_s=0.5, unresolved="", repairing=False, bad_values=[]),
         tls=SimpleNamespace(expiry={}, reload_error="", refusals={}),
     )
