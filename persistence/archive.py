@@ -3,6 +3,7 @@
 ::
 
     DIR/lock                             flock'ed by the writer
+    DIR/incarnation                      the incarnation ID of the cluster that may write here, once it has one
     DIR/<run>/<index>-<term>.backup      a base backup: the state after that entry (persistence.backup)
     DIR/<run>/<first>-<last>.entries     log entries (persistence.entries)
     DIR/<run>/*.part                     incomplete; deleted when the archive is next opened for writing
@@ -14,7 +15,8 @@ onwards can be restored. Points between two runs cannot.
 
 By Raft's log matching property, (index, term) identifies an entry and all of its predecessors within one cluster. A
 file therefore follows another if its previous term equals the term of the preceding entry. A chain of digests also
-detects replaced files, and the cluster id detects files from another cluster.
+detects replaced files, and the cluster id detects files from another cluster. A cluster that was founded again has the
+same id and may repeat the same terms, so a writer must also compare its incarnation ID.
 
 Every file is written under a temporary name, synced and renamed. A crash loses at most the entries that were not
 flushed, and the node's log still has those. After any failure the writer must be reopened.
@@ -30,13 +32,14 @@ from typing import Final, NamedTuple, Self
 
 from persistence.backup import PART_SUFFIX, Backup, BackupHeader, BackupInfo, ContentObserver, save_backup
 from persistence.backup import SUFFIX as BASE_SUFFIX
-from persistence.directory import to_directory_error
+from persistence.directory import read_file, to_directory_error, write_file
 from persistence.entries import NO_CHAIN, ArchivedEntry, EntriesHeader, EntriesWriter, read_entries, read_header
 from persistence.entries import SUFFIX as ENTRIES_SUFFIX
 from persistence.errors import ArchiveError, CorruptionError, DirectoryLockedError
 from persistence.files import FileLock, Files, LockHeldError, OsFiles, join
 
 LOCK: Final = "lock"
+INCARNATION: Final = "incarnation"
 _RUN = re.compile(r"\d{8}", re.ASCII)
 _BASE = re.compile(r"(\d{20})-(\d{20})" + re.escape(BASE_SUFFIX), re.ASCII)
 _ENTRIES = re.compile(r"(\d{20})-(\d{20})" + re.escape(ENTRIES_SUFFIX), re.ASCII)
@@ -197,6 +200,8 @@ class ArchiveWriter:
         """The time at which the newest base backup was started."""
         self.unusable = ""
         """The reason why entries cannot be appended to the archive's newest run of entries, or empty if they can."""
+        self.incarnation = ""
+        """The ID that :meth:`record_incarnation` has stored, or empty if there is none."""
         self._chain = NO_CHAIN
         self._files = files
         self._lock = lock
@@ -231,6 +236,8 @@ class ArchiveWriter:
         return writer
 
     def _resume(self) -> None:
+        if self._files.exists(path := join(self.path, INCARNATION)):
+            self.incarnation = read_file(path, self._files).decode(errors="replace").strip()
         found = runs(self.path, self._files)
         for run in found:
             for name in self._files.listdir(run.path):
@@ -277,6 +284,11 @@ class ArchiveWriter:
     def _set_position(self, position: LogPosition, stamp_ms: int) -> None:
         self.archived = self.added = position
         self.timestamp_ms = stamp_ms
+
+    def record_incarnation(self, incarnation: str) -> None:
+        """Durably record which incarnation of the cluster the archive belongs to. Raises OSError."""
+        write_file(self.path, INCARNATION, incarnation.encode(), self._files)
+        self.incarnation = incarnation
 
     def begin_run(
         self, origin: BackupHeader | None, read: Callable[[int, int], bytes], observer: ContentObserver

@@ -6,6 +6,7 @@
     DIR/identity    one line of JSON: format version, node id, cluster id, disk id, log id, checksum;
                     also the target cluster id while the directory moves to another cluster
     DIR/refused     the id of a member that knows this node with another disk; only in a directory that it refused
+    DIR/replaced-shard  the shard whose data this node lacks; only where other shards have reported that
     DIR/log/        see persistence.wal
     DIR/snapshots/  see persistence.snapshots
     DIR/damaged-N/  a corrupt log and its snapshots that were moved aside, with their former identity
@@ -142,7 +143,7 @@ class DataDirectory:
             return LOG_MISSING
         path = join(self.log_path, segment_name(max(numbers)))
         try:
-            header = decode_segment_header(_read_file(path, self._files, DATA_START), path, max(numbers))
+            header = decode_segment_header(read_file(path, self._files, DATA_START), path, max(numbers))
         except CorruptLogError:
             return ""
         return LOG_REPLACED if header.salt != self.log_salt else ""
@@ -265,7 +266,7 @@ class DataDirectory:
     def refused_by(self) -> str:
         """The member that :meth:`record_refusal` recorded, or an empty string. Raises OSError."""
         path = join(self.path, REFUSED)
-        return _read_file(path, self._files).decode(errors="replace") if self._files.exists(path) else ""
+        return read_file(path, self._files).decode(errors="replace") if self._files.exists(path) else ""
 
     def record_refusal(self, peer: str) -> None:
         """Durably record the first member that knows this node with another disk. Raises OSError."""
@@ -321,7 +322,7 @@ class DataDirectory:
         """
         for path in reversed(self.damaged_dirs()):
             if self._files.exists(join(path, REPORT_FILE)):
-                return _read_file(join(path, REPORT_FILE), self._files)
+                return read_file(join(path, REPORT_FILE), self._files)
         return b""
 
     def _next_damaged_dir(self) -> str:
@@ -398,7 +399,8 @@ def write_file(path: str, name: str, content: bytes, files: Files) -> None:
     files.fsync_dir(path)
 
 
-def _read_file(path: str, files: Files, length: int | None = None) -> bytes:
+def read_file(path: str, files: Files, length: int | None = None) -> bytes:
+    """Return a small file, or its first ``length`` bytes."""
     file = files.open_read(path)
     try:
         return file.pread(file.size() if length is None else length, 0)

@@ -6,6 +6,9 @@ Archive problems never stop the node: a failure is logged and retried, and a hun
 The log retains unarchived entries up to a limit. If the limit is exceeded or the log's history changes, the archive has
 a **gap**, which is logged as an error. The archive then starts a new *run* (a gapless sequence of entries) with a fresh
 base backup. After a failure or restart, archiving resumes from the last complete file.
+
+An archive belongs to one incarnation of the cluster. Another incarnation writes nothing to it, not even a new run,
+because a restore and pruning both prefer the newest run.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from persistence.archive import ArchiveWriter, LogPosition
 from persistence.backup import BackupHeader
 from persistence.directory import to_directory_error
 from persistence.entries import ArchivedEntry
-from persistence.errors import PersistenceError
+from persistence.errors import ArchiveError, PersistenceError
 from persistence.files import Files
 from raftkv import __version__
 from raftkv.config import Settings
@@ -65,6 +68,8 @@ class ArchiveSource(Protocol):
     def log(self) -> Log: ...
     @property
     def applied(self) -> int: ...
+    @property
+    def incarnation(self) -> str: ...
     def open_snapshot(self) -> OpenSnapshot | None: ...
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None: ...
 
@@ -94,6 +99,7 @@ class _WriterView:
     base_index: int = 0
     base_taken_ms: int = 0
     unusable: str = ""
+    incarnation: str = ""
 
 
 @dataclass(slots=True)
@@ -187,6 +193,8 @@ class Archiver(Component):
         view = self._view
         if view is None or self._writer is None:
             self._submit(self._open)
+        elif view.incarnation != self._source.incarnation:
+            self._settle_incarnation(view)
         elif gap := self._gap_reason(view):
             self._begin_run(gap)
         elif (base := self._due_base(view)) is not None:
@@ -195,6 +203,18 @@ class Archiver(Component):
             self._submit(self._flush)
         elif entries := self._collect(view):
             self._submit(lambda: self._add(entries))
+
+    def _settle_incarnation(self, view: _WriterView) -> None:
+        """Record the node's incarnation in an archive that has none, or raise ArchiveError if it has another."""
+        own = self._source.incarnation
+        if not view.incarnation:
+            self._submit(lambda: self._record_incarnation(own))
+        elif own or self._source.applied > view.archived.index:  # otherwise the node may still learn the same ID
+            raise ArchiveError(
+                f"the archive belongs to incarnation {view.incarnation} of this cluster, and this node has "
+                f"{own or 'none yet'}. If the cluster was founded again, the archive has its former data; keep it, and "
+                "set another archive_dir"
+            )
 
     def _gap_reason(self, view: _WriterView) -> str:
         """Return why the next log entries cannot be appended to the archive, which then needs a new base backup. Return
@@ -287,6 +307,10 @@ class Archiver(Component):
     # ------------------------------------------------------------ jobs, on the thread
     def _open(self) -> None:
         self._writer = ArchiveWriter.open(self._options.directory, cluster_id=self._cluster_id, files=self._files)
+
+    def _record_incarnation(self, incarnation: str) -> None:
+        assert self._writer is not None
+        self._writer.record_incarnation(incarnation)
 
     def _begin(self, snapshot: OpenSnapshot | None) -> None:
         assert self._writer is not None
@@ -462,6 +486,10 @@ class _ReplicaSource:
     def applied(self) -> int:
         return self._raft.replica.core.applied
 
+    @property
+    def incarnation(self) -> str:
+        return self._raft.replica.membership.incarnation
+
     def open_snapshot(self) -> OpenSnapshot | None:
         return self._raft.open_snapshot()
 
@@ -485,4 +513,5 @@ def _view_of(writer: ArchiveWriter | None) -> _WriterView | None:
         writer.base_index,
         writer.base_taken_ms,
         writer.unusable,
+        writer.incarnation,
     )

@@ -89,3 +89,20 @@ def test_wiped_founders_wait_for_the_survivor_and_remember_its_refusal(make_clus
     cluster.kill(0, 1, 2)
     cluster.start(1)
     wait_until(lambda: "n1 knows this node with another" in field(cluster, 1, "halted"), "it stays halted")
+
+
+def test_a_cluster_that_is_founded_again_leaves_the_archive_alone(make_cluster, wait_until, tmp_path):
+    archive = tmp_path / "archive"
+    cluster = make_cluster(1, archive_dir=archive, archive_file_s=1)
+    call(cluster, 0, "SET", "kept", "1")
+    wait_until((archive / "incarnation").exists, "the archive records the incarnation")
+    wait_until(lambda: [*archive.glob("*/*.entries")], "archived entries")
+    cluster.stop(0)
+    files = sorted(archive.rglob("*"))
+    rmtree(cluster.members[0].data)
+    cluster.heal()
+    for number in range(40):
+        call(cluster, 0, "SET", number, "new")
+    wait_until(lambda: b"belongs to incarnation" in call(cluster, 0, "INFO", "persistence"), "the archive's error")
+    cluster.stop(0)
+    assert sorted(archive.rglob("*")) == files

@@ -51,6 +51,7 @@ class Node:
         self.snapshots = SnapshotStore("/snapshots", self.disk)
         self.applied = 0
         self.term = 1
+        self.incarnation = ""
         self.newest = None
         self.snapshot_error = None
 
@@ -153,6 +154,10 @@ class Harness:
         run = runs("/archive", self.disk)[number]
         place = start or LogPosition(0, 0)
         return [(entry.payload, entry.index, entry.term) for entry in entries_after(self.disk, run, place, "c1")]
+
+    def files(self):
+        lock = join("/archive", "lock")
+        return {name: bytes(inode.content) for name, inode in self.disk.names.items() if name != lock}
 
     def crash(self, seed=0):
         """Cut the power of the archive's disk, and return a new harness with the same disk and log."""
@@ -422,9 +427,7 @@ def test_another_clusters_archive_is_left_alone():
     harness.settle()
     harness.settle(10)
     harness.crash()
-    names = {
-        name: bytes(inode.content) for name, inode in harness.disk.names.items() if name != join("/archive", "lock")
-    }
+    before = harness.files()
     other = Archiver(
         harness.node,
         OPTIONS,
@@ -438,10 +441,40 @@ def test_another_clusters_archive_is_left_alone():
     harness.archiver = other
     harness.settle()
     assert "belongs to cluster 'c1', not 'c2'" in other.state.error
-    after = {
-        name: bytes(inode.content) for name, inode in harness.disk.names.items() if name != join("/archive", "lock")
-    }
-    assert after == names
+    assert harness.files() == before
+
+
+@pytest.mark.parametrize("term", [1, 2], ids=["same terms", "other terms"])
+@pytest.mark.parametrize("incarnation", ["second", ""])
+def test_another_incarnations_archive_is_left_alone(term, incarnation):
+    first = Harness()
+    first.node.write(3)
+    first.settle()
+    first.node.incarnation = "first"  # as after an upgrade
+    first.node.write(2)
+    first.settle()
+    first.settle(10)
+    before, survivor = first.files(), first.node
+
+    first.node = Node()
+    second = first.crash()
+    second.node.term = term
+    second.node.write(5)
+    second.settle()
+    assert not second.state.error, "the node may be catching up"
+    second.node.incarnation = incarnation
+    second.node.write(20)
+    second.settle()
+    second.settle(RETRY_S_MAX)
+    assert "belongs to incarnation first" in second.state.error
+    assert second.files() == before
+
+    second.node = survivor
+    resumed = second.crash()
+    survivor.write(5)
+    resumed.settle()
+    resumed.settle(10)
+    assert resumed.archived() == survivor.entries()
 
 
 def test_a_snapshot_that_cannot_be_taken_is_a_failure_like_others():
