@@ -14,7 +14,9 @@ from raftkv.eventual.operations import (
     FOREVER,
     KEY_TTLS,
     LIFETIMES,
+    OBSERVED,
     WHOLE_KEY,
+    WITNESS,
     Anchor,
     Change,
     Operation,
@@ -28,6 +30,8 @@ from raftkv.eventual.view import EventualDatabase
 
 ANCHORS: Final = 3
 """The number of elements to which a container's expiry time is attached in operation format 1."""
+OBSERVED_MAX: Final = 16
+"""The most replicas whose writes a deadline names. Every restart adds a replica, so the latest writers are chosen."""
 WIPED_MIN: Final = 16
 """Deleting a container of at least this many elements sends a version vector instead of listing each write."""
 
@@ -108,6 +112,7 @@ class Capture:
         self.entry.apply(operation, self.view.home)
         operation.ttl = self._ttl_change(operation)
         if operation.ttl is not None:
+            operation.ttl.anchors += self._observed(operation.ttl, stamp, seen)
             self.entry.apply_ttl(operation.ttl, stamp)
         return operation if parts or operation.ttl is not None else None
 
@@ -197,6 +202,15 @@ class Capture:
         if self.format_version >= KEY_TTLS:
             return TtlChange(gone, at_ms or FOREVER, key_anchors(origins or entry.identity))
         return TtlChange(gone, at_ms or FOREVER, self._anchors(operation))
+
+    def _observed(self, ttl: TtlChange, stamp: Timestamp, seen: VersionVector) -> list[Anchor]:
+        """Return the anchors that attach a container's new deadline to the writes of other replicas."""
+        is_deadline = ttl.at_ms not in {0, FOREVER} and WITNESS not in ttl.anchors
+        if self.format_version < LIFETIMES or not is_deadline or not self.entry.births:
+            return []
+        since, own = min(self.entry.births), replica_of(stamp)
+        writes = sorted(write for replica, write in seen.items() if write > since and replica != own)
+        return [(OBSERVED, write) for write in writes[-OBSERVED_MAX:]]
 
     def _anchors(self, operation: Operation) -> list[Anchor]:
         """Choose the writes to attach a key's TTL to. In version 1 of the operation format, a TTL stays in effect only

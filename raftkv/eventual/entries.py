@@ -12,6 +12,7 @@ from raftkv.eventual.operations import (
     FOREVER,
     KEY_TTLS,
     LIFETIMES,
+    OBSERVED,
     WHOLE_KEY,
     WITNESS,
     Anchor,
@@ -116,8 +117,13 @@ class Entry:
         for stamp in stamps:
             _, anchors = self.deadlines.get(stamp, (0, []))
             if WHOLE_KEY in anchors or anchors == [(b"", stamp)]:  # format 1 anchors to arbitrary elements
-                found.update([origin for _, origin in anchors if origin])
+                found.update([origin for element, origin in anchors if origin and not element])
         return found
+
+    def observed(self, stamp: Timestamp) -> list[Timestamp]:
+        """Return the newest writes of other replicas on which the deadline ``stamp`` was set."""
+        _, anchors = self.deadlines[stamp]
+        return [write for element, write in anchors if element == OBSERVED] if WHOLE_KEY in anchors else []
 
     def witness(self, stamp: Timestamp, origins: Iterable[Timestamp]) -> TtlChange:
         """Return the change that records that ``origins``, and the writes of a replica up to ``stamp``, share the key's
@@ -160,7 +166,9 @@ class Entry:
     def format(self) -> int:
         """The oldest version of the CRDT data format that can store this entry."""
         anchors = [anchor for _, over in self.deadlines.values() for anchor in over]
-        return LIFETIMES if WITNESS in anchors else KEY_TTLS if self.births or WHOLE_KEY in anchors else 1
+        if WITNESS in anchors or any(map(self.observed, self.deadlines)):
+            return LIFETIMES
+        return KEY_TTLS if self.births or WHOLE_KEY in anchors else 1
 
     @property
     def orphaned(self) -> bool:

@@ -95,7 +95,7 @@ def resolve(entry: Entry, stamp: Timestamp, database: int, key: bytes, seen: Ver
         return Operation(stamp, database, key, [], entry.witness(stamp, entry.identity))
     ended, origins = _ended(entry), entry.origins(entry.lapsed)
     others = {*entry.identity, *entry.origins(entry.deadlines)} - origins
-    expired = _expired_writes(ended, others, seen)
+    expired = _expired_writes(entry, ended, others, seen)
     parts = []
     for kind, content in entry.contents.items():
         if kind == TEXT:
@@ -111,9 +111,11 @@ def resolve(entry: Entry, stamp: Timestamp, database: int, key: bytes, seen: Ver
         parts.append(Part(BIRTH, [Change(b"", gone=[birth for birth in entry.births if birth in origins])]))
     ttl = TtlChange(list(entry.lapsed))
     # A replica that missed a shortening of the TTL kept writing. Those writes keep the deadline that it knew.
-    late = [at_ms for item in ended for written, at_ms in item.witnesses.items() if ms_of(written) > item.end_ms]
-    if late and not others:
-        ttl.at_ms, ttl.anchors = max(late), key_anchors(entry.identity)
+    late = {written: at for item in ended for written, at in item.witnesses.items() if ms_of(written) > item.end_ms}
+    if not others and max(late.values(), default=0) > ms_of(stamp):
+        ttl.at_ms, ttl.anchors = max(late.values()), key_anchors(entry.identity)
+    else:  # the late witnesses remain, as a lifetime of their own
+        ttl.gone = [item for item in ttl.gone if item not in late]
     return Operation(stamp, database, key, parts, ttl, list(expired.values()))
 
 
@@ -125,17 +127,18 @@ def _expired_string(cell: Cell, ended: Lifetime) -> Change:
     return Cell(writes, sums).overwrite(b"", None)
 
 
-def _expired_writes(ended: list[Lifetime], others: set[Timestamp], seen: VersionVector) -> VersionVector:
+def _expired_writes(entry: Entry, ended: list[Lifetime], others: set[Timestamp], seen: VersionVector) -> VersionVector:
     """Return a version vector of the writes to a container that belong to the lifetimes in ``ended``.
 
-    Elements do not record the value that they were added to. They belong to a lifetime if their writer went on to set or
-    witness one of its deadlines, or if they are older than the origins of all other values (``others``).
+    Elements do not record the value that they were added to. They belong to a lifetime if one of its deadlines was set
+    on them, if their writer went on to witness one, or if they are older than the origins of all ``others``.
     """
     expired: VersionVector = {}
     for item in ended:
         end_ms = item.end_ms
         stamps = [*item.origins, *item.ttls, *item.witnesses]
         if item.ttls:
+            stamps += [write for stamp in item.ttls for write in entry.observed(stamp)]
             until_ms = min([end_ms, *(ms_of(origin) - 1 for origin in others)])
             stamps += [min(newest, last_stamp(until_ms, replica)) for replica, newest in seen.items()]
         join_vector(expired, (min(stamp, last_stamp(end_ms, replica_of(stamp))) for stamp in stamps))

@@ -23,7 +23,7 @@ FOREVER: Final = 1 << 62
 KEY_TTLS: Final = 2
 """The first format with :data:`BIRTH` and :data:`WHOLE_KEY`. Nodes that support only cluster version 3 cannot read it."""
 LIFETIMES: Final = 4
-"""The first format with :data:`WITNESS`. It needs cluster version 10."""
+"""The first format with :data:`WITNESS` and :data:`OBSERVED`. It needs cluster version 10."""
 BIRTH: Final = 5
 """A pseudo value type that records when a container was created at a key: it holds one empty write per creation."""
 
@@ -75,6 +75,8 @@ WITNESS: Final[Anchor] = (b"w", b"")
 
 A concurrent delete does not observe the witness, so the writes that survive the delete still say when they were due.
 """
+OBSERVED: Final = b"o"
+"""The element of an anchor which says that a container's deadline was set on a replica's writes up to that timestamp."""
 
 
 def key_anchors(origins: Iterable[Timestamp]) -> list[Anchor]:

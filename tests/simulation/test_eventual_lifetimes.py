@@ -35,19 +35,28 @@ HISTORIES = {
     "extended": ("cut; n3 100; n3 PEXPIRE k 300; n3 EXPIRE k 99; wait; n1 1", 101, True),
     "extended elsewhere": ("n1 10; n1 PEXPIRE k 600; cut; n3 100; n1 EXPIRE k 99; wait", 110, True),
     "met in time": ("cut; n3 100; n3 PEXPIRE k 600; n1 1; n1 EXPIRE k 99; heal; wait; restart; n2 2", 103, True),
+    "set on another's writes": ("cut; n3 1; n2 10; n2 20; n1 PEXPIRE k 300; wait", 1, False),
+    "renewed by another": ("cut; n3 1; n2 10; n2 EXPIRE k 9; n2 20; n1 PEXPIRE k 300; wait", 1, False),
+    "written under a longer TTL": (
+        "n2 10; n2 PEXPIRE k 1800; cut; split; n1 PEXPIRE k 300; wait; n2 100; wait; n3 1",
+        1,
+        False,
+    ),
     "outlived a delete": ("n1 10; n1 PEXPIRE k 900; cut; n3 100; n1 DEL k; heal; wait; restart", 100, False),
 }
 """Histories for :func:`play`, each with the sum of the writes that remain and whether the key has a TTL."""
 
 
 def play(world, history, write=WRITES["counter"]):
-    """Run the steps of ``history``. ``n1 5`` writes the number 5 on n1, and ``cut`` isolates n3."""
+    """Run the steps of ``history``. ``n1 5`` writes 5 on n1, ``cut`` isolates n3, and ``split`` parts n1 from n2."""
     for step in history.split(";"):
         match step.split():
             case ["cut"]:
                 world.settle(0.05)
                 world.sever("n1", "n3")
                 world.sever("n2", "n3")
+            case ["split"]:
+                world.sever("n1", "n2")
             case ["heal"]:
                 world.settle(0.3)
             case ["wait"]:
