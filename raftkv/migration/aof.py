@@ -14,6 +14,7 @@ from typing import Final
 from raftkv.commands.registry import lookup
 from raftkv.errors import CommandError, ProtocolError
 from raftkv.migration.command_translation import translate_command
+from raftkv.migration.left_out import key_name
 from raftkv.protocol.inline import split_inline
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.rdb.reader import STRING_BYTES_MAX, ImportedFileError, Skipped, Source, UnsupportedError
@@ -113,7 +114,7 @@ def _check_supported(argv: list[bytes], empty: Database, where: str, *, skip: bo
             raise UnsupportedError(
                 f"{where}: {error.message}; --skip-unsupported skips such commands and lists them"
             ) from None
-        yield Skipped(argv[0].upper().decode(errors="backslashreplace")[:40], _key(argv))
+        yield Skipped(argv[0].upper().decode(errors="backslashreplace")[:40], key_name(b"".join(argv[1:2])))
         return False
     return True
 
@@ -122,10 +123,6 @@ def _check_known(argv: list[bytes]) -> None:
     command = lookup(argv)
     if command.scope != "data":
         raise CommandError(f"'{command.full_name.lower()}' is not a data command in raftkv")
-
-
-def _key(argv: list[bytes]) -> str:
-    return argv[1][:60].decode(errors="backslashreplace") if len(argv) > 1 else ""
 
 
 def _database(source: Source, argv: list[bytes]) -> int:

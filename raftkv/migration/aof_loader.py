@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv.commands.args import INT64_MIN, printable_arg
+from raftkv.commands.args import INT64_MIN
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import RaftKVError
 from raftkv.machine.runner import Runner
 from raftkv.migration.aof import AofCommands
 from raftkv.migration.command_translation import translate_command
-from raftkv.migration.left_out import PLACEHOLDER, around_placeholders, created_keys, dependent_key, leave_out
+from raftkv.migration.left_out import PLACEHOLDER, around_placeholders, created_keys, dependent_key, key_name, leave_out
+from raftkv.migration.pending_entries import with_lost_entries
 from raftkv.offline.tier import TemporaryTier
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb.reader import Library, Skipped
@@ -84,7 +85,7 @@ class AofLoader:
         replies = self._runner.run(self._context, list(commands(event)))
         if failed := sum(isinstance(reply, RaftKVError) for reply in replies):
             self.failed += failed
-            self.failures[Skipped("key that could not be loaded whole", printable_arg(event.key))] = None
+            self.failures[Skipped("key that could not be loaded whole", key_name(event.key))] = None
         self.trim()
 
     def trim(self) -> None:
@@ -97,6 +98,10 @@ class AofLoader:
     def translate(self, number: int, argv: Argv) -> Iterator[Argv | Skipped]:
         """Like :func:`translate_command`, but keys that are left out stay so."""
         database = self.keyspace.databases[number]
+        if argv[0].upper() == b"COPY" and argv[1:] and argv[1] not in database:
+            # Redis propagates only a COPY that took effect, so a skipped command has created the source.
+            self.has_placeholders = True
+            yield leave_out(argv[1])
         for item in translate_command(argv, database):
             if not isinstance(item, Skipped):
                 yield from around_placeholders(item, database) if self.has_placeholders else (item,)
@@ -120,7 +125,7 @@ class AofLoader:
                     self.run(database, item, self._context.wall_ms)
         except RaftKVError:
             self.failed += 1
-            self.failures[Skipped("command that failed", printable_arg(b" ".join(argv[:2])))] = None
+            self.failures[Skipped("command that failed", key_name(b" ".join(argv[:2])))] = None
             for item in self.instead_of(database, argv):
                 self.run(database, item, self._context.wall_ms)
 
@@ -138,8 +143,8 @@ class AofLoader:
     def content(self) -> Iterator[Piece | Skipped]:
         """Yield every key, including those whose expiry time has passed, and report further keys that are left out."""
         for number, database in enumerate(self.keyspace.databases):
-            for piece in pieces(number, database):
-                if piece.elements != [PLACEHOLDER]:
+            for piece in with_lost_entries(pieces(number, database)):
+                if isinstance(piece, Skipped) or piece.elements != [PLACEHOLDER]:
                     yield piece
                 elif piece.key not in self.reported:
                     yield dependent_key(piece.key)

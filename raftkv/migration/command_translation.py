@@ -18,6 +18,7 @@ from raftkv.commands.hashes.options import TIME_OPTIONS
 from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 from raftkv.migration import stream_translation
+from raftkv.migration.left_out import key_name
 from raftkv.store.expiring_hash import DEADLINE_MAX_MS, ExpiringHash
 from raftkv.store.keyspace import Database
 from raftkv.store.rdb import payloads
@@ -149,7 +150,7 @@ def _json_set(argv: Argv, _: Database) -> _Translation:
     options = [word.upper() for word in argv[4:]]
     if b"FPHA" in options:
         at = 4 + options.index(b"FPHA")
-        yield Skipped("rounding of JSON arrays (FPHA)", printable_arg(argv[1]))
+        yield Skipped("rounding of JSON arrays (FPHA)", key_name(argv[1]))
         argv = argv[:at] + argv[at + 2 :]
     yield argv
 

@@ -14,6 +14,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from raftkv.migration import aof
 from raftkv.migration.aof import AofCommands, Truncated
+from raftkv.migration.pending_entries import with_lost_entries
 from raftkv.store.keyspace import DATABASES
 from raftkv.store.rdb.reader import (
     MAGIC,
@@ -131,7 +132,7 @@ class ImportSource:
 
     def _file(self, source: Source, *, last: bool) -> Iterator[Event]:
         before = self.read_bytes
-        for event in self._events(source, last=last):
+        for event in with_lost_entries(self._events(source, last=last)):
             self.read_bytes = before + source.at
             yield event
         self.read_bytes = before + source.at

@@ -32,9 +32,14 @@ def leave_out(key: bytes) -> Argv:
     return [b"SET", key, PLACEHOLDER, b"KEEPTTL"]
 
 
+def key_name(key: bytes) -> str:
+    """Return a key's whole name, as the report lists it."""
+    return key.decode(errors="backslashreplace")
+
+
 def dependent_key(key: bytes) -> Skipped:
     """Return the report of a key whose value is unknown because another key or a command was skipped."""
-    return Skipped("key that depends on skipped data", key.decode(errors="backslashreplace"))
+    return Skipped("key that depends on skipped data", key_name(key))
 
 
 def _uses(command: Command, argv: Argv) -> list[tuple[bytes, list[str]]]:

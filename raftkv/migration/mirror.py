@@ -23,7 +23,7 @@ from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.migration.aof_loader import AofLoader
-from raftkv.migration.left_out import dependent_key, is_left_out
+from raftkv.migration.left_out import dependent_key, is_left_out, key_name
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import DATABASES, Database
 from raftkv.store.rdb.reader import Library, Skipped, UnsupportedError
@@ -150,7 +150,7 @@ class Mirror:
                     f"Redis ran '{printable_arg(b' '.join(argv[:2]))}', and raftkv replies: {error}; "
                     "--skip-unsupported skips such commands and lists them"
                 ) from None
-            skipped.append(Skipped(printable_arg(argv[0]), printable_arg(b"".join(argv[1:2]))))
+            skipped.append(Skipped(printable_arg(argv[0]), key_name(b"".join(argv[1:2]))))
             for item in self._loader.instead_of(source, argv):
                 self._run(source, item, now_ms, batch, skipped)
         self._loader.trim()

@@ -10,9 +10,10 @@ from collections.abc import Container, Iterator
 from itertools import islice, takewhile
 from typing import Final
 
-from raftkv.commands.args import INT64_MAX, printable_arg
+from raftkv.commands.args import INT64_MAX
 from raftkv.commands.registry import Argv
 from raftkv.commands.streams.args import parse_id, parse_trim
+from raftkv.migration.left_out import key_name
 from raftkv.store.keyspace import Database
 from raftkv.store.rdb.reader import Skipped
 from raftkv.store.stream import ID_MAX, Id, Stream, id_text
@@ -42,7 +43,7 @@ def xadd_or_xtrim(argv: Argv, database: Database) -> Iterator[Argv | Skipped]:
         end = at + _OPTION_LENGTHS[word] + (word in {b"MAXLEN", b"MINID"} and argv[at + 1] in {b"=", b"~"})
         options[word], at = argv[at:end], end
     if b"IDMP" in options or b"IDMPAUTO" in options:
-        yield Skipped(PRODUCERS, printable_arg(key))
+        yield Skipped(PRODUCERS, key_name(key))
     head = argv[:2] + options.get(b"NOMKSTREAM", [])
     threshold = options.get(b"MAXLEN", []) + options.get(b"MINID", [])
     if b"~" in threshold:

@@ -16,7 +16,8 @@ from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.shard_hold import ShardHold, is_sharded, naming_shard, shard_endpoints
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
-from raftkv.migration.file_source import ImportSource
+from raftkv.migration.file_source import Event, ImportSource
+from raftkv.migration.left_out import key_name
 from raftkv.migration.live.definitions import list_definitions
 from raftkv.migration.live.importer import BATCH_BYTES, BATCH_COMMANDS, Counts, format_skipped
 from raftkv.migration.live.redis_cluster import view_from
@@ -41,7 +42,7 @@ _UNLOADABLE: Final[dict[object, str]] = {
     JSON: "JSON document, which needs RedisJSON",
     EXPIRING_HASH: "hash with field TTLs, which needs Redis 7.4",
 }
-"""The types that make some or all Redis servers refuse the whole file."""
+"""The types that make some or all Redis servers refuse the whole file, or the commands that create them."""
 
 
 def _report(items: Iterable[Skipped]) -> dict[str, Any]:
@@ -58,7 +59,7 @@ def _left_out(node: Endpoint, databases: Mapping[int, int] | None) -> dict[str, 
 def _unloadable(events: Iterable[object]) -> Iterator[Skipped]:
     for event in events:
         if isinstance(event, Piece) and event.first and (kind := _UNLOADABLE.get(event.value_type)):
-            yield Skipped(kind, event.key.decode(errors="backslashreplace"))
+            yield Skipped(kind, key_name(event.key))
 
 
 def _fetch(node: Endpoint, file: IO[bytes]) -> int:
@@ -126,41 +127,44 @@ def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None
             f"Redis at {remote.name} is one node of a Redis Cluster and would refuse the keys of other nodes. Nothing was "
             "exported: export to a standalone Redis, and distribute its keys with redis-cli --cluster import"
         )
-    counts, has_series, skipped = Counts(), False, _left_out(node, databases)
+    counts, skipped = Counts(), _left_out(node, databases)
+    postponed: dict[object, None] = {}
     with tempfile.TemporaryFile(dir=large_files_directory()) as file:
         size = _fetch(node, file)
 
-        def send(*, series: bool) -> None:
+        def events(wanted: object) -> Iterator[Event]:
+            """Yield the keys of one type in ``_UNLOADABLE``, or for None everything else."""
             file.seek(0)
-            events = ImportSource(stream=file, databases=databases)
-            with remote.connection() as connection:
-                _send(connection, _commands((event for event in events if is_series(event) == series), counts))
+            for event in ImportSource(stream=file, databases=databases):
+                found = event.value_type if isinstance(event, Piece) and event.value_type in _UNLOADABLE else None
+                if found is wanted:
+                    yield event
+                elif wanted is None:
+                    postponed[found] = None
 
-        def is_series(event: object) -> bool:
-            nonlocal has_series
-            found = isinstance(event, Piece) and event.value_type is TIME_SERIES
-            has_series |= found
-            return found
+        def send(wanted: object) -> None:
+            with remote.connection() as connection:
+                _send(connection, _commands(events(wanted), counts))
 
         try:
-            send(series=False)
+            send(None)
         except RaftKVError as error:
             raise RaftKVError(
                 f"{error.message}\n"
                 "Redis may have received some of the keys. Fix the cause and run the same command again: keys are "
                 "replaced, not duplicated."
             ) from error
-        try:
-            if has_series:  # last, because only raftkv accepts them
-                send(series=True)
-        except RaftKVError as error:
-            file.seek(0)
-            skipped |= _report(_unloadable(filter(is_series, ImportSource(stream=file, databases=databases))))
-            raise RaftKVError(
-                f"{error.message}\n"
-                "All keys were exported except time series, whose encoding only raftkv can load.\n"
-                + "\n".join(format_skipped(skipped, limit=None))
-            ) from error
+        skipped |= counts.skipped_report()
+        refusals = []
+        for value_type in postponed:  # one at a time, so that a type that Redis lacks costs no other keys
+            try:
+                send(value_type)
+            except RaftKVError as error:
+                refusals.append(error.message)
+                skipped |= _report(_unloadable(events(value_type)))
+    if refusals:
+        outcome = "All keys were exported except the following, which may be missing or incomplete in Redis."
+        raise RaftKVError("\n".join([*refusals, outcome, *format_skipped(skipped, limit=None)]))
     return {
         "to": remote.name,
         "bytes": size,
@@ -170,9 +174,11 @@ def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None
     }
 
 
-def _commands(source: Iterable[object], counts: Counts) -> Iterator[Argv]:
+def _commands(source: Iterable[Event], counts: Counts) -> Iterator[Argv]:
     clock, selected = SystemClock(), 0
     for event in source:
+        if isinstance(event, Skipped):
+            counts.record(event, 0)
         if not (isinstance(event, Piece | Library) and counts.record(event, clock.wall_ms())):
             continue
         if isinstance(event, Library):

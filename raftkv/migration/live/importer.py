@@ -41,6 +41,7 @@ DEADLINE_S: Final = 120.0
 ATTEMPT_TIMEOUT_S: Final = 20.0
 """Timeout for one attempt at a batch. A multi-megabyte value on a slow disk exceeds the client's default."""
 NAMES_SHOWN: Final = 10
+NAME_CHARS_SHOWN: Final = 200
 PROGRESS_INTERVAL_S: Final = 0.2
 
 
@@ -315,10 +316,15 @@ def _report(source: ImportSource, counts: Counts, sent: int, seconds: float) -> 
     }
 
 
+def _printable(name: str) -> str:
+    name = name if len(name) <= NAME_CHARS_SHOWN else f"{name[:NAME_CHARS_SHOWN]}..."
+    return name if name.isprintable() else repr(name)
+
+
 def format_skipped(skipped: dict[str, Any], label: str = "LEFT OUT", limit: int | None = NAMES_SHOWN) -> Iterator[str]:
     """Format the result of :meth:`Counts.skipped_report` as lines of text."""
     for kind, item in skipped.items():
-        shown = [name if name.isprintable() else repr(name) for name in item["names"][:limit]]
+        shown = [*map(_printable, item["names"][:limit])]
         more = ", ... (--json lists all)" if len(item["names"]) > len(shown) else ""
         yield f"{label} {item['count']:,} x {kind}: {', '.join(shown)}{more}"
 

@@ -18,6 +18,7 @@ from raftkv.migration.live.redis_cluster import Node, View, read_view
 from raftkv.migration.live.remote import LinkError, Remote, fetch_info
 from raftkv.migration.live.sentinel import FailoverWatch
 from raftkv.migration.mirror import Mirror, MirrorBatch
+from raftkv.migration.pending_entries import with_lost_entries
 from raftkv.store.rdb.reader import RdbReader, Skipped, Source
 from raftkv.util.clock import SystemClock
 
@@ -84,7 +85,7 @@ class Shard:
         with link.copy() as file:
             link.listen()
             reader = RdbReader(Source(file, f"the copy of {self.remote.name}"), self._skip_unsupported)
-            for event in reader:
+            for event in with_lost_entries(reader):
                 if isinstance(event, Skipped):
                     self.counts.record(event, 0)
                 self.mirror.load(event)

@@ -1,4 +1,4 @@
-"""Exports of time series, which raftkv can load and Redis cannot."""
+"""Exports of time series and other types that raftkv can load and some Redis servers cannot."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import redis
 from tests.differential.oracles import REDIS_7
 from tests.differential.test_import import running
 from tests.forks import FORKS
-from tests.integration.migration.test_live_migration import address
+from tests.integration.migration.test_live_migration import address, do
 
 pytestmark = pytest.mark.integration
 
@@ -26,12 +26,15 @@ def node(shared_cluster):
 def test_redis_gets_all_other_keys_and_keeps_its_own(node, tmp_path):
     with redis.Redis(port=node.connection_pool.connection_kwargs["port"], db=1) as second:
         second.set("text", 1)
+    do(node, "JSON.SET document $ 1", "VADD vectors VALUES 1 1 a")
     with running(tmp_path, REDIS_7.binary) as other:
         other.set("series", "its own")
         done = FORKS.run("export", f"redis://{address(other)}", "--from", address(node))
         assert (other.get("series"), other.info("keyspace")["db1"]["keys"]) == (b"its own", 1)
         assert done.returncode == 1
-        assert "All keys were exported except time series" in done.stderr
+        assert "All keys were exported except the following" in done.stderr
+        left_out = [line.rpartition(": ")[2] for line in done.stderr.splitlines() if line.startswith("LEFT OUT")]
+        assert sorted(left_out) == ["document", "series", "vectors"]
 
 
 def test_a_series_keeps_its_ttl_and_database_in_raftkv(node):

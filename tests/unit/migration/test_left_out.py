@@ -16,6 +16,7 @@ from tests.unit.migration.test_live_migration import Unreliable
 VALUE = length(module_id("some-type", 1)) + b"\0"
 RDB = b"REDIS0009\xfa\x08aof-base\x011\xfe\0\x07\x01k" + VALUE + b"\xff" + bytes(8)
 PAYLOAD = b"\x07" + VALUE + b"\x09\0" + bytes(8)
+LONG = "x" * 300
 
 cases = pytest.mark.parametrize(
     ("script", "imported", "named"),
@@ -31,6 +32,8 @@ cases = pytest.mark.parametrize(
         ("RESTORE b 0 PAYLOAD; TS.ADD b 1 1", "", "b"),
         ("VADD b REDUCE 1 VALUES 2 1 1 x; VADD b VALUES 2 1 1 y", "", "b"),
         ("SET b 1; BF.ADD new x; RENAME new b", "", "b"),
+        ("SET b 1; ARSET new 0 x; COPY new b REPLACE; COPY new c", "", "b c"),
+        pytest.param(f"ARSET {LONG}1 0 x; ARSET {LONG}2 0 x", "", f"{LONG}1 {LONG}2", id="long names"),
         *((f"{line}; TS.ADD k 1 1", "k", "") for line in ("DEL k", "UNLINK k", "FLUSHDB", "FLUSHALL", "JSON.DEL k")),
         *((line, "k", "") for line in ("SET k 1 XX", "MSET k 1", "JSON.SET k $ 1 XX", "SET b 1; RENAME b k")),
     ],
@@ -77,6 +80,14 @@ def test_writes_to_a_skipped_key_count_as_activity_and_leave_the_cluster_alone()
         mirror.run(0, argv, 0, batch)
     assert batch.writes
     assert not batch.changed
+
+
+@pytest.mark.parametrize(("removal", "lost"), [("PERSIST s", 0), ("XDEL s 2-0 600-0", 2), ("XTRIM s MAXLEN 0", 600)])
+def test_pending_entries_of_deleted_messages_are_named(removal, lost):
+    script = [*(f"XADD s {number} a b" for number in range(1, 601)), "XGROUP CREATE s g 0"]
+    commands = parse(";".join([*script, "XREADGROUP GROUP g c STREAMS s >", removal]))
+    events = _results(source(encode_commands(commands)), Counts(), 1000)
+    assert [event.name for event in events if isinstance(event, Skipped)] == ["s"] * lost
 
 
 def test_the_report_has_every_name():
