@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -15,7 +16,7 @@ from raftkv.admin.endpoint import ConnectError, Endpoint
 from raftkv.admin.resp import encode
 from raftkv.cli.shell.chaining import ARGUMENTS, is_single_command, split
 from raftkv.cli.shell.render import Format, is_text, render
-from raftkv.errors import ProtocolError, RaftKVError
+from raftkv.errors import ProtocolError
 from raftkv.protocol.inline import split_inline
 from raftkv.protocol.typed import ErrorText, Push, Value
 
@@ -59,7 +60,7 @@ class Shell:
         """MULTI and the commands of the open transaction."""
         self._is_watching = False
         self._settings: dict[bytes, list[bytes]] = {}
-        """The latest commands that configured the connection, to repeat after a redirect."""
+        """The latest commands that configured the connection, to repeat on the next one."""
 
     def connect(self) -> Connection:
         """Return the open connection, connecting first if necessary. Raises OSError or RaftKVError."""
@@ -125,19 +126,8 @@ class Shell:
                 return
             self._show(message, words)
 
-    def leave_stream(self) -> None:
-        """Replace a connection that is subscribed or monitoring, keeping its user, database and settings."""
-        try:
-            if (refusal := self._reconnect([])) is not None:
-                self._report_error(refusal)
-        except (OSError, RaftKVError) as error:
-            self._report_lost(error)
-
     def _reconnect(self, queued: list[list[bytes]]) -> ErrorText | None:
         """Close the connection, and repeat its settings and then ``queued`` on a new one. Return the first error."""
-        if (login := self._settings.pop(b"AUTH", None)) is not None:  # it must precede the handshake's SELECT
-            user, password = map(os.fsdecode, [b"", *login[1:]][-2:])
-            self.options.endpoint = replace(self.options.endpoint, user=user, password=password)
         self.close()
         for command in [*self._settings.values(), *queued]:
             if isinstance(reply := self._call(command), ErrorText):
@@ -150,6 +140,9 @@ class Shell:
 
         A refused transaction is queued again there. One with watched keys is not, because the watches would be lost.
         """
+        if self._connection is None and (refusal := self._reconnect([])) is not None:
+            self._settings = {}  # or no command could run again
+            return refusal
         reply, is_exec = self._call(words), words[0].upper() == b"EXEC"
         if self._is_watching or (self.in_transaction and not is_exec):
             return reply
@@ -218,7 +211,7 @@ class Shell:
             self.execute(words)
 
     def _track_state(self, words: list[bytes]) -> None:
-        """Track the state of the connection, which the prompt displays and a redirect restores."""
+        """Track the state of the connection, which the prompt displays and the next connection restores."""
         name = words[0].upper()
         if name == b"SELECT" and not self.in_transaction:
             self.database = words[1].decode(errors="replace")
@@ -228,13 +221,25 @@ class Shell:
             self.in_transaction = self._is_watching = False
             if name == b"RESET":
                 self.database, self._settings = "0", {}
+                self._remember_login([b""])
         elif self.in_transaction:
             self._queued.append(words)
         elif name in (b"WATCH", b"UNWATCH"):
             self._is_watching = name == b"WATCH"
-        elif name in (b"AUTH", b"HELLO", b"READ") and len(words) > 1:
-            self._settings.pop(name, None)
+        elif name == b"AUTH":
+            self._remember_login(words[1:])
+        elif name in (b"HELLO", b"READ") and len(words) > 1:
             self._settings[name] = words
+            options = words[2:] if name == b"HELLO" else []
+            while options:
+                if is_login := options[0].upper() == b"AUTH":
+                    self._remember_login(options[1:3])
+                    self._settings[name] = words[:2]  # repeating this login could undo a later one
+                options = options[3 if is_login else 2 :]
+
+    def _remember_login(self, arguments: list[bytes]) -> None:
+        user, password = map(os.fsdecode, [b"", *arguments][-2:])
+        self.options.endpoint = replace(self.options.endpoint, user=user, password=password)
 
     def _show(self, reply: Value, words: list[bytes]) -> None:
         options = self.options
@@ -269,6 +274,17 @@ def belongs_in_history(line: str) -> bool:
     return True
 
 
+def split_commands(text: str) -> list[list[bytes]]:
+    """Split typed or pasted text into one command per line. Quotes may span lines. Raises ProtocolError."""
+    commands, pending = [], b""
+    for line in text.encode("utf-8", "surrogateescape").splitlines(keepends=True):
+        pending += line
+        with suppress(ProtocolError):
+            commands.append(split_inline(pending))
+            pending = b""
+    return [words for words in [*commands, split_inline(pending)] if words]
+
+
 def run_prompt(shell: Shell) -> int:
     """Read lines from the terminal until ``exit`` or Ctrl-D."""
     from prompt_toolkit import PromptSession
@@ -300,8 +316,7 @@ def run_prompt(shell: Shell) -> int:
     )
     while True:
         try:
-            line = session.prompt(_prompt_text(shell))
-            words = split_inline(line.encode("utf-8", "surrogateescape"))
+            commands = split_commands(session.prompt(_prompt_text(shell)))
         except KeyboardInterrupt:
             continue
         except EOFError:
@@ -309,20 +324,21 @@ def run_prompt(shell: Shell) -> int:
         except ProtocolError as error:
             print(f"raftkv cli: {error.message}", file=sys.stderr)
             continue
-        if not words:
-            continue
-        match words[0].lower():
-            case b"exit" | b"quit":
-                return 0
-            case b"clear":
-                clear()
-            case b"help":
-                print(describe([word.decode("utf-8", "replace") for word in words[1:]]))
-            case _:
-                try:
-                    shell.execute(words)
-                except KeyboardInterrupt:
-                    shell.leave_stream()
+        for words in commands:
+            match words[0].lower():
+                case b"exit" | b"quit":
+                    return 0
+                case b"clear":
+                    clear()
+                case b"help":
+                    print(describe([word.decode("utf-8", "replace") for word in words[1:]]))
+                case _:
+                    try:
+                        if not shell.execute(words):
+                            break
+                    except KeyboardInterrupt:
+                        shell.close()  # the connection may be subscribed or monitoring
+                        break
 
 
 def _prompt_text(shell: Shell) -> str:

@@ -17,8 +17,8 @@ from raftkv.admin import probe
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli import bench
 from raftkv.cli.shell.pipe import pump
-from raftkv.cli.shell.repl import Options, Shell, belongs_in_history, history_file
-from raftkv.errors import ConfigError, RaftKVError
+from raftkv.cli.shell.repl import Options, Shell, belongs_in_history, history_file, split_commands
+from raftkv.errors import ConfigError, ProtocolError, RaftKVError
 
 
 class Handler(socketserver.BaseRequestHandler):
@@ -171,11 +171,36 @@ def test_a_stream_is_printed_until_it_is_interrupted(port: int, line: str, shown
     shell = Shell(Options(Endpoint("127.0.0.1", port)), out)
     with pytest.raises(KeyboardInterrupt):
         shell.execute_lines(["auth secret", line, "echo skipped"])
-    shell.leave_stream()
+    shell.close()
     shell.execute_lines(["echo next"])
     shell.close()
     assert out.getvalue() == b"OK\n" + shown + b"last\nnext\n"
     assert shell.options.endpoint.password == "secret"
+
+
+@pytest.mark.parametrize(
+    ("lines", "repeated"),
+    [
+        (["auth bob secret", "select 2", "read local"], ["AUTH bob secret", "SELECT 2", "read local"]),
+        (["hello 3 setname auth auth bob secret", "hello 2"], ["AUTH bob secret", "hello 2"]),
+        (["hello 3 auth bob secret", "auth eve secret"], ["AUTH eve secret", "hello 3"]),
+        (["auth bob secret", "read local", "reset"], ["HELLO"]),
+    ],
+)
+def test_a_new_connection_has_the_same_user_and_settings(port: int, monkeypatch, lines: list[str], repeated: list[str]):
+    shell, _ = shell_on(port, user="admin", password="secret")
+    shell.execute_lines([*lines, "drop"])
+    received = []
+    monkeypatch.setattr(Handler, "reply", lambda _, words: received.append(b" ".join(words).decode()) or b"+OK\r\n")
+    shell.execute([b"next"])
+    shell.close()
+    assert received == [*repeated, "next"]
+
+
+def test_pasted_lines_are_separate_commands():
+    assert split_commands('del a\r\n\nset b "1\n2"\n') == [[b"del", b"a"], [b"set", b"b", b"1\n2"]]
+    with pytest.raises(ProtocolError):
+        split_commands('del a\nset b "1')
 
 
 def test_confirmations_are_not_taken_for_later_replies(port: int):
