@@ -146,12 +146,12 @@ class TierService:
         if excess <= 0 or not budget.spillable_bytes:
             self._backlog, budget.is_disk_full = 0, False
         else:
-            added = excess - self._backlog if self._backlog is not None and budget.complete else 0
-            wanted = min(excess + budget.min_eviction_bytes, max(added, 0) + BATCH_BYTES, TURN_BYTES_MAX)
-            self._spill(wanted)
+            backlog = min(excess, self._backlog) if self._backlog is not None and budget.complete else excess
+            self._spill(min(excess + budget.min_eviction_bytes, excess - backlog + BATCH_BYTES, TURN_BYTES_MAX))
             budget.refresh(int(1000 * self._monotonic()))
             excess = budget.used - budget.tier_limit
-            self._backlog = max(excess, 0)
+            # What a stall has left is no backlog, or each stall would raise the level at which memory is held.
+            self._backlog = max(min(excess, backlog) if self._is_stalled else excess, 0)
             if self._is_stalled or (excess > 0 and not budget.is_disk_full):
                 self._continue_later()
         self._set_must_wait(must_wait=self._is_stalled and excess > budget.slack)

@@ -125,6 +125,18 @@ async def test_a_write_stall_pauses_apply_and_refuses_nothing():
 
 
 @on_a_loop
+async def test_what_a_stall_has_left_is_spilled_before_apply_resumes():
+    node = TieredNode()
+    assert node.fill()
+    node.storage.engine.error = BlockingIOError()
+    assert node.fill("more", 2000)
+    node.storage.engine.error = None
+    node.tier.step()
+    assert not node.tier.must_wait
+    assert node.budget.used <= MIB
+
+
+@on_a_loop
 async def test_a_full_disk_refuses_writes_but_lets_reads_and_deletions_through():
     node = TieredNode()
     assert node.fill()
