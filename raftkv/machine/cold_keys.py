@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 UNLIMITED: Final = sys.maxsize
 ENTRY_BYTES_MAX: Final = 16 * 1024 * 1024
 """The most that is fetched ahead for one entry. Its further values are loaded and spilled again as its commands run."""
+EXPANSION_MAX: Final = 16
+"""How many times its packed size a value of small elements takes once it is loaded."""
 _SELECT: Final = b"SELECT"
 _ANY_ARGUMENT: Final = (1, -1, 1, False)
 _EVERY_CALL: Final = (0, 0, 0, False)
@@ -134,26 +136,28 @@ class ColdKeys:
             found.clear()
         return added, others
 
-    def add_entry(self, entry: bytes) -> None:
-        """Add the keys of a log entry, up to about ENTRY_BYTES_MAX. Raise InvariantError if it is damaged."""
-        self._add_groups(groups(memoryview(entry)))
+    def add_entry(self, entry: bytes, memory_bytes: int = UNLIMITED) -> None:
+        """Add the keys of a log entry, up to about ENTRY_BYTES_MAX, or fewer if their values might take more than
+        ``memory_bytes`` once loaded. Raise InvariantError if the entry is damaged.
+        """
+        self._add_groups(groups(memoryview(entry)), min(ENTRY_BYTES_MAX, memory_bytes // EXPANSION_MAX))
 
-    def _add_groups(self, found: Iterable[Group]) -> None:
+    def _add_groups(self, found: Iterable[Group], room: int) -> None:
         for group in found:
-            if self.size >= ENTRY_BYTES_MAX:
+            if self.size >= room:
                 return
             if group.kind in {PLAIN, TXN, WAITING}:
-                self.add_commands(group.database, group.data, ENTRY_BYTES_MAX)
+                self.add_commands(group.database, group.data, room)
             elif group.kind == FORWARDED:
-                self._add_groups(groups_in(group))
+                self._add_groups(groups_in(group), room)
             elif group.kind == ORDER:
                 for name, *args in commands_in(group):
-                    self._add_order(group.database, name, args)
+                    self._add_order(group.database, name, args, room)
 
-    def _add_order(self, database: int, name: bytes, args: Argv) -> None:
+    def _add_order(self, database: int, name: bytes, args: Argv, room: int) -> None:
         component: object = self._machine.components.get(name)
         if name == RECEIPTS and args:
-            self.add_commands(database, args[-1], ENTRY_BYTES_MAX)
+            self.add_commands(database, args[-1], room)
         elif isinstance(component, ReadsKeys):
             for number, key in component.needed_keys(args):
                 self._add_key(number, key)

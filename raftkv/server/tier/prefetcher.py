@@ -87,7 +87,7 @@ class Prefetcher:
             return False
         payload, index, _ = entries[at]
         try:
-            if store.count and payload[0] == REGULAR and not self._install_or_fetch(entries, at):
+            if store.count and payload[0] == REGULAR and not self._install_or_fetch(store, entries, at):
                 return False
         except Exception as error:  # noqa: BLE001 -- apply decides whether the entry is at fault
             containment.handle("read", error)
@@ -95,11 +95,11 @@ class Prefetcher:
             self._records = {}
         return True
 
-    def _install_or_fetch(self, entries: Sequence[Entry], at: int) -> bool:
+    def _install_or_fetch(self, store: ColdStore, entries: Sequence[Entry], at: int) -> bool:
         """Install the values for ``entries[at]`` and return True, or start to fetch them and return False."""
         payload, index, _ = entries[at]
         keys = ColdKeys(self._machine)
-        keys.add_entry(payload)
+        keys.add_entry(payload, store.request_bytes_max)
         if not keys.size:
             return True
         if index != self._waiting_index:
@@ -112,7 +112,7 @@ class Prefetcher:
             if keys.size >= TURN_BYTES:
                 break
             if payload[0] == REGULAR:
-                keys.add_entry(payload)
+                keys.add_entry(payload, store.request_bytes_max)
             index = later
         stubs = keys.stubs()
         self._records = records = {stub: records[stub] for stub in stubs if stub in records}

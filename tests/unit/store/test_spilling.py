@@ -230,6 +230,9 @@ def test_one_entry_does_not_hold_all_the_cold_values_that_it_changes(kind, colle
     ahead = ColdKeys(machine)
     ahead.add_entry(entry)
     assert ahead.size < ENTRY_BYTES_MAX + 200_000
+    on_a_small_node = ColdKeys(machine)
+    on_a_small_node.add_entry(entry, ENTRY_BYTES_MAX)
+    assert on_a_small_node.size < ENTRY_BYTES_MAX / 10
 
     resident, read = [], store.engine.read
     monkeypatch.setattr(
