@@ -127,12 +127,11 @@ class History(Extension):
     def end_entry(self, index: int, /) -> None:
         limits, now_ms = self.keyspace.job_limits, self.keyspace.now_ms
         room = sys.maxsize if limits is None else max(limits.pending_bytes_max, RECORDING_BYTES_MIN)
-        recorder = Recorder(index, now_ms, RECORDING_WORK, room)
+        # A full node still accepts writes such as EXPIRE. They get gaps, and the scan records their keys later.
+        recorder = Recorder(index, now_ms, 0 if self._is_paused else RECORDING_WORK, room)
         for number, rule in self._all:
             if rule.changed:
-                # Writes must not complete a paused baseline. Its scan records their keys once it resumes.
-                chosen = Recorder(index, now_ms, 0) if rule.state == "paused" else recorder
-                rule.record_changes(self.keyspace.databases[number], chosen)
+                rule.record_changes(self.keyspace.databases[number], recorder)
 
     @property
     def _is_paused(self) -> bool:
