@@ -14,6 +14,7 @@ from typing import Final
 from raftkv.branches.changes import DELETED, WORK_MAX, Comparison
 from raftkv.branches.table import Branch
 from raftkv.commands.args import printable_arg
+from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Context
 from raftkv.commands.write_sets import KeyWrite, write_all, write_steps
 from raftkv.errors import CommandError
@@ -60,7 +61,7 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
     if len(plan.keys) < base.count and not partial:
         raise CommandError(
             f"{header} has too many changes for one atomic merge: it wrote {base.count} keys, and the limit is "
-            f"{WORK_MAX} small keys or {BYTES_MAX >> 20} MiB. Repeat BRANCH.MERGE with PARTIAL until nothing remains"
+            f"{WORK_MAX} small keys or {_bytes_max(ctx) >> 20} MiB. Repeat BRANCH.MERGE with PARTIAL until nothing remains"
         )
     if plan.conflicts and strategy is None:
         raise _conflict_error(branch, plan.conflicts)
@@ -70,6 +71,11 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
     if plan.keys:
         base.refreeze()
     return plan
+
+
+def _bytes_max(ctx: Context) -> int:
+    """With tiering, the copies in a plan are memory that the data did not need before, and may exceed a small node's."""
+    return min(BYTES_MAX, held_bytes_max(ctx) // 2 or BYTES_MAX)
 
 
 def _plan(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: bool) -> Plan:
@@ -84,7 +90,7 @@ def _plan(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
         change = sides.change(key, kept)
         if change is not None and (strategy is Strategy.THEIRS or not change.is_conflict):
             size += total_bytes(key, sides.branch.raw(key)) + total_bytes(key, sides.parent.raw(key))
-            if size > BYTES_MAX and plan.keys:
+            if size > _bytes_max(ctx) and plan.keys:
                 break
             write = KeyWrite(key) if change.kind == DELETED else _copy_of(sides.branch, key)
             steps += write_steps(ctx, branch.header.parent, write) if is_paced else 0

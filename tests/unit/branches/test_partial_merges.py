@@ -6,7 +6,10 @@ import pytest
 
 from raftkv.branches import merge
 from raftkv.hooks import limits
+from raftkv.machine.memory import jobs_group
+from raftkv.store.jobs import JobLimits
 from raftkv.versions import V9
+from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node
 
 KEYS = 200
@@ -35,3 +38,11 @@ def test_each_call_makes_progress_within_the_budget(monkeypatch, feature):
 
 def test_an_older_entry_merges_as_many_keys_as_it_did(monkeypatch):
     assert branched(monkeypatch, INDEX).write("BRANCH.MERGE b PARTIAL", version=V9)[b"added"] == KEYS
+
+
+def test_with_tiering_a_merge_holds_no_more_than_a_command_may():
+    node = Node("BRANCH.CREATE b DB 15")
+    node.apply(*[["SET", f"k{number}", bytes(100_000)] for number in range(30)], database=15)
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 4 << 20)))
+    assert "or 2 MiB. Repeat" in error_of(node.write("BRANCH.MERGE b"))
+    assert [node.write("BRANCH.MERGE b PARTIAL")[b"remaining"] for _ in range(2)] == [10, 0]
