@@ -114,11 +114,19 @@ class WritableDatabase(ReadableDatabase):
         self.size -= 1
         if self.ledger is not None:
             self.ledger.forget(key)
-        at_ms = self._drop_deadline(key)
-        self.touch(key)
-        if type(value) is ExpiringHash and value.deadlines and not value.has_live_fields(self._keyspace.now_ms):
-            return False
-        return at_ms is None or at_ms > self._keyspace.now_ms
+        at_ms, keyspace = self._drop_deadline(key), self._keyspace
+        existed = (at_ms is None or at_ms > keyspace.now_ms) and (
+            type(value) is not ExpiringHash or not value.deadlines or value.has_live_fields(keyspace.now_ms)
+        )
+        if existed or keyspace.removes_keys:
+            self.touch(key)
+            return existed
+        keyspace.removes_keys = True  # only a backlog has kept expiry from removing the key first
+        try:
+            self.touch(key)
+        finally:
+            keyspace.removes_keys = False
+        return False
 
     def store(self, key: bytes, container: Any) -> None:
         """Store a container without expiry, or delete the key when the container is empty."""

@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.branches.table import Branches
+from raftkv.machine import expiry
 from raftkv.versions import V9
 from tests.unit.branches.test_commands import CREATE, MERGE, branched, changes, counts
 from tests.unit.history.command_node import Node, error_of
@@ -60,3 +61,12 @@ def test_a_change_that_has_expired_does_not_delete_the_next_key_of_that_name():
     node.write("SET hits 7", after_ms=1000)
     assert Branches.find(node.machine.keyspace).memory_bytes == 0
     assert node.apply(f"{MERGE} THEIRS", "GET hits") == [counts(), b"7"]
+
+
+@pytest.mark.parametrize("before", ["SET k 1 PX 500", FIELDS[1]])
+def test_deleting_a_key_that_awaits_expiry_is_no_write(monkeypatch, before):
+    node = branched([before], ["INCR k" if before.startswith("SET") else "HINCRBY k f 1"])
+    monkeypatch.setattr(expiry.Expiry, "before", lambda *_: 0)
+    assert node.write("DEL k", database=15, after_ms=1000) == 0
+    node.write("SET k 7")
+    assert node.apply(MERGE, "GET k") == [counts(), b"7"]
