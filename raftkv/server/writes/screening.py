@@ -7,6 +7,7 @@ the others run. Other requests are not affected.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command
@@ -24,6 +25,14 @@ from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import PendingRequest
 from raftkv.store.database.loads import too_much_cold_data
 from raftkv.versions import LATEST
+
+_RETURNING_NAMES: Final = """
+    GETDEL GETEX GETSET SET HGETDEL HGETEX SPOP JSON.ARRPOP SORT GEORADIUS GEORADIUSBYMEMBER PFDEBUG
+    LPOP RPOP LMPOP LMOVE RPOPLPUSH BLPOP BRPOP BLMPOP BLMOVE BRPOPLPUSH
+    ZPOPMIN ZPOPMAX ZMPOP BZPOPMIN BZPOPMAX BZMPOP XREADGROUP XCLAIM XAUTOCLAIM
+"""
+RETURNING_WRITES: Final = frozenset(_RETURNING_NAMES.split())
+"""The writes that can reply with stored data, except scripts. A test calls every write to check this."""
 
 
 def screen(
@@ -83,8 +92,8 @@ def _screen_cold_one(request: PendingRequest, machine: StateMachine) -> PendingR
         if (limit := _exceeded_limit(machine, request.database, encode_commands([argv])))
         and not _is_script(argv)  # a script loads its keys one after another
     }
-    if group is not None and not refused:  # the replies of a transaction's reads keep their values in memory
-        reads = [argv for argv in _commands_of(group) if (found := TABLE.get(argv[0].upper())) and not found.write]
+    if group is not None and not refused:  # the replies of a transaction keep their values in memory
+        reads = [argv for argv in _commands_of(group) if _may_reply_with_values(argv)]
         if limit := _exceeded_limit(machine, request.database, encode_commands(reads)):
             refused[0] = too_much_cold_data(limit)
     if group is None or not refused:
@@ -101,6 +110,11 @@ def _commands_of(group: Group) -> list[Argv]:
     if group.kind != ORDER:
         return commands
     return [argv for record in commands if record[0] == RECEIPTS for argv in parse_commands(record[-1])]
+
+
+def _may_reply_with_values(argv: Argv) -> bool:
+    command = TABLE.get(argv[0].upper())
+    return command is not None and (not command.write or command.name in RETURNING_WRITES)
 
 
 def _is_script(argv: Argv) -> bool:

@@ -1,0 +1,35 @@
+"""The screening of transactions knows every write whose reply can keep a cold value in memory."""
+
+import re
+from itertools import chain
+from random import Random
+
+from chaos.fuzz import fixtures
+from chaos.fuzz.calls import Generator, data_commands
+from raftkv.server.writes.screening import RETURNING_WRITES
+from tests.unit.history.command_node import Node
+
+NUMBERS = re.compile(rb"[-+.,e\d\[\]]*|-?inf|true|false|.*null.*")
+"""Numbers, stream IDs and the results of JSON's arithmetic."""
+
+
+def has_text(reply):
+    if isinstance(reply, dict):
+        return has_text([*reply.values()])
+    if isinstance(reply, list | tuple | set):
+        return any(map(has_text, reply))
+    return isinstance(reply, bytes) and not NUMBERS.fullmatch(reply)
+
+
+def test_every_write_that_replies_with_stored_data_is_listed():
+    generator, found = Generator(Random(1), extended=False), set()
+    writes = [command for command in data_commands() if command.write and command.group != "scripting"]
+    for command in writes:
+        if command.keys[0] or command.key_finder:
+            node = Node()
+            for _ in range(30):
+                node.apply(*chain(*fixtures.SMALL))
+                if has_text(node.apply(*[generator.well_formed(command) for _ in range(10)])):
+                    found.add(command.name)
+                    break
+    assert found == RETURNING_WRITES
