@@ -57,17 +57,27 @@ def _loop(call: str, name: str = "EVAL") -> Request:
     return [[name, f"for i = 0, {_KEYS - 1} do redis.call({call}) end", "0"]]
 
 
+def _index(name: str, prefix: str) -> str:
+    return (
+        f"FT.CREATE {name} PREFIX 1 {prefix} SCHEMA v VECTOR FLAT 6 TYPE FLOAT32 DIM {_DIMENSIONS} DISTANCE_METRIC L2"
+    )
+
+
+def _small_elements() -> Request:
+    """Create sets that take ten times their packed size in memory, and change them all in one pipeline."""
+    members = _each("member-{}", 2000)
+    return [*(["SADD", key, *members] for key in _each("c:{}", 600)), *_lines(*_each("SADD c:{} new", 600))]
+
+
 REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "schema": lambda: _lines("SCHEMA.SET schema h:* {}"),
     "check hook": lambda: _lines("HOOK.ADD check h:* CHECK accept"),
     "after hook": lambda: _lines("HOOK.ADD after h:* AFTER visit"),
-    "index": lambda: _lines(
-        f"FT.CREATE i PREFIX 1 h: SCHEMA v VECTOR FLAT 6 TYPE FLOAT32 DIM {_DIMENSIONS} DISTANCE_METRIC L2",
-        "FT.SEARCH i * LIMIT 0 0",
-    ),
+    "index": lambda: _lines(_index("i", "h:"), "FT.SEARCH i * LIMIT 0 0"),
+    "renames into an index": lambda: _lines(_index("j", "r:"), *_each("RENAME h:{0} r:{0}")),
     "logged search": lambda: _lines("MULTI", "DEL absent", "FT.SEARCH i * LIMIT 0 0", "EXEC"),
     "history": lambda: _lines(f"HISTORY.KEEP h: BYTES {20 * MAXMEMORY}"),
-    "drop jobs": lambda: _lines("FT.DROPINDEX i", "HISTORY.DROP h:"),
+    "drop jobs": lambda: _lines("FT.DROPINDEX i", "FT.DROPINDEX j", "HISTORY.DROP h:"),
     "merge": lambda: _lines(
         *("BRANCH.CREATE b DB 15", "SELECT 15", *_each("HINCRBY h:{} n 1"), "SELECT 0"),
         *("BRANCH.MERGE b PARTIAL", "BRANCH.DROP b"),
@@ -75,6 +85,11 @@ REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "script reads": lambda: _loop("'HLEN', 'h:' .. i", "EVAL_RO"),
     "script writes": lambda: _loop("'HINCRBY', 'h:' .. i, 'n', 1"),
     "script appends": lambda: _loop("'APPEND', 's:' .. i, 'x'"),
+    "script copies": lambda: _loop("'COPY', 'h:' .. i, 'r:' .. i"),
+    "small elements": _small_elements,
+    "field TTLs": lambda: _lines(*_each("HEXPIRE h:{} 9999 FIELDS 1 v")),
+    "expires": lambda: _lines(*_each("EXPIRE h:{} 9999")),
+    "transaction takes": lambda: _lines("MULTI", *_each("GETDEL s:{}"), "EXEC"),
     "transaction reads": lambda: _lines("MULTI", *_each("HLEN h:{}"), "EXEC"),
     "transaction writes": lambda: _lines("MULTI", *_each("HINCRBY h:{} n 1"), "EXEC"),
     "transaction expires": lambda: _lines("MULTI", *_each("EXPIRE h:{} 9999"), "EXEC"),

@@ -1,21 +1,25 @@
 """Limits the values that one command holds at once, where its keys are known only during apply.
 
 With tiering, they may exceed the machine's memory. Replicas have different cold values, so this counts hot ones too, by
-their lengths, against a limit that the leader has logged.
+their lengths, against a limit that the leader has logged. The same goes for values that can never return to disk.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
-from raftkv.commands.registry import Context
+from raftkv.commands.registry import Command, Context
+from raftkv.errors import CommandError
+from raftkv.store.cold import SPILL_BYTES_MIN, can_spill
 from raftkv.store.database.loads import too_much_cold_data
-from raftkv.store.sizes import charged_length, is_container
+from raftkv.store.sizes import charged_length, element_bytes, is_container
 from raftkv.store.value_types.registry import known_type_of
 
 _ELEMENT_BYTES: Final = 96
 """What an element of a collection counts. It affects how the log replays."""
+_PINNED_BYTES_MIN: Final = 1024 * 1024
+"""What one entry may pin however little memory is free, so that a short script is not stopped halfway. Likewise."""
 
 
 def held_bytes_max(ctx: Context) -> int:
@@ -33,3 +37,32 @@ def check_held_values(ctx: Context, keys: Iterable[bytes]) -> None:
     ]
     if len(sizes) > 1 and sum(sizes) > held_bytes_max(ctx):
         raise too_much_cold_data(held_bytes_max(ctx))
+
+
+def charge_pinning(ctx: Context, key: bytes, value: Any) -> None:
+    """Count a container that is about to stay in memory for good. Raise CommandError if memory is full, or if this entry
+    has already pinned the free memory that the leader has logged.
+    """
+    limits = ctx.keyspace.job_limits
+    if limits is None or not limits.command_bytes_max or not can_spill(key, value):
+        return
+    size = element_bytes(value)
+    if size < SPILL_BYTES_MIN:
+        return
+    if ctx.out_of_memory or ctx.pinned_bytes > max(limits.pending_bytes_max, _PINNED_BYTES_MIN):
+        raise CommandError(
+            "a hash with field TTLs cannot move to the disk tier, and maxmemory has no room for another. Raise maxmemory, "
+            "or set a TTL on the whole key",
+            code="OOM",
+        )
+    ctx.pinned_bytes += size
+
+
+def check_index_room(ctx: Context, command: Command) -> None:
+    """Raise CommandError if a script's command may add to search indexes that this entry has already grown too much."""
+    limit = held_bytes_max(ctx) // 2
+    if limit and ctx.indexed_bytes > limit and "denyoom" in command.flags:
+        raise CommandError(
+            f"scripts have added more than {limit} bytes to search indexes at once. Write fewer documents in one call",
+            code="OOM",
+        )

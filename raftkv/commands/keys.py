@@ -17,7 +17,7 @@ from raftkv.documents.indexes import definitions_of
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.extensions import check_may_flush, check_may_swap, extensions_of
-from raftkv.store.index_builds import drop_search_indexes
+from raftkv.store.index_builds import drop_search_indexes, indexing_within_memory
 from raftkv.store.keyspace import Database
 from raftkv.store.timeseries.compaction import Compactor
 from raftkv.store.timeseries.series import TimeSeries
@@ -190,10 +190,11 @@ def _transfer(ctx: Context, key: bytes, target: Database, new_key: bytes) -> Non
     if type(value) is TimeSeries:
         Compactor(ctx.keyspace, source).rename(key, value, new_key if target is source else None)
     source.delete(key)
-    target.set(new_key, value)
+    with indexing_within_memory(ctx.keyspace, target):
+        target.set(new_key, value)
+        if at_ms is not None:
+            target.set_expiry(new_key, at_ms)
     ctx.keyspace.loads.moved(source, key, target, new_key)
-    if at_ms is not None:
-        target.set_expiry(new_key, at_ms)
 
 
 def _require_source(ctx: Context, key: bytes) -> None:

@@ -126,6 +126,10 @@ class Context:
     """The number of elements that a command examined without returning them. Scripts are charged for this work."""
     added_bytes: int = 0
     """The running total of the bytes that commands with ``Growth.REPORTED`` have added in this context."""
+    pinned_bytes: int = 0
+    """The size of the values that this log entry has made unfit for the disk tier (:mod:`raftkv.commands.held_values`)."""
+    indexed_bytes: int = 0
+    """What the scripts of this log entry have added to search indexes, which cannot move to disk either."""
     follow_ups: FollowUps | None = None
     gate_steps: int = 0
     """The running total of the steps that the write gate has spent in this context. Scripts are charged for them."""

@@ -223,6 +223,8 @@ class GrowthLimit:
                 self._charge(context, (context.db, argv[1]), size)
             else:
                 self.grown += size
+                for key_ref in _written_keys(context, argv) if context.keyspace.loads.total_bytes else ():
+                    self._let_spill(context, key_ref, size)
 
     def _run_amplifying(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
         before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
@@ -248,6 +250,12 @@ class GrowthLimit:
         charges = self._charges_of(context)
         charges[key_ref] = charges.get(key_ref, 0) + size
         self.grown += size
+        self._let_spill(context, key_ref, size)
+
+    def _let_spill(self, context: Context, key_ref: _KeyRef, size: int) -> None:
+        """The tier makes no room during a script, which may copy every cold value."""
+        if self._in_script and not context.keyspace.local:
+            context.keyspace.loads.added(*key_ref, size)
 
 
 class _CountingGate:

@@ -7,8 +7,9 @@ from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.events import HASH, del_if_missing
-from raftkv.commands.hashes.access import deadlines_of, expire, fields_of, hash_at, persist, put
+from raftkv.commands.hashes.access import Hash, deadlines_of, expire, fields_of, hash_at, persist, put
 from raftkv.commands.hashes.options import TIME_OPTIONS, Options, parse_expire, parse_fields, parse_get_or_set
+from raftkv.commands.held_values import charge_pinning
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Event, ExecutedCommand, Write
 from raftkv.errors import CommandError
@@ -34,6 +35,12 @@ def _write_cost(run: ExecutedCommand) -> int:
 def _check_supported(ctx: Context, options: Options) -> None:
     if options.at_ms is not None and ctx.db.eventual:
         raise EXPIRING_HASH.eventual_error(ctx.db_index)
+
+
+def _check_room(ctx: Context, key: bytes, value: Hash | None, options: Options) -> None:
+    """Call this before a command changes anything, if it gives fields the deadline in ``options``."""
+    if options.at_ms is not None and options.at_ms > ctx.keyspace.now_ms:
+        charge_pinning(ctx, key, value)
 
 
 def _ttl_events(write: Write, options: Options) -> Iterator[Event]:
@@ -89,6 +96,8 @@ def _declare_expire(name: str, time_option: bytes, placeholder: str, summary: st
                 replies.append(_DELETED if deletes else _CHANGED)
             else:
                 replies.append(_SKIPPED)
+        if changed:
+            _check_room(ctx, argv[1], value, options)
         expire(ctx, argv[1], value, changed, at_ms)
         return replies
 
@@ -197,6 +206,8 @@ def hgetex(ctx: Context, argv: Argv) -> Reply:
     live = fields_of(ctx, value)
     found = {field: live[field] for field in options.fields if field in live}
     take = found.copy().pop if options.at_ms is not None and options.at_ms <= ctx.keyspace.now_ms else found.get
+    if found:
+        _check_room(ctx, argv[1], value, options)
     if options.at_ms is not None:
         expire(ctx, argv[1], value, found, options.at_ms)
     elif options.ttl_option:
@@ -241,6 +252,7 @@ def hsetex(ctx: Context, argv: Argv) -> Reply:
     live = fields_of(ctx, value)
     if options.condition and any((field in live) is (options.condition == b"FNX") for field in changes):
         return 0
+    _check_room(ctx, key, value, options)
     names = list(changes)  # a new hash takes over ``changes``
     put(ctx, key, value, changes, keep_ttl=bool(options.ttl_option))
     if options.at_ms is not None:

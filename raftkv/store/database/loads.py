@@ -27,6 +27,8 @@ LOADS_PER_KEY_MAX: Final = 8
 """A value that one request has loaded this often stays in memory, so that a loop cannot read the disk without end.
 Such values may take up to the store's ``request_bytes_max``.
 """
+ADDED_BYTES_MIN: Final = 1024
+"""A write that adds less leaves its value in memory until the request ends."""
 _UNUSED_REFERENCES: Final = 2
 """Those of the database, and of the argument of ``getrefcount``."""
 _FLAT: Final = frozenset({bytes, dict, deque})
@@ -102,6 +104,11 @@ class ColdLoads:
         if self._store is not None:
             self._spill_unused(self._store, of_any_type=True)
             self._store = None
+
+    def added(self, database: Holder, key: bytes, size: int) -> None:
+        """Let a value that a script has written leave with the loaded ones, since it may be a copy of them."""
+        if self.total_bytes and size >= ADDED_BYTES_MIN and self._counts.get(key, 0) < LOADS_PER_KEY_MAX:
+            self._sizes.setdefault((database, key), size)
 
     def moved(self, source: Holder, key: bytes, target: Holder, new_key: bytes) -> None:
         """Follow a value to its new key."""

@@ -60,6 +60,16 @@ def test_requests_and_background_jobs_stay_within_the_memory(node):
     )
 
 
+def test_writes_that_keep_or_expand_cold_values_stay_within_the_memory(node):
+    resources.run(node, ["transaction takes", "small elements", "script copies", "renames into an index"])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", resources.REQUESTS)
+def test_each_request_stays_within_the_memory(node, name):
+    resources.run(node, [name])
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_oracles_detect_an_injected_bug(node, bug):

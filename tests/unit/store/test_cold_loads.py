@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.fuzz.indexes import advance_builds
 from chaos.tier import MemoryEngine
+from raftkv.commands import held_values
 from raftkv.errors import CommandError
 from raftkv.machine.batch import TXN
-from raftkv.machine.memory import jobs_group
+from raftkv.machine.memory import ceiling_group, full_group, jobs_group
 from raftkv.store.cold import ColdStore, is_cold
 from raftkv.store.database.loads import LOADS_PER_KEY_MAX
+from raftkv.store.index_builds import all_indexes
 from raftkv.store.jobs import JobLimits
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node
@@ -126,3 +129,74 @@ def test_a_loop_keeps_no_more_than_a_command_may_hold():
     assert node.write(["EVAL", loop, 0]) == 1
     assert hot_keys(node) < 20
     assert error_of(node.read(["EVAL_RO", loop, 0])).startswith("OOM")
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "'COPY', 'k' .. i, 'new' .. i",
+        "'SET', 'new' .. i, redis.call('HGET', 'k' .. i, 'f')",
+        "'MSET', 'new' .. i, redis.call('HGET', 'k' .. i, 'f'), 'last', i",
+    ],
+)
+def test_a_script_spills_its_copies_of_cold_values(call):
+    (node, _), resident = spilled(*HASHES), Node(*HASHES)
+    for replica in (node, resident):
+        replica.apply_group(ceiling_group(0, 1 << 30))
+        assert replica.write(["EVAL", for_each_key(call), 0]) is None
+    assert hot_keys(node) < 20
+    assert node.machine.digest() == resident.machine.digest()
+
+
+@pytest.mark.parametrize(
+    "command", ["HEXPIRE {} 9 FIELDS 1 f", "HGETEX {} EX 9 FIELDS 1 f", "HSETEX {} EX 9 FIELDS 1 g 1"]
+)
+def test_an_entry_pins_no_more_hashes_than_fit(monkeypatch, command):
+    monkeypatch.setattr(held_values, "_PINNED_BYTES_MIN", 0)
+    nodes = spilled(*HASHES)[0], Node(*HASHES)
+    for node in nodes:
+        node.apply_group(jobs_group(JobLimits(False, (), 10_000, 1 << 30)))
+        replies = node.apply(*[command.format(key.decode()) for key in KEYS])
+        assert [isinstance(reply, CommandError) for reply in replies] == [False] * 9 + [True] * 51
+        assert error_of(replies[-1]).startswith("OOM a hash with field TTLs")
+        assert node.apply("HLEN k59", "HTTL k59 FIELDS 1 f") == [1, [-1]]
+    assert nodes[0].machine.digest() == nodes[1].machine.digest()
+
+
+@pytest.mark.parametrize(("held_bytes", "is_refused"), [(1 << 30, True), (0, False)], ids=["tier", "noeviction"])
+def test_a_full_node_refuses_only_the_first_field_ttl_of_a_hash_that_could_be_spilled(held_bytes, is_refused):
+    node = Node(*HASHES, "HSET small f 1", "HEXPIRE k0 9 FIELDS 1 f")
+    node.apply_group(jobs_group(JobLimits(True, (), 0, held_bytes)))
+    node.apply_group(full_group(full=True))
+    allowed = (
+        "HEXPIRE k0 8 FIELDS 1 f",
+        "HEXPIRE small 9 FIELDS 1 f",
+        "HEXPIRE k1 0 FIELDS 1 f",
+        "HEXPIRE k2 9 FIELDS 1 g",
+    )
+    assert node.apply(*allowed) == [[1], [1], [2], [-2]]
+    assert isinstance(node.write("HEXPIRE k3 9 FIELDS 1 f"), CommandError) == is_refused
+
+
+@pytest.mark.parametrize("is_cold_data", [True, False], ids=["cold", "full"])
+def test_documents_that_are_renamed_into_an_index_are_left_to_its_build(is_cold_data):
+    setup = [*HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG"]
+    node = spilled(*setup)[0] if is_cold_data else Node(*setup)
+    advance_builds(node.machine, 1000)
+    ((_, index),) = all_indexes(node.machine.keyspace)
+    node.apply_group(jobs_group(JobLimits(not is_cold_data, ((0, index.fingerprint),), 0, 1 << 30)))
+    node.apply(*[["RENAME", key, b"new" + key] for key in KEYS], kind=TXN)
+    assert not index.keys
+    assert not isinstance(node.write("FT.SEARCH i * LIMIT 0 0"), CommandError)
+    assert len(index.keys) == len(KEYS)
+
+
+def test_a_script_cannot_copy_all_cold_values_into_an_index():
+    setup = [*HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG"]
+    nodes = spilled(*setup)[0], Node(*setup)
+    for node in nodes:
+        node.apply_group(jobs_group(JobLimits(False, (), 0, 20_000)))
+        reply = node.write(["EVAL", for_each_key("'COPY', 'k' .. i, 'new' .. i"), 0])
+        assert "more than 10000 bytes to search indexes" in error_of(reply)
+        assert node.write(["EVAL", "return redis.call('COPY', 'k59', 'new59')", 0]) == 1
+    assert nodes[0].machine.digest() == nodes[1].machine.digest()
