@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raftkv.commands.registry import Command, Context
+from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
 from raftkv.store.cold import SPILL_BYTES_MIN, can_spill
 from raftkv.store.database.loads import too_much_cold_data
@@ -56,13 +56,3 @@ def charge_pinning(ctx: Context, key: bytes, value: Any) -> None:
             code="OOM",
         )
     ctx.pinned_bytes += size
-
-
-def check_index_room(ctx: Context, command: Command) -> None:
-    """Raise CommandError if a script's command may add to search indexes that this entry has already grown too much."""
-    limit = held_bytes_max(ctx) // 2
-    if limit and ctx.indexed_bytes > limit and "denyoom" in command.flags:
-        raise CommandError(
-            f"scripts have added more than {limit} bytes to search indexes at once. Write fewer documents in one call",
-            code="OOM",
-        )

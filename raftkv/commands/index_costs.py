@@ -15,8 +15,6 @@ _DOCUMENT_STEPS: Final = 3000
 _FIELD_STEPS: Final = 500
 _READ_BYTES_PER_STEP: Final = 2
 _CHANGED_BYTE_STEPS: Final = 30
-_MEMORY_PER_BYTE: Final = 8
-"""The memory of an index for each byte of a field's ``size_of``: exact for vectors, and typical for text."""
 
 
 def has_search_indexes(db: Database) -> bool:
@@ -29,8 +27,6 @@ class IndexCost:
 
     def __init__(self, db: Database, keys: Iterable[bytes]) -> None:
         assert db.collections is not None
-        self.added_bytes = 0
-        """About how much memory the write has added to the indexes, once :meth:`steps` has been called."""
         self._before = [
             (index, key, index.read(db.raw(key)))
             for key in dict.fromkeys(keys)
@@ -43,7 +39,6 @@ class IndexCost:
         steps = 0
         for index, key, before in self._before:
             after = index.read(value_at(key))
-            self.added_bytes += _MEMORY_PER_BYTE * (after.size - before.size)
             steps += _DOCUMENT_STEPS + (before.size + after.size) // _READ_BYTES_PER_STEP
             pairs = zip_longest(before.values, after.values, fillvalue=())
             for field, (old, new) in zip(index.fields.values(), pairs, strict=False):

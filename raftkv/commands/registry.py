@@ -129,7 +129,7 @@ class Context:
     pinned_bytes: int = 0
     """The size of the values that this log entry has made unfit for the disk tier (:mod:`raftkv.commands.held_values`)."""
     indexed_bytes: int = 0
-    """What the scripts of this log entry have added to search indexes, which cannot move to disk either."""
+    """What the scripts of this log entry have added to indexes, which cannot move to disk either."""
     follow_ups: FollowUps | None = None
     gate_steps: int = 0
     """The running total of the steps that the write gate has spent in this context. Scripts are charged for them."""

@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
+from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
@@ -188,13 +189,19 @@ class GrowthLimit:
         replies: list[Reply] = []
         for argv in commands:
             growth = self._tracked.get(argv[0].upper())
-            if growth is Growth.AMPLIFYING:
+            index_limit = _index_limit(context, argv) if self._in_script else 0
+            if 0 < index_limit < context.indexed_bytes and takes_space(lookup(argv)):
+                replies.append(_too_much_indexed(index_limit))
+            elif growth is Growth.AMPLIFYING:
                 replies += self._run_amplifying(run, context, argv)
             elif growth is Growth.SCRIPT:
                 replies += self.measure_script(run, context, partial(run, context, (argv,)))
             else:
                 added_before = context.added_bytes
-                replies += run(context, (argv,))
+                if index_limit and growth is not Growth.RENAME:  # which may leave its work to the builds
+                    replies += self._run_indexing(run, context, argv, lookup(argv).keys_of(argv))[0]
+                else:
+                    replies += run(context, (argv,))
                 if isinstance(replies[-1], CommandError):
                     continue
                 if growth is Growth.REPORTED:
@@ -228,23 +235,30 @@ class GrowthLimit:
 
     def _run_amplifying(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
         before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
-        database = context.db
-        keys = [key for owner, key in before if owner is database]
-        indexes = _index_bytes(context, database, keys)
-        if context.keyspace.write_gate is not None and context.version >= V10 and keys and database.collections:
-            # A hook may finish a build, or write a document that only some replicas have indexed so far.
-            with database.collections.metering(keys) as meter:
-                replies = run(context, (argv,))
-            self.grown += meter.added_bytes
-        else:
-            replies = run(context, (argv,))
-            self.grown += _index_bytes(context, database, keys) - indexes
+        replies, indexed = self._run_indexing(run, context, argv, [key for owner, key in before if owner is context.db])
+        self.grown += indexed
         for key_ref, (old_bytes, old) in before.items():
             new_bytes, new = _size_sample(*key_ref)
             growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
             if growth:
                 self._charge(context, key_ref, growth)
         return replies
+
+    def _run_indexing(self, run: Run, context: Context, argv: Argv, keys: list[bytes]) -> tuple[list[Reply], int]:
+        """Run a command that writes ``keys``. Return its reply, and the bytes that it has added to indexes."""
+        database = context.db
+        before = _index_bytes(context, database, keys)
+        if context.keyspace.write_gate is not None and context.version >= V10 and keys and database.collections:
+            # A hook may finish a build, or write a document that only some replicas have indexed so far.
+            with database.collections.metering(keys) as meter:
+                replies = run(context, (argv,))
+            added = meter.added_bytes
+        else:
+            replies = run(context, (argv,))
+            added = _index_bytes(context, database, keys) - before
+        if self._in_script and keys:
+            context.indexed_bytes += added
+        return replies, added
 
     def _charge(self, context: Context, key_ref: _KeyRef, size: int) -> None:
         charges = self._charges_of(context)
@@ -272,6 +286,22 @@ class _CountingGate:
 
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         return self._limit.measure(self._run, context, commands)
+
+
+def _index_limit(context: Context, argv: Argv) -> int:
+    """Return what the scripts of one entry may add to indexes under tiering, or 0 if that does not concern ``argv``.
+
+    Indexes cannot move to disk, and a script can copy every cold value into one.
+    """
+    if context.db.collections is None or context.version < V10 or not (limit := held_bytes_max(context) // 2):
+        return 0
+    return limit if _written_keys(context, argv) and lookup(argv).write else 0
+
+
+def _too_much_indexed(limit: int) -> CommandError:
+    return CommandError(
+        f"scripts have added more than {limit} bytes to indexes at once. Write fewer documents in one call", code="OOM"
+    )
 
 
 def _written_keys(context: Context, argv: Argv) -> list[_KeyRef]:

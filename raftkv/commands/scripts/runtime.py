@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
-from raftkv.commands.held_values import check_held_values, check_index_room, held_bytes_max
+from raftkv.commands.held_values import check_held_values, held_bytes_max
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import TABLE, Argv, Command, Context
@@ -215,14 +215,11 @@ class ScriptRuntime:
         if ctx.keyspace.sharing_databases:
             ctx.keyspace.reads_only = not writes
         if writes and has_search_indexes(ctx.db) and isinstance(self.engine, Engine):
-            command = _find(argv, ctx.version)
-            check_index_room(ctx, command)
-            indexing = IndexCost(ctx.db, command.keys_of(argv))
+            indexing = IndexCost(ctx.db, _find(argv, ctx.version).keys_of(argv))
             try:
                 return self._execute(function, argv, cost, writes=True)
             finally:
                 self.engine.charge(indexing.steps(ctx.db.raw))
-                ctx.indexed_bytes += indexing.added_bytes
         return self._execute(function, argv, cost, writes=writes)
 
     def _execute(

@@ -20,6 +20,7 @@ from tests.unit.hooks.hook_node import Node
 KEYS = [b"k%d" % number for number in range(60)]
 VALUE = b"x" * 1000
 HASHES = [["HSET", key, "f", VALUE] for key in KEYS]
+DOCUMENTS = [["JSON.SET", key, "$", b'{"f":"%b%b"}' % (key, VALUE)] for key in KEYS]
 SETS = [["SADD", key, VALUE] for key in KEYS]
 
 
@@ -191,12 +192,20 @@ def test_documents_that_are_renamed_into_an_index_are_left_to_its_build(is_cold_
     assert len(index.keys) == len(KEYS)
 
 
-def test_a_script_cannot_copy_all_cold_values_into_an_index():
-    setup = [*HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG"]
-    nodes = spilled(*setup)[0], Node(*setup)
+@pytest.mark.parametrize(
+    ("data", "index", "call"),
+    [
+        (HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG", "'COPY', 'k' .. i, 'new' .. i"),
+        (HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG", "'HSET', 'new' .. i, 'f', redis.call('HGET', 'k' .. i, 'f')"),
+        (DOCUMENTS, "JSON.INDEX ADD i $.f PREFIX new", "'COPY', 'k' .. i, 'new' .. i"),
+    ],
+)
+def test_a_script_cannot_copy_all_cold_values_into_an_index(data, index, call):
+    nodes = spilled(*data, index)[0], Node(*data, index)
+    advance_builds(nodes[1].machine, 1000)
     for node in nodes:
+        node.apply_group(ceiling_group(0, 1 << 30))
         node.apply_group(jobs_group(JobLimits(False, (), 0, 20_000)))
-        reply = node.write(["EVAL", for_each_key("'COPY', 'k' .. i, 'new' .. i"), 0])
-        assert "more than 10000 bytes to search indexes" in error_of(reply)
+        assert "more than 10000 bytes to indexes" in error_of(node.write(["EVAL", for_each_key(call), 0]))
         assert node.write(["EVAL", "return redis.call('COPY', 'k59', 'new59')", 0]) == 1
     assert nodes[0].machine.digest() == nodes[1].machine.digest()
