@@ -20,7 +20,8 @@ from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.runner import SCALAR_COMMANDS
 from raftkv.machine.sessions import Sessions
 from raftkv.protocol.encoder import encode_commands
-from raftkv.versions import LATEST, V3, V4, V8, V9
+from raftkv.store.jobs import JobLimits
+from raftkv.versions import LATEST, V3, V4, V8, V9, V10
 
 _PAUSES_MS: Final = (0, 0, 1, 1, 10, 60, 400, 1100, -50)
 """Possible time differences between two entries. One is negative, because a new leader's clock may be behind."""
@@ -76,7 +77,7 @@ class CaseGenerator:
         self._index = 1
         self._sequence = 0
         self._written = self._branch_at = 0
-        self._end_of_limit: Group | None = None
+        self._end_of_limit: list[Group] = []
         self._blocking = [command for command in self._generator.commands(300) if command.blocking is not None]
         self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, arguments.START_MS).decode())
 
@@ -248,25 +249,30 @@ class CaseGenerator:
 
     def _add_limits(self, groups: list[Group], version: int) -> None:
         """Occasionally add a record that restricts writes to ``groups``, the requests of one log entry. The record sets
-        a memory limit, declares memory full, or declares a disk full. The next call to this method adds a record that
+        a memory or job limit, or declares memory or a disk full. The next call to this method adds a record that
         lifts the restriction.
         """
         at, draw = self._rng.randint(0, len(groups)), self._rng.random()
-        if self._end_of_limit is not None:
-            groups.insert(len(groups) if self._end_of_limit.kind == batch.ALARM else at, self._end_of_limit)
-            self._end_of_limit = None
+        if self._end_of_limit:
+            at = len(groups) if self._end_of_limit[0].kind == batch.ALARM else at
+            groups[at:at], self._end_of_limit = self._end_of_limit, []
         elif (
             draw > 0.97 and version >= V4
         ):  # commands are rejected, or evict keys, once they have added this many bytes
             evictable = self._rng.choice((memory.NONE, memory.ANY, memory.EXPIRING))
             groups.insert(at, memory.ceiling_group(0, self._rng.choice((0, 2000, 20_000)), evictable))
-            self._end_of_limit = memory.ceiling_group(0, None)
+            self._end_of_limit = [memory.ceiling_group(0, None)]
         elif draw < 0.02:
             groups.insert(at, memory.full_group(full=True))
-            self._end_of_limit = memory.full_group(full=False)
+            self._end_of_limit = [memory.full_group(full=False)]
         elif draw < 0.04:  # a leader ends an entry after an alarm
             groups.append(group_of(batch.ALARM, 0, [[b"RAISE", b"n2", b"NOSPACE", b"full"]]))
-            self._end_of_limit = group_of(batch.ALARM, 0, [[b"CLEAR", b"n2", b"NOSPACE"]])
+            self._end_of_limit = [group_of(batch.ALARM, 0, [[b"CLEAR", b"n2", b"NOSPACE"]])]
+        elif draw < 0.10 and version >= V10:  # as under tiering
+            rng = Random(draw)  # noqa: S311 -- seeded on purpose
+            limits = JobLimits(rng.random() < 0.5, (), rng.choice((0, 2000, 1 << 20)), rng.choice((0, 200, 1 << 20)))
+            groups[at:at] = memory.ceiling_group(0, 1 << 30), memory.jobs_group(limits)
+            self._end_of_limit = [memory.ceiling_group(0, None), memory.jobs_group(None)]
 
 
 # ------------------------------------------------------------------ parts of a case
