@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import struct
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from random import Random
@@ -36,6 +37,7 @@ _DIMENSIONS: Final = 12_000
 _KEYS: Final = 10 * MAXMEMORY // (4 * _DIMENSIONS) // 2
 """The number of hashes, and also of strings."""
 _TIMEOUT_S: Final = 180.0
+_TOO_LONG: Final = "its unread replies are above"
 
 Command: TypeAlias = Sequence[str | bytes]
 Request: TypeAlias = list[Command]
@@ -89,6 +91,8 @@ REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "small elements": _small_elements,
     "field TTLs": lambda: _lines(*_each("HEXPIRE h:{} 9999 FIELDS 1 v")),
     "expires": lambda: _lines(*_each("EXPIRE h:{} 9999")),
+    "pipeline reads": lambda: _lines(*_each("GET s:{}")),
+    "pipeline takes": lambda: _lines(*_each("GETDEL s:{}")),
     "transaction takes": lambda: _lines("MULTI", *_each("GETDEL s:{}"), "EXEC"),
     "transaction reads": lambda: _lines("MULTI", *_each("HLEN h:{}"), "EXEC"),
     "transaction writes": lambda: _lines("MULTI", *_each("HINCRBY h:{} n 1"), "EXEC"),
@@ -134,6 +138,17 @@ def _check_peak(cluster: Cluster, name: str) -> None:
         raise CheckError("the node needs too much memory", f"{peak // MIB} of {RAM // MIB} MiB after {name!r}")
 
 
+def _request(cluster: Cluster, name: str) -> None:
+    """The node may close the connection, but only because the replies are too long."""
+    closed = cluster.log(0, sys.maxsize).count(_TOO_LONG)
+    try:
+        with cluster.connect(0, _TIMEOUT_S) as connection:
+            _send(connection, REQUESTS[name]())
+    except OSError as error:
+        if cluster.log(0, sys.maxsize).count(_TOO_LONG) == closed:
+            raise CheckError("the node does not reply", f"{error} in {name!r}\n{cluster.log(0)}") from None
+
+
 def run(cluster: Cluster, names: Sequence[str]) -> None:
     """Start a stopped single-node cluster with SETTINGS, fill it, and send the requests. Raises CheckError."""
     cluster.start(0)
@@ -143,14 +158,12 @@ def run(cluster: Cluster, names: Sequence[str]) -> None:
         check_equal("the data cannot be stored", [], errors[:1])
         for name in names:
             before = _cpu_s(cluster)
-            try:
-                _send(connection, REQUESTS[name]())
-            except OSError as error:
-                raise CheckError("the node does not reply", f"{error} in {name!r}\n{cluster.log(0)}") from None
+            _request(cluster, name)
             if (spent := _cpu_s(cluster) - before) > CPU_S_MAX:
                 raise CheckError("a request takes too long", f"{spent:.1f} CPU seconds in {name!r}")
             cluster.wait_until(lambda: not _records_baseline(connection), "the baseline", _TIMEOUT_S)
             _check_peak(cluster, name)
+        connection.request("DEL", "absent")  # follows the writes of a client that was disconnected
         keys = connection.request("DBSIZE")
     cluster.kill(0)
     cluster.start(0)

@@ -302,7 +302,8 @@ class SettingsSchema:
     client_output_buffer_limit: int = _setting(
         256 * MIB,
         Size(MIB, 64 * GIB),
-        "Disconnect a client whose unread replies exceed this size. Read larger values in parts (GETRANGE).",
+        "Disconnect a client whose unread replies exceed this size. Read larger values in parts (GETRANGE). "
+        "Tiering lowers the default to an eighth of the RAM, if that is less.",
         runtime=True,
     )
     redis_replica_json: str = _setting(

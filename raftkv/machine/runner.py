@@ -323,7 +323,8 @@ class Runner:
                 raise InvariantError(f"{count} commands are missing of those that a log entry declares")
             together *= _GROWTH
             count -= len(commands)
-            brief = self._short_reply_commands.issuperset(map(_NAME, commands))
+            # Under tiering, any reply may keep a value in memory that would otherwise be on disk.
+            brief = self.after_command is None and self._short_reply_commands.issuperset(map(_NAME, commands))
             if not proto:
                 deque(self.run(context, commands) if brief else self._run_lazily(context, commands), maxlen=0)
                 continue

@@ -31,7 +31,7 @@ from raftkv.server.connections import (
 )
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
-from raftkv.server.memory import YoungGenerationLimit
+from raftkv.server.memory import YoungGenerationLimit, with_tiered_output_limit
 from raftkv.server.monitoring import HttpServer, make_app, metrics_text
 from raftkv.server.plugins import PluginService
 from raftkv.server.process import ClientSupervisor, ProcessServices, TelemetrySettings
@@ -126,6 +126,8 @@ class ServerNode:
         )
         self._components.attach(group.events)
         self._components.apply_settings(settings)
+        self._has_tiered = False
+        self._adapt_to_tiering()
         self._housekeeper = Housekeeper(asyncio.get_running_loop(), self._step)
 
     def _expose(self, group: RaftGroup) -> None:
@@ -193,6 +195,21 @@ class ServerNode:
     def _step(self) -> None:
         self.now = self.clock.monotonic()
         self._components.step()
+        self._adapt_to_tiering()
+
+    def _adapt_to_tiering(self) -> None:
+        """Act only once, so that a later CONFIG SET has the last word."""
+        if self._has_tiered or not self.memory.tier_limit:
+            return
+        self._has_tiered = True
+        settings = with_tiered_output_limit(self.settings, self.memory.available)
+        if settings is not self.settings:
+            self.log.info(
+                "client_output_buffer_limit is lowered for tiering with little RAM",
+                client_output_buffer_limit=settings.client_output_buffer_limit,
+                available=self.memory.available,
+            )
+            self.change_settings(settings)
 
     async def stop(self) -> None:
         """Transfer leadership, close clients and make everything durable. The listener must already be closed."""

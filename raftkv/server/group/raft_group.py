@@ -55,6 +55,7 @@ from raftkv.server.writes import (
     Proposer,
     Ticker,
 )
+from raftkv.store.database.loads import REQUEST_SHARE
 from raftkv.versions import V4
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ class RaftGroup(Component):
         self.replica_service = ReplicaService(raft, log)
         self.faults = FaultInjector(raft.links.sever, process.history, log)
         self._replay = ReplayTracker(recovery, raft, machine, log)
-        self._make_write_path(settings)
+        self._make_write_path(settings, disk.tier.available)
         self._make_notifiers(settings)
         self._make_copiers(settings, recovery.began)
 
@@ -192,7 +193,7 @@ class RaftGroup(Component):
         self._apply_seconds = metrics.apply_seconds
         raft.replica.on_applied = self._on_applied
 
-    def _make_write_path(self, settings: Settings) -> None:
+    def _make_write_path(self, settings: Settings, ram_bytes: int) -> None:
         raft, machine, process, call_soon = self.raft, self.machine, self._process, self.input_round.call_soon
         request_s = settings.request_timeout_ms / 1000
         self._versions = ClusterVersion(raft, machine, process.log)
@@ -218,6 +219,7 @@ class RaftGroup(Component):
             request_s=request_s,
             account=process.account,
             forwardable=self._versions.forwardable,
+            request_bytes_max=ram_bytes // REQUEST_SHARE,
         )
         self._ticker = Ticker(raft, machine, self._time, self.forwarder.submit)
         self.blocking = BlockingService(

@@ -3,7 +3,7 @@
 from raftkv.server.memory.allocator import HeapTrimmer, use_one_arena
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.eviction import EvictionSelector
-from raftkv.server.memory.limits import effective_settings, tier_limit
+from raftkv.server.memory.limits import effective_settings, tier_limit, with_tiered_output_limit
 from raftkv.server.memory.manager import MemoryManager
 from raftkv.server.memory.young_generation import GC_GENERATIONS, YoungGenerationLimit
 from raftkv.util.system_memory import memory_available
@@ -20,4 +20,5 @@ __all__ = [
     "memory_available",
     "tier_limit",
     "use_one_arena",
+    "with_tiered_output_limit",
 ]

@@ -47,6 +47,7 @@ class ForwardReceiver:
         self._send = send
         self._call_soon = call_soon
         self._responses: dict[str, list[Response]] = {}
+        self.reply_bytes_max = REPLY_BYTES_MAX
 
     def serve(self, peer: str, message: Message) -> None:
         """Propose the requests of a message. Raises ProtocolError, and proposes none, if one is malformed."""
@@ -107,8 +108,8 @@ class ForwardReceiver:
         error = result if isinstance(result, RaftKVError) else error
         if error is not None:
             response = _failed(number, error)
-        elif kind == TXN and exceeds((result,), REPLY_BYTES_MAX):
-            response = _failed(number, _too_large())
+        elif kind == TXN and exceeds((result,), self.reply_bytes_max):
+            response = _failed(number, _too_large(self.reply_bytes_max))
         elif kind == RUN:
             response = Response(number, raw=result[proto - 2])
         elif kind == TXN:
@@ -161,17 +162,17 @@ class _RemoteRequest(PendingRequest):
 
     @property
     def max_reply_bytes(self) -> int:
-        return REPLY_BYTES_MAX
+        return self._receiver.reply_bytes_max
 
     def complete(self, replies: Sequence[Reply]) -> None:
-        if exceeds(replies, REPLY_BYTES_MAX):
-            self.fail(_too_large())
+        if exceeds(replies, self.max_reply_bytes):
+            self.fail(_too_large(self.max_reply_bytes))
         else:
             self.complete_raw(encode_many(replies, self._proto))
 
     def complete_encoded(self, result: EncodedReplies) -> None:
-        if result.size > REPLY_BYTES_MAX:
-            self.fail(_too_large())
+        if result.size > self.max_reply_bytes:
+            self.fail(_too_large(self.max_reply_bytes))
         else:
             self.complete_raw(result.replies)
 
@@ -231,9 +232,9 @@ def is_remote(request: PendingRequest) -> bool:
     return isinstance(request, _RemoteRequest | _RemoteGroup | _RemoteBatch)
 
 
-def _too_large() -> UnknownOutcomeError:
+def _too_large(limit: int) -> UnknownOutcomeError:
     return UnknownOutcomeError(
-        f"the commands were applied, but their replies take more than the {REPLY_BYTES_MAX} bytes that one node sends "
+        f"the commands were applied, but their replies take more than the {limit} bytes that one node sends "
         "to another at once; request less data, or connect to the leader"
     )
 

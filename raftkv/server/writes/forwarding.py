@@ -39,7 +39,7 @@ from raftkv.server.writes.forward_protocol import (
     encode_message,
     request_message,
 )
-from raftkv.server.writes.forward_receiver import ForwardReceiver, is_remote
+from raftkv.server.writes.forward_receiver import REPLY_BYTES_MAX, ForwardReceiver, is_remote
 from raftkv.server.writes.forward_session import ForwardSession, no_leader_in_time
 from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, too_large
 from raftkv.server.writes.screening import screen_cold_values
@@ -87,11 +87,14 @@ class Forwarder(Component):
         request_s: float,
         account: Accounting,
         forwardable: Callable[[str, Held], Held] = lambda _leader, held: held,
+        request_bytes_max: int = REPLY_BYTES_MAX,
     ) -> None:
         """``forwardable`` filters the queued requests before they are forwarded. It fails those that the leader must
-        not receive because it runs an older release.
+        not receive because it runs an older release. ``request_bytes_max`` is the memory that this node can spare
+        for the replies to one request of a peer.
         """
         self._raft = raft
+        self._request_bytes_max = request_bytes_max
         self._machine = machine
         self._proposer = proposer
         self._clock = clock
@@ -118,6 +121,8 @@ class Forwarder(Component):
 
     def apply_settings(self, settings: Settings) -> None:
         self.request_s = settings.request_timeout_ms / 1000
+        allowed = max(self._request_bytes_max, settings.client_output_buffer_limit)
+        self._receiver.reply_bytes_max = min(allowed, REPLY_BYTES_MAX)
 
     # ------------------------------------------------------------ queueing
     def submit(self, request: PendingRequest) -> None:

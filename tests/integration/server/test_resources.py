@@ -29,6 +29,12 @@ BUGS = {
         "lambda request, _: [request]",
         ["wide write"],
     ),
+    "replies may outgrow the RAM": (
+        "raftkv.server.node",
+        "with_tiered_output_limit",
+        "lambda settings, _: settings",
+        ["pipeline reads"],
+    ),
     "a trial copies cold values": (
         "raftkv.hooks.dry_run",
         "Copies.add",
@@ -50,6 +56,7 @@ def test_requests_and_background_jobs_stay_within_the_memory(node):
     resources.run(
         node,
         [
+            "pipeline reads",
             "wide script",
             "wide sort",
             "wide transaction",
@@ -61,7 +68,9 @@ def test_requests_and_background_jobs_stay_within_the_memory(node):
 
 
 def test_writes_that_keep_or_expand_cold_values_stay_within_the_memory(node):
-    resources.run(node, ["transaction takes", "small elements", "script copies", "renames into an index"])
+    resources.run(
+        node, ["transaction takes", "pipeline takes", "small elements", "script copies", "renames into an index"]
+    )
 
 
 @pytest.mark.soak
@@ -114,3 +123,28 @@ def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
                 connection.request("RAFT.ONCE", "name", "")
         assert (session.incr("n"), db.exists("out")) == (3, 0)
         assert db.eval("for _, key in ipairs(KEYS) do redis.call('APPEND', key, 'x') end return 1", 600, *keys) == 1
+
+
+def test_turning_tiering_on_limits_the_replies_of_a_small_node_and_of_its_leader(make_cluster):
+    cluster = make_cluster(start=False, fsync="no")
+    for number in range(3):
+        cluster.patches[number] = resources.AS_IF_CAPPED
+        cluster.start(number)
+    cluster.wait_ready()
+    leader = cluster.leader()
+    with redis.Redis(port=cluster.ports[leader]) as db, redis.Redis(port=cluster.ports[leader - 1]) as follower:
+
+        def limit(node):
+            return int(node.config_get("client-output-buffer-limit")["client-output-buffer-limit"])
+
+        assert limit(db) == 256 * resources.MIB
+        db.config_set("maxmemory", resources.MAXMEMORY, "maxmemory-policy", "tier")
+        cluster.wait_until(lambda: limit(db) == limit(follower) == resources.RAM // 8, "the lower limit")
+        follower.config_set("client-output-buffer-limit", "256mb")
+        db.set("large", bytes(resources.MIB))
+        transaction = follower.pipeline().incr("n")
+        for _ in range(30):
+            transaction.get("large")
+        with pytest.raises(redis.ResponseError, match=f"more than the {resources.RAM // 8} bytes"):
+            transaction.execute()
+        assert limit(follower) == 256 * resources.MIB
