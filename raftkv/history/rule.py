@@ -126,7 +126,7 @@ class Rule:
             self.check(point)
         if version is not None and version.is_gap:
             reason = (
-                "that entry changed too much to record"
+                "that entry changed too much to record, or memory was full"
                 if version.content == DEFERRED
                 else f"history keeps no value above {ELEMENTS_MAX} elements or {PACKED_BYTES_MAX} bytes"
             )

@@ -139,7 +139,9 @@ class ColdReads:
         while True:
             commands = memoryview(raw)[wait.start : wait.end]
             room = request.max_reply_bytes - wait.size
-            if request.encoded and keys.size > room and (size := self._mget_bytes(context, commands)) > room:
+            # Beyond the limit on cold values, an error serves the client better than a closed connection.
+            may_be_too_long = request.encoded and keys.size > room and not keys.exceeded_limit()
+            if may_be_too_long and (size := self._mget_bytes(context, commands)) > room:
                 return EncodedReplies(b"", wait.size + size)
             if self._must_fetch(wait, keys):
                 return None
