@@ -37,7 +37,7 @@ _DIMENSIONS: Final = 12_000
 _KEYS: Final = 10 * MAXMEMORY // (4 * _DIMENSIONS) // 2
 """The number of hashes, and also of strings."""
 _TIMEOUT_S: Final = 180.0
-_TOO_LONG: Final = "its unread replies are above"
+_LOG_DELAY_S: Final = 10.0
 
 Command: TypeAlias = Sequence[str | bytes]
 Request: TypeAlias = list[Command]
@@ -45,6 +45,8 @@ Request: TypeAlias = list[Command]
 _LIBRARY: Final = """#!lua name=fuzz
 redis.register_function('accept', function(keys) return redis.call('HLEN', keys[1]) > 0 end)
 redis.register_function('visit', function(keys) redis.call('STRLEN', 's' .. keys[1]:sub(2)) end)"""
+
+_EXPIRE_FIELD: Final = "return redis.call('HEXPIRE', KEYS[1], 9999, 'FIELDS', 1, 'v')"
 
 
 def _lines(*lines: str) -> Request:
@@ -88,6 +90,8 @@ REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "script writes": lambda: _loop("'HINCRBY', 'h:' .. i, 'n', 1"),
     "script appends": lambda: _loop("'APPEND', 's:' .. i, 'x'"),
     "script copies": lambda: _loop("'COPY', 'h:' .. i, 'r:' .. i"),
+    "scripts pin": lambda: [["EVAL", _EXPIRE_FIELD, "1", key] for key in _each("h:{}")],
+    "transaction copies": lambda: _lines(_index("j", "r:"), "MULTI", *_each("COPY h:{0} r:{0}"), "EXEC"),
     "small elements": _small_elements,
     "field TTLs": lambda: _lines(*_each("HEXPIRE h:{} 9999 FIELDS 1 v")),
     "expires": lambda: _lines(*_each("EXPIRE h:{} 9999")),
@@ -138,14 +142,20 @@ def _check_peak(cluster: Cluster, name: str) -> None:
         raise CheckError("the node needs too much memory", f"{peak // MIB} of {RAM // MIB} MiB after {name!r}")
 
 
+def _closed_clients(cluster: Cluster) -> int:
+    return cluster.log(0, sys.maxsize).count("its unread replies are above")
+
+
 def _request(cluster: Cluster, name: str) -> None:
     """The node may close the connection, but only because the replies are too long."""
-    closed = cluster.log(0, sys.maxsize).count(_TOO_LONG)
+    closed = _closed_clients(cluster)
     try:
         with cluster.connect(0, _TIMEOUT_S) as connection:
             _send(connection, REQUESTS[name]())
     except OSError as error:
-        if cluster.log(0, sys.maxsize).count(_TOO_LONG) == closed:
+        try:
+            cluster.wait_until(lambda: _closed_clients(cluster) > closed, "the reason in the log", _LOG_DELAY_S)
+        except AssertionError:
             raise CheckError("the node does not reply", f"{error} in {name!r}\n{cluster.log(0)}") from None
 
 

@@ -11,15 +11,24 @@ from typing import Any, Final
 
 from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
-from raftkv.store.cold import SPILL_BYTES_MIN, can_spill
+from raftkv.store.cold import KEY_BYTES_MAX, SPILL_BYTES_MIN, can_spill
 from raftkv.store.database.loads import too_much_cold_data
-from raftkv.store.sizes import charged_length, element_bytes, is_container
-from raftkv.store.value_types.registry import known_type_of
+from raftkv.store.keyspace import Database
+from raftkv.store.sizes import KEY_BYTES, charged_length, direct_bytes, element_bytes, is_container
+from raftkv.store.value_types.json import JSON
+from raftkv.store.value_types.registry import known_type_of, value_type_of
 
 _ELEMENT_BYTES: Final = 96
 """What an element of a collection counts. It affects how the log replays."""
 _PINNED_BYTES_MIN: Final = 1024 * 1024
 """What one entry may pin however little memory is free, so that a short script is not stopped halfway. Likewise."""
+_INDEX_FACTOR: Final = 3
+"""The memory of an index for each byte of a document: typical for text, and generous for vectors. Likewise."""
+_INDEX_REFUSAL: Final = "the new key would be indexed, and maxmemory has no room for that. Raise maxmemory"
+_LONG_KEY_REFUSAL: Final = (
+    f"a value whose key is longer than {KEY_BYTES_MAX} bytes cannot move to the disk tier, and maxmemory has no room for "
+    "another. Raise maxmemory, or use a shorter key"
+)
 
 
 def held_bytes_max(ctx: Context) -> int:
@@ -39,20 +48,33 @@ def check_held_values(ctx: Context, keys: Iterable[bytes]) -> None:
         raise too_much_cold_data(held_bytes_max(ctx))
 
 
-def charge_pinning(ctx: Context, key: bytes, value: Any) -> None:
-    """Count a container that is about to stay in memory for good. Raise CommandError if memory is full, or if this entry
-    has already pinned the free memory that the leader has logged.
+def charge_pinning(ctx: Context, key: bytes, value: Any, refusal: str, factor: int = 1) -> None:
+    """Count a value of which ``factor`` times its size is about to stay in memory for good. Raise CommandError with
+    ``refusal`` if memory is full, or if this entry has already pinned the free memory that the leader has logged.
     """
     limits = ctx.keyspace.job_limits
     if limits is None or not limits.command_bytes_max or not can_spill(key, value):
         return
-    size = element_bytes(value)
-    if size < SPILL_BYTES_MIN:
+    size = element_bytes(value) if is_container(value) else direct_bytes(b"", value) - KEY_BYTES
+    if size < SPILL_BYTES_MIN or (ctx.db_index, key) in ctx.pinned_keys:
         return
-    if ctx.out_of_memory or ctx.pinned_bytes > max(limits.pending_bytes_max, _PINNED_BYTES_MIN):
-        raise CommandError(
-            "a hash with field TTLs cannot move to the disk tier, and maxmemory has no room for another. Raise maxmemory, "
-            "or set a TTL on the whole key",
-            code="OOM",
-        )
-    ctx.pinned_bytes += size
+    # Scripts and hooks clear out_of_memory once they have begun, so only is_paused stops them.
+    if ctx.out_of_memory or limits.is_paused or ctx.pinned_bytes > max(limits.pending_bytes_max, _PINNED_BYTES_MIN):
+        raise CommandError(refusal, code="OOM")
+    ctx.pinned_bytes += factor * size
+    ctx.pinned_keys.add((ctx.db_index, key))
+
+
+def charge_move(ctx: Context, key: bytes, value: Any, target: Database, new_key: bytes) -> None:
+    """Call this before a value moves to another key, where it may be pinned or indexed. Raises CommandError."""
+    if not held_bytes_max(ctx):
+        return
+    if len(new_key) > KEY_BYTES_MAX:
+        charge_pinning(ctx, key, value, _LONG_KEY_REFUSAL)
+    elif target.collections is not None and any(
+        value_type_of(value).name == (JSON.name if index.on_json else "hash")
+        and new_key.startswith(index.prefixes)
+        and not (target is ctx.db and key.startswith(index.prefixes))
+        for index in target.collections.all
+    ):
+        charge_pinning(ctx, key, value, _INDEX_REFUSAL, _INDEX_FACTOR)

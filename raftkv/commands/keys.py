@@ -11,13 +11,14 @@ from typing import Final
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import GENERIC, emits, no_events
+from raftkv.commands.held_values import charge_move
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_option
 from raftkv.documents.indexes import definitions_of
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.extensions import check_may_flush, check_may_swap, extensions_of
-from raftkv.store.index_builds import drop_search_indexes, indexing_within_memory
+from raftkv.store.index_builds import drop_search_indexes
 from raftkv.store.keyspace import Database
 from raftkv.store.timeseries.compaction import Compactor
 from raftkv.store.timeseries.series import TimeSeries
@@ -187,13 +188,13 @@ def _transfer(ctx: Context, key: bytes, target: Database, new_key: bytes) -> Non
     """Move a value and its expiry time to another key, overwriting the target."""
     source = ctx.db
     value, at_ms = source.get(key), source.expire_at(key)
+    charge_move(ctx, key, value, target, new_key)
     if type(value) is TimeSeries:
         Compactor(ctx.keyspace, source).rename(key, value, new_key if target is source else None)
     source.delete(key)
-    with indexing_within_memory(ctx.keyspace, target):
-        target.set(new_key, value)
-        if at_ms is not None:
-            target.set_expiry(new_key, at_ms)
+    target.set(new_key, value)
+    if at_ms is not None:
+        target.set_expiry(new_key, at_ms)
     ctx.keyspace.loads.moved(source, key, target, new_key)
 
 

@@ -20,6 +20,7 @@ from raftkv.commands.traits import (
     EventRule,
     Growth,
     KeyPrefixes,
+    KeyRef,
     KeywordKeys,
     NewOptions,
     Removes,
@@ -128,8 +129,7 @@ class Context:
     """The running total of the bytes that commands with ``Growth.REPORTED`` have added in this context."""
     pinned_bytes: int = 0
     """The size of the values that this log entry has made unfit for the disk tier (:mod:`raftkv.commands.held_values`)."""
-    indexed_bytes: int = 0
-    """What the scripts of this log entry have added to indexes, which cannot move to disk either."""
+    _pinned_keys: set[KeyRef] | None = None
     follow_ups: FollowUps | None = None
     gate_steps: int = 0
     """The running total of the steps that the write gate has spent in this context. Scripts are charged for them."""
@@ -162,6 +162,13 @@ class Context:
         if self._rng is None:
             self._rng = Random(self.index)  # noqa: S311 -- must be reproducible, protects no secret
         return self._rng
+
+    @property
+    def pinned_keys(self) -> set[KeyRef]:
+        """The keys that :attr:`pinned_bytes` has counted."""
+        if self._pinned_keys is None:
+            self._pinned_keys = set()
+        return self._pinned_keys
 
     def fork(self, keyspace: Keyspace) -> Context:
         """Return a context in which a command does to ``keyspace`` what it would do here, with the same random draws."""

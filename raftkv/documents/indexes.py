@@ -140,11 +140,6 @@ class Collections:
                     else:
                         collection.update_key(key, value)
 
-    @property
-    def is_metering(self) -> bool:
-        """Whether a block of :meth:`metering` is running."""
-        return bool(self._meters)
-
     @contextmanager
     def metering(self, keys: Iterable[bytes]) -> Iterator[Meter]:
         """Count what the block's writes to ``keys`` add. Builds and writes to other keys do not count."""

@@ -82,6 +82,9 @@ class GrowthLimit:
         self._depth = 0
         """The current nesting depth of scripts and transactions."""
         self._in_script = False
+        self._in_transaction = False
+        self._indexed_bytes = 0
+        """What the running transaction or script has added to indexes."""
         self._index = 0
         self._charges: dict[_KeyRef, int] = {}
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
@@ -121,6 +124,13 @@ class GrowthLimit:
         """
         if self._evict is None and self._is_above(context, commands):
             self._enforce(context)
+
+    def begin_transaction(self) -> None:
+        """Count what the following commands add to indexes together, until :meth:`end_transaction`."""
+        self._in_transaction, self._indexed_bytes = True, 0
+
+    def end_transaction(self) -> None:
+        self._in_transaction = False
 
     def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run a transaction with no memory check between its commands."""
@@ -189,8 +199,10 @@ class GrowthLimit:
         replies: list[Reply] = []
         for argv in commands:
             growth = self._tracked.get(argv[0].upper())
-            index_limit = _index_limit(context, argv) if self._in_script else 0
-            if 0 < index_limit < context.indexed_bytes and takes_space(lookup(argv)):
+            # The other commands of a transaction may run on the fast path, which counts nothing.
+            is_counted = self._in_script or (self._in_transaction and growth is Growth.AMPLIFYING)
+            index_limit = _index_limit(context, argv) if is_counted else 0
+            if 0 < index_limit < self._indexed_bytes and takes_space(lookup(argv)):
                 replies.append(_too_much_indexed(index_limit))
             elif growth is Growth.AMPLIFYING:
                 replies += self._run_amplifying(run, context, argv)
@@ -198,8 +210,8 @@ class GrowthLimit:
                 replies += self.measure_script(run, context, partial(run, context, (argv,)))
             else:
                 added_before = context.added_bytes
-                if index_limit and growth is not Growth.RENAME:  # which may leave its work to the builds
-                    replies += self._run_indexing(run, context, argv, lookup(argv).keys_of(argv))[0]
+                if index_limit:
+                    replies += self._run_indexing(run, context, argv, lookup(argv).keys_of(argv))
                 else:
                     replies += run(context, (argv,))
                 if isinstance(replies[-1], CommandError):
@@ -216,6 +228,8 @@ class GrowthLimit:
         """Call ``script``, and count the bytes that its commands add. ``run`` executes those."""
         gate, context.runner = context.runner, context.runner or _CountingGate(self, run)
         in_script, self._in_script = self._in_script, True
+        if not (in_script or self._in_transaction):
+            self._indexed_bytes = 0
         self._depth += 1
         try:
             return script()
@@ -235,8 +249,7 @@ class GrowthLimit:
 
     def _run_amplifying(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
         before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
-        replies, indexed = self._run_indexing(run, context, argv, [key for owner, key in before if owner is context.db])
-        self.grown += indexed
+        replies = self._run_indexing(run, context, argv, [key for owner, key in before if owner is context.db])
         for key_ref, (old_bytes, old) in before.items():
             new_bytes, new = _size_sample(*key_ref)
             growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
@@ -244,8 +257,8 @@ class GrowthLimit:
                 self._charge(context, key_ref, growth)
         return replies
 
-    def _run_indexing(self, run: Run, context: Context, argv: Argv, keys: list[bytes]) -> tuple[list[Reply], int]:
-        """Run a command that writes ``keys``. Return its reply, and the bytes that it has added to indexes."""
+    def _run_indexing(self, run: Run, context: Context, argv: Argv, keys: list[bytes]) -> list[Reply]:
+        """Run a command that writes ``keys``, and count the bytes that it adds to indexes."""
         database = context.db
         before = _index_bytes(context, database, keys)
         if context.keyspace.write_gate is not None and context.version >= V10 and keys and database.collections:
@@ -256,9 +269,10 @@ class GrowthLimit:
         else:
             replies = run(context, (argv,))
             added = _index_bytes(context, database, keys) - before
-        if self._in_script and keys:
-            context.indexed_bytes += added
-        return replies, added
+        self.grown += added
+        if keys:
+            self._indexed_bytes += added
+        return replies
 
     def _charge(self, context: Context, key_ref: _KeyRef, size: int) -> None:
         charges = self._charges_of(context)
@@ -289,7 +303,7 @@ class _CountingGate:
 
 
 def _index_limit(context: Context, argv: Argv) -> int:
-    """Return what the scripts of one entry may add to indexes under tiering, or 0 if that does not concern ``argv``.
+    """Return what a script or transaction may add to indexes under tiering, or 0 if that does not concern ``argv``.
 
     Indexes cannot move to disk, and a script can copy every cold value into one.
     """
@@ -300,7 +314,8 @@ def _index_limit(context: Context, argv: Argv) -> int:
 
 def _too_much_indexed(limit: int) -> CommandError:
     return CommandError(
-        f"scripts have added more than {limit} bytes to indexes at once. Write fewer documents in one call", code="OOM"
+        f"this script or transaction has added more than {limit} bytes to indexes. Write fewer documents at once",
+        code="OOM",
     )
 
 

@@ -56,12 +56,16 @@ def run_transaction(host: Host, context: Context, group: Group, commands: Sequen
             gate.check_transaction(context, commands, all_or_nothing=all_or_nothing)
         except CommandError as error:
             return CommandError(f"Transaction discarded because of: {error}", code="EXECABORT")
-    if gate is not None and all_or_nothing:
-        with gate.postponing(context) as react:  # or a reaction could overturn a verdict of the check
+    runner.growth.begin_transaction()
+    try:
+        if gate is not None and all_or_nothing:
+            with gate.postponing(context) as react:  # or a reaction could overturn a verdict of the check
+                replies = _run_commands(runner, context, group, commands)
+            runner.run_postponed(context, commands[-1], react)
+        else:
             replies = _run_commands(runner, context, group, commands)
-        runner.run_postponed(context, commands[-1], react)
-    else:
-        replies = _run_commands(runner, context, group, commands)
+    finally:
+        runner.growth.end_transaction()
     runner.growth.settle(context, commands)
     if runner.serve_blocked is not None:
         runner.serve_blocked(context)

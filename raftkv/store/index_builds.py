@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -119,21 +119,6 @@ def deferred_indexing(database: Database, *, takes_step: bool = True) -> Iterato
     for collection in collections.all:
         if collection.build is not None:
             collection.build.deferred_at_bytes = collection.document_bytes
-
-
-def indexing_within_memory(keyspace: Keyspace, database: Database) -> AbstractContextManager[None]:
-    """Return the context for moving a value to another key, which a full node allows although an index may grow by it.
-
-    If memory is full, or the request has loaded cold values, the updates are left to the builds, which can pause.
-    """
-    limits, collections = keyspace.job_limits, database.collections
-    if limits is None or collections is None or collections.is_metering:  # every replica must meter the same updates
-        return nullcontext()
-    return (
-        deferred_indexing(database, takes_step=False)
-        if limits.is_paused or keyspace.loads.total_bytes
-        else nullcontext()
-    )
 
 
 def _keep_pace(database: Database, collection: Collection) -> None:

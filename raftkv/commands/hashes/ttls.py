@@ -25,6 +25,10 @@ _TIMES: Final = "EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT un
 _COMPLEXITY: Final = "O(N) for N fields named"
 _COST: Final = costs.fixed(1000, per_arg=150)
 _SHIFTS_PER_STEP: Final = 32
+_NO_ROOM: Final = (
+    "a hash with field TTLs cannot move to the disk tier, and maxmemory has no room for another. Raise maxmemory, "
+    "or set a TTL on the whole key"
+)
 
 
 def _write_cost(run: ExecutedCommand) -> int:
@@ -40,7 +44,7 @@ def _check_supported(ctx: Context, options: Options) -> None:
 def _check_room(ctx: Context, key: bytes, value: Hash | None, options: Options) -> None:
     """Call this before a command changes anything, if it gives fields the deadline in ``options``."""
     if options.at_ms is not None and options.at_ms > ctx.keyspace.now_ms:
-        charge_pinning(ctx, key, value)
+        charge_pinning(ctx, key, value, _NO_ROOM)
 
 
 def _ttl_events(write: Write, options: Options) -> Iterator[Event]:

@@ -93,7 +93,10 @@ def _screen_cold_one(request: PendingRequest, machine: StateMachine) -> PendingR
         and not _is_script(argv)  # a script loads its keys one after another
     }
     if group is not None and not refused:  # the replies of a transaction keep their values in memory
-        reads = [argv for argv in _commands_of(group) if _may_reply_with_values(argv)]
+        commands = _commands_of(group)
+        reads = [argv for argv in commands if _may_reply_with_values(argv)]
+        if len(scripts := [*filter(_is_script, commands)]) > 1:
+            reads += scripts
         if limit := _exceeded_limit(machine, request.database, encode_commands(reads)):
             refused[0] = too_much_cold_data(limit)
     if group is None or not refused:

@@ -179,17 +179,50 @@ def test_a_full_node_refuses_only_the_first_field_ttl_of_a_hash_that_could_be_sp
     assert isinstance(node.write("HEXPIRE k3 9 FIELDS 1 f"), CommandError) == is_refused
 
 
-@pytest.mark.parametrize("is_cold_data", [True, False], ids=["cold", "full"])
-def test_documents_that_are_renamed_into_an_index_are_left_to_its_build(is_cold_data):
-    setup = [*HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG"]
-    node = spilled(*setup)[0] if is_cold_data else Node(*setup)
+def limited(*commands, paused=False, free=0, held=1 << 30, **bodies):
+    node = Node(*commands, **bodies)
     advance_builds(node.machine, 1000)
+    admitted = tuple((0, index.fingerprint) for _, index in all_indexes(node.machine.keyspace))
+    node.apply_group(ceiling_group(0, 1 << 30))
+    node.apply_group(jobs_group(JobLimits(paused, admitted, free, held)))
+    return node
+
+
+def test_an_entry_counts_a_hash_once_however_often_it_is_pinned(monkeypatch):
+    monkeypatch.setattr(held_values, "_PINNED_BYTES_MIN", 0)
+    node = limited(*HASHES, free=10_000)
+    assert node.apply(*["HEXPIRE k0 9 FIELDS 1 f", "HPERSIST k0 FIELDS 1 f"] * 30) == [[1]] * 60
+
+
+def test_scripts_and_hooks_pin_nothing_on_a_full_node():
+    pin = "redis.call('HEXPIRE', 'k0', 9, 'FIELDS', 1, 'f')"
+    node = limited(*HASHES, "HOOK.ADD h k1 AFTER pin", paused=True, pin=pin)
+    node.apply_group(full_group(full=True))
+    assert error_of(node.write(["EVAL", pin, 0])).startswith("OOM a hash with field TTLs")
+    node.write("EXPIRE k1 99")
+    assert node.read("HTTL k0 FIELDS 1 f") == [-1]
+
+
+@pytest.mark.parametrize(("held", "is_refused"), [(1 << 30, True), (0, False)], ids=["tier", "noeviction"])
+def test_a_full_tiered_node_refuses_only_the_renames_that_pin_memory(held, is_refused):
+    setup = [*HASHES, ["SET", "s", VALUE], ["SET", "t", VALUE], "FT.CREATE i PREFIX 1 k5 SCHEMA f TAG"]
+    node = limited(*setup, paused=True, held=held)
+    assert node.apply("RENAME k50 k5a", "RENAME k51 out", "RENAME k1 other", "RENAME s k5s") == ["OK"] * 4
+    replies = node.apply("RENAME k2 k5b", ["RENAME", "t", b"k" * 4001])
+    assert [isinstance(reply, CommandError) for reply in replies] == [is_refused] * 2
+    assert node.read("EXISTS k2 t") == 2 * is_refused
     ((_, index),) = all_indexes(node.machine.keyspace)
-    node.apply_group(jobs_group(JobLimits(not is_cold_data, ((0, index.fingerprint),), 0, 1 << 30)))
-    node.apply(*[["RENAME", key, b"new" + key] for key in KEYS], kind=TXN)
-    assert not index.keys
-    assert not isinstance(node.write("FT.SEARCH i * LIMIT 0 0"), CommandError)
-    assert len(index.keys) == len(KEYS)
+    assert index.build is None
+
+
+def test_the_index_limit_applies_to_each_script_and_transaction_alone():
+    node = limited(*HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG", held=20_000)
+    script = "redis.call('DEL', 'job') return redis.call('COPY', KEYS[1], KEYS[2])"
+    assert node.apply(*[["EVAL", script, 2, key, b"new" + key] for key in KEYS]) == [1] * len(KEYS)
+    replies = node.apply(*[["COPY", key, b"newer" + key] for key in KEYS], kind=TXN)
+    assert replies[0] == 1
+    assert "more than 10000 bytes to indexes" in error_of(replies[-1])
+    assert node.write("COPY k59 newest") == 1
 
 
 @pytest.mark.parametrize(
