@@ -24,7 +24,9 @@ _PINNED_BYTES_MIN: Final = 1024 * 1024
 """What one entry may pin however little memory is free, so that a short script is not stopped halfway. Likewise."""
 _INDEX_FACTOR: Final = 3
 """The memory of an index for each byte of a document: typical for text, and generous for vectors. Likewise."""
-_INDEX_REFUSAL: Final = "the new key would be indexed, and maxmemory has no room for that. Raise maxmemory"
+_INDEX_REFUSAL: Final = (
+    "the new key would be indexed, and maxmemory has no room for that. Raise maxmemory, or rename fewer at once"
+)
 _LONG_KEY_REFUSAL: Final = (
     f"a value whose key is longer than {KEY_BYTES_MAX} bytes cannot move to the disk tier, and maxmemory has no room for "
     "another. Raise maxmemory, or use a shorter key"
@@ -50,7 +52,8 @@ def check_held_values(ctx: Context, keys: Iterable[bytes]) -> None:
 
 def charge_pinning(ctx: Context, key: bytes, value: Any, refusal: str, factor: int = 1) -> None:
     """Count a value of which ``factor`` times its size is about to stay in memory for good. Raise CommandError with
-    ``refusal`` if memory is full, or if this entry has already pinned the free memory that the leader has logged.
+    ``refusal`` if memory is full, or if this entry has already pinned half of the free memory that the leader has
+    logged. The other half is for the next entry, which the leader may have proposed with the same figure.
     """
     limits = ctx.keyspace.job_limits
     if limits is None or not limits.command_bytes_max or not can_spill(key, value):
@@ -59,7 +62,11 @@ def charge_pinning(ctx: Context, key: bytes, value: Any, refusal: str, factor: i
     if size < SPILL_BYTES_MIN or (ctx.db_index, key) in ctx.pinned_keys:
         return
     # Scripts and hooks clear out_of_memory once they have begun, so only is_paused stops them.
-    if ctx.out_of_memory or limits.is_paused or ctx.pinned_bytes > max(limits.pending_bytes_max, _PINNED_BYTES_MIN):
+    if (
+        ctx.out_of_memory
+        or limits.is_paused
+        or ctx.pinned_bytes > max(limits.pending_bytes_max // 2, _PINNED_BYTES_MIN)
+    ):
         raise CommandError(refusal, code="OOM")
     ctx.pinned_bytes += factor * size
     ctx.pinned_keys.add((ctx.db_index, key))
@@ -78,3 +85,4 @@ def charge_move(ctx: Context, key: bytes, value: Any, target: Database, new_key:
         for index in target.collections.all
     ):
         charge_pinning(ctx, key, value, _INDEX_REFUSAL, _INDEX_FACTOR)
+    ctx.pinned_keys.discard((ctx.db_index, key))  # the next value at this key is another one

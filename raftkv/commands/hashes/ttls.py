@@ -27,7 +27,7 @@ _COST: Final = costs.fixed(1000, per_arg=150)
 _SHIFTS_PER_STEP: Final = 32
 _NO_ROOM: Final = (
     "a hash with field TTLs cannot move to the disk tier, and maxmemory has no room for another. Raise maxmemory, "
-    "or set a TTL on the whole key"
+    "send fewer at once, or set a TTL on the whole key"
 )
 
 

@@ -156,7 +156,7 @@ def test_an_entry_pins_no_more_hashes_than_fit(monkeypatch, command):
     monkeypatch.setattr(held_values, "_PINNED_BYTES_MIN", 0)
     nodes = spilled(*HASHES)[0], Node(*HASHES)
     for node in nodes:
-        node.apply_group(jobs_group(JobLimits(False, (), 10_000, 1 << 30)))
+        node.apply_group(jobs_group(JobLimits(False, (), 20_000, 1 << 30)))
         replies = node.apply(*[command.format(key.decode()) for key in KEYS])
         assert [isinstance(reply, CommandError) for reply in replies] == [False] * 9 + [True] * 51
         assert error_of(replies[-1]).startswith("OOM a hash with field TTLs")
@@ -192,6 +192,14 @@ def test_an_entry_counts_a_hash_once_however_often_it_is_pinned(monkeypatch):
     monkeypatch.setattr(held_values, "_PINNED_BYTES_MIN", 0)
     node = limited(*HASHES, free=10_000)
     assert node.apply(*["HEXPIRE k0 9 FIELDS 1 f", "HPERSIST k0 FIELDS 1 f"] * 30) == [[1]] * 60
+
+
+def test_renames_through_one_key_are_all_counted(monkeypatch):
+    monkeypatch.setattr(held_values, "_PINNED_BYTES_MIN", 0)
+    node = limited(*HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG", free=20_000)
+    replies = node.apply(*[step for key in KEYS for step in (["RENAME", key, "t"], ["RENAME", "t", b"new" + key])])
+    assert replies[1] == "OK"
+    assert error_of(replies[-1]).startswith("OOM the new key would be indexed")
 
 
 def test_scripts_and_hooks_pin_nothing_on_a_full_node():
