@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from chaos.fuzz.checks import check_equal
-from raftkv.documents.collection import Build, Collection
-from raftkv.documents.fields import FieldIndex, NumericIndex, TermIndex, VectorIndex
-from raftkv.documents.indexes import JsonCollection
-from raftkv.documents.search_index import SearchIndex
+from raftkv.indexes.collection import Build, Collection
+from raftkv.indexes.definitions import JsonCollection
+from raftkv.indexes.fields import FieldIndex, NumericIndex, TermIndex, VectorIndex
+from raftkv.indexes.search_index import SearchIndex
 from raftkv.machine.machine import StateMachine
 from raftkv.store.index_builds import advance_build, unfinished
 

@@ -6,8 +6,8 @@ from typing import Final
 
 from raftkv.branches.table import Branches, BranchHeader
 from raftkv.commands.registry import Context
-from raftkv.documents.indexes import definitions_of
 from raftkv.errors import CommandError
+from raftkv.indexes.definitions import definitions_of
 from raftkv.store.extensions import extensions_of
 from raftkv.store.index_builds import add_index, estimated_bytes
 from raftkv.store.keyspace import DATABASES

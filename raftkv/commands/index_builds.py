@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Context
-from raftkv.documents.collection import Collection
-from raftkv.documents.indexes import JsonCollection
 from raftkv.errors import CommandError
+from raftkv.indexes.collection import Collection
+from raftkv.indexes.definitions import JsonCollection
 from raftkv.store.index_builds import advance_build, finish_pending, is_pending
 from raftkv.versions import V10
 

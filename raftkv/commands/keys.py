@@ -14,8 +14,8 @@ from raftkv.commands.events import GENERIC, emits, no_events
 from raftkv.commands.held_values import charge_move
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_option
-from raftkv.documents.indexes import definitions_of
 from raftkv.errors import CommandError
+from raftkv.indexes.definitions import definitions_of
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.extensions import check_may_flush, check_may_swap, extensions_of
 from raftkv.store.index_builds import drop_search_indexes

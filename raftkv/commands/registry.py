@@ -27,8 +27,8 @@ from raftkv.commands.traits import (
     never,
 )
 from raftkv.commands.unsupported import alternative_to
-from raftkv.documents.collection import Collection
 from raftkv.errors import CommandError
+from raftkv.indexes.collection import Collection
 from raftkv.protocol.replies import Reply
 from raftkv.versions import LATEST, V1, V7
 

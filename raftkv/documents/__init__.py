@@ -1,1 +1,1 @@
-"""JSON documents: parsing and serialization, in-memory representation, JSONPath and secondary indexes. No I/O."""
+"""JSON documents: parsing and serialization, in-memory representation and JSONPath. No I/O."""

@@ -24,9 +24,9 @@ from raftkv.access.users import User
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.scripts.runtime import digest_of
-from raftkv.documents.indexes import AnyDefinition, Definition, definitions_of
 from raftkv.documents.paths import parse_path
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
+from raftkv.indexes.definitions import AnyDefinition, Definition, definitions_of
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group

@@ -27,9 +27,9 @@ from typing import Any, Final, TypeAlias
 
 from xxhash import xxh3_64_intdigest, xxh3_128_digest, xxh3_128_hexdigest
 
-from raftkv.documents.indexes import Definition, definitions_of
 from raftkv.errors import BAD_VALUES_MAX, BadValue, ColdReadError
 from raftkv.fast import holds_cold_values
+from raftkv.indexes.definitions import Definition, definitions_of
 from raftkv.store.cold import read_through, value_digest
 from raftkv.store.dump import copy_without_refcounts
 from raftkv.store.extensions import copied_databases, extensions_of

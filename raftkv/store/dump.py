@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftkv.documents.indexes import Definition, definitions_of
 from raftkv.errors import BAD_VALUES_MAX, BadValue, BadValuesError, ColdReadError
 from raftkv.fast import ColdValue, holds_cold_values
+from raftkv.indexes.definitions import Definition, definitions_of
 from raftkv.serialization import encode_msgpack
 from raftkv.store.cold import in_batches
 from raftkv.store.deltas import Layout, differences

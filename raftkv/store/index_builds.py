@@ -15,15 +15,15 @@ from contextlib import contextmanager
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.documents.indexes import AnyDefinition, Collections
-from raftkv.documents.search_index import SearchDefinition
+from raftkv.indexes.definitions import AnyDefinition, Collections
+from raftkv.indexes.search_index import SearchDefinition
 from raftkv.store.cold import read_through
 from raftkv.store.dump_format import SEARCH_VERSION
 from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import known_type_of
 
 if TYPE_CHECKING:
-    from raftkv.documents.collection import Collection
+    from raftkv.indexes.collection import Collection
     from raftkv.store.keyspace import Database, Keyspace
 
 SAMPLE_KEYS: Final = 256

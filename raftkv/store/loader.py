@@ -13,10 +13,10 @@ from typing import Any, Final
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from raftkv.documents.collection import Build
-from raftkv.documents.indexes import Definition
-from raftkv.documents.search_index import SearchDefinition
 from raftkv.errors import CommandError, InvariantError
+from raftkv.indexes.collection import Build
+from raftkv.indexes.definitions import Definition
+from raftkv.indexes.search_index import SearchDefinition
 from raftkv.store.cold import SPILL_BYTES_MIN, Packed, Placement, pack
 from raftkv.store.deltas import Layout, assemble
 from raftkv.store.dump_format import (

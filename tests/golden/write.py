@@ -44,7 +44,6 @@ from raftkv.access.users import Selector, User
 from raftkv.commands.registry import Context
 from raftkv.consensus.membership.configuration import Configuration, Member, wrap
 from raftkv.consensus.repair import aborts
-from raftkv.documents.indexes import Definition
 from raftkv.errors import Position
 from raftkv.eventual.chunks import CHUNK_MARK, Chunk
 from raftkv.eventual.disk_format import dump, encode_entry, load, replay
@@ -54,6 +53,7 @@ from raftkv.eventual.states import STRIPE_MARK, StripeState
 from raftkv.eventual.store import Store
 from raftkv.history.state import History
 from raftkv.hooks.table import HookTable
+from raftkv.indexes.definitions import Definition
 from raftkv.machine import catalog
 from raftkv.machine.batch import (
     ALARM,

@@ -13,7 +13,7 @@ from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
 from raftkv.access.permissions import Rights
 from raftkv.commands.json import queries
-from raftkv.documents.indexes import Index
+from raftkv.indexes.definitions import Index
 from raftkv.machine.users import Users
 from raftkv.store.loader import _FrameLoader
 from raftkv.vectors.vector_set import VectorSet

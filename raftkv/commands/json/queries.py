@@ -17,10 +17,10 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth, always
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.evaluator import PathEvaluator
-from raftkv.documents.indexes import Collections, Definition
 from raftkv.documents.paths import Path, parse_condition, parse_path
-from raftkv.documents.planner import candidates, plan
 from raftkv.errors import CommandError
+from raftkv.indexes.definitions import Collections, Definition
+from raftkv.indexes.planner import candidates, plan
 from raftkv.protocol.replies import Reply
 from raftkv.store.cold import is_cold
 from raftkv.store.index_builds import add_index, finish_builds

@@ -9,7 +9,7 @@ from raftkv.commands.json.args import serialize_metered
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.paths import Path, parse_paths
-from raftkv.documents.search_index import SearchIndex
+from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import Database
 from raftkv.store.read_ahead import ReadAhead

@@ -13,11 +13,11 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.search.lookup import find_index, open_index, search_indexes
 from raftkv.commands.traits import Growth, KeyPrefix, always
 from raftkv.commands.write_sets import KeyWrite, check_writes
-from raftkv.documents.fields import TextIndex
-from raftkv.documents.schema import FLAGS, TAG, TEXT, Field
-from raftkv.documents.search_index import SearchDefinition, SearchIndex
-from raftkv.documents.tokens import DEFAULT_STOPWORDS
 from raftkv.errors import CommandError
+from raftkv.indexes.fields import TextIndex
+from raftkv.indexes.schema import FLAGS, TAG, TEXT, Field
+from raftkv.indexes.search_index import SearchDefinition, SearchIndex
+from raftkv.indexes.tokens import DEFAULT_STOPWORDS
 from raftkv.protocol.replies import OK, ByProtocol, Reply
 from raftkv.store.index_builds import add_index, advance_build, drop_search_indexes
 from raftkv.versions import V8, V10

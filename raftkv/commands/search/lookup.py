@@ -10,8 +10,8 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.registry import Context
 from raftkv.documents.budget import WorkBudget
-from raftkv.documents.search_index import SearchIndex
 from raftkv.errors import CommandError
+from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.versions import V10
 

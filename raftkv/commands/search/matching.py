@@ -16,10 +16,10 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
-from raftkv.documents.fields import FieldIndex, NumericIndex, TagIndex, TermIndex, TextIndex, VectorIndex
-from raftkv.documents.search_index import SearchIndex
-from raftkv.documents.tokens import fold, tokenize
 from raftkv.errors import CommandError
+from raftkv.indexes.fields import FieldIndex, NumericIndex, TagIndex, TermIndex, TextIndex, VectorIndex
+from raftkv.indexes.search_index import SearchIndex
+from raftkv.indexes.tokens import fold, tokenize
 from raftkv.vectors.distances import distances, is_valid
 
 Candidates: TypeAlias = set[bytes] | None

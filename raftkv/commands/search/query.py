@@ -18,8 +18,8 @@ from raftkv.commands.search.results import Hit, SortValue, ordered, reply_of
 from raftkv.commands.search.scoring import bm25
 from raftkv.commands.traits import always
 from raftkv.documents.budget import BYTES_PER_STEP
-from raftkv.documents.search_index import SearchIndex
 from raftkv.errors import CommandError
+from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Database
 from raftkv.versions import V8

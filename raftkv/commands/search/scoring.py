@@ -8,7 +8,7 @@ from typing import Final
 
 from raftkv.commands.search.matching import ScoredTerm
 from raftkv.documents.budget import WorkBudget
-from raftkv.documents.search_index import SearchIndex
+from raftkv.indexes.search_index import SearchIndex
 
 K1: Final = 1.2
 B: Final = 0.75

@@ -11,7 +11,7 @@ from raftkv.server.telemetry import containment
 from raftkv.store.index_builds import advance_build, all_indexes, is_pending
 
 if TYPE_CHECKING:
-    from raftkv.documents.collection import Collection
+    from raftkv.indexes.collection import Collection
     from raftkv.machine.machine import StateMachine
     from raftkv.server.reads.gates import Gates
 

@@ -26,7 +26,7 @@ from raftkv.server.reads.index_builder import IndexBuilder
 from raftkv.server.telemetry import containment
 
 if TYPE_CHECKING:
-    from raftkv.documents.collection import Collection
+    from raftkv.indexes.collection import Collection
     from raftkv.server.tier import Prefetcher
 
 

@@ -7,8 +7,8 @@ from itertools import chain, compress
 from random import Random
 from typing import Any, ClassVar, Final
 
-from raftkv.documents.indexes import Collections
 from raftkv.fast import ExpiryIndex, MemoryAccounting, weigh
+from raftkv.indexes.definitions import Collections
 from raftkv.store.database.context import KeyspaceContext
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.key_filter import KeyFilter

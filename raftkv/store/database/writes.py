@@ -6,8 +6,8 @@ import sys
 from binascii import crc_hqx
 from typing import Any, Final
 
-from raftkv.documents.indexes import UNCHANGED
 from raftkv.fast import ColdValue, ExpiryIndex, MemoryAccounting, patch
+from raftkv.indexes.definitions import UNCHANGED
 from raftkv.protocol.slots import TAG_START
 from raftkv.store.database.reads import ReadableDatabase
 from raftkv.store.expiring_hash import ExpiringHash

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from raftkv.documents.indexes import definitions_of
+from raftkv.indexes.definitions import definitions_of
 from raftkv.store.keyspace import Database
 from raftkv.store.value_types.base import ValueType
 from raftkv.store.value_types.registry import value_type_of

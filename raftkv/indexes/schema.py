@@ -13,11 +13,11 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftkv.documents.collection import NAME_BYTES_MAX, is_indexable
 from raftkv.documents.evaluator import is_definite
 from raftkv.documents.paths import Path, parse_path
-from raftkv.documents.tokens import DEFAULT_STOPWORDS, fold
 from raftkv.errors import CommandError
+from raftkv.indexes.collection import NAME_BYTES_MAX, is_indexable
+from raftkv.indexes.tokens import DEFAULT_STOPWORDS, fold
 from raftkv.vectors.distances import DIMENSIONS_MAX, ITEM_BYTES, METRICS
 
 FIELDS_MAX: Final = 256

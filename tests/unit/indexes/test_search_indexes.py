@@ -11,9 +11,9 @@ import pytest
 from chaos.fuzz.indexes import advance_builds, contents
 from chaos.tier import MemoryEngine
 from raftkv.commands.search.lookup import open_index
-from raftkv.documents.fields import GAP, TEXT_BYTES_MAX
-from raftkv.documents.tokens import DEFAULT_STOPWORDS, fold, tokenize
 from raftkv.errors import CommandError
+from raftkv.indexes.fields import GAP, TEXT_BYTES_MAX
+from raftkv.indexes.tokens import DEFAULT_STOPWORDS, fold, tokenize
 from raftkv.machine.batch import TXN
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.cold import ColdStore, is_cold

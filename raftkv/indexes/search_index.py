@@ -8,9 +8,9 @@ from typing import Any, Final, NamedTuple, Self
 from msgspec import Struct
 from xxhash import xxh3_64_intdigest
 
-from raftkv.documents.collection import Collection
-from raftkv.documents.fields import InvalidValueError, field_index, source_of
-from raftkv.documents.schema import parse_schema
+from raftkv.indexes.collection import Collection
+from raftkv.indexes.fields import InvalidValueError, field_index, source_of
+from raftkv.indexes.schema import parse_schema
 from raftkv.serialization import encode_msgpack
 
 DOCUMENT_BYTES_MAX: Final = 2 * 1024 * 1024

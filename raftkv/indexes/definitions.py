@@ -16,12 +16,12 @@ from typing import Any, Final, NamedTuple, Self, TypeAlias
 from xxhash import xxh3_64_intdigest
 
 from raftkv.documents.budget import WorkBudget
-from raftkv.documents.collection import NAME_BYTES_MAX, RANKS, Build, Collection, SortedIndex, is_indexable
 from raftkv.documents.document import Document
 from raftkv.documents.evaluator import Segments, is_definite
 from raftkv.documents.paths import Path, parse_path
-from raftkv.documents.search_index import SearchDefinition, SearchIndex
 from raftkv.errors import CommandError
+from raftkv.indexes.collection import NAME_BYTES_MAX, RANKS, Build, Collection, SortedIndex, is_indexable
+from raftkv.indexes.search_index import SearchDefinition, SearchIndex
 from raftkv.serialization import encode_msgpack
 
 INDEXES_MAX: Final = 64

@@ -12,9 +12,9 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftkv.documents.budget import WorkBudget
-from raftkv.documents.collection import RANKS, AfterAllKeys
 from raftkv.documents.evaluator import Expression, Literals, Operation, Query
-from raftkv.documents.indexes import Index, JsonCollection
+from raftkv.indexes.collection import RANKS, AfterAllKeys
+from raftkv.indexes.definitions import Index, JsonCollection
 
 _MIRRORED: Final = {"==": "==", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _ENTRIES_PER_STEP: Final = 4

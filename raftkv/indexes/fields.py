@@ -16,10 +16,10 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from raftkv.documents.budget import WorkBudget
-from raftkv.documents.collection import INDEXED_BYTES, RANKS, AfterAllKeys, SortedIndex, sorted_list
 from raftkv.documents.document import Document
-from raftkv.documents.schema import NUMERIC, TAG, TEXT, Field, Schema, parse_number
-from raftkv.documents.tokens import fold, tokenize
+from raftkv.indexes.collection import INDEXED_BYTES, RANKS, AfterAllKeys, SortedIndex, sorted_list
+from raftkv.indexes.schema import NUMERIC, TAG, TEXT, Field, Schema, parse_number
+from raftkv.indexes.tokens import fold, tokenize
 from raftkv.vectors import distances
 
 TEXT_BYTES_MAX: Final = 1024 * 1024
@@ -298,7 +298,7 @@ class TagIndex(TermIndex):
 
 
 class TextIndex(TermIndex):
-    """A TEXT field. Its terms are words (:mod:`raftkv.documents.tokens`)."""
+    """A TEXT field. Its terms are words (:mod:`raftkv.indexes.tokens`)."""
 
     def __init__(self, field: Field, stopwords: frozenset[bytes]) -> None:
         super().__init__(field)

@@ -1,0 +1,1 @@
+"""Secondary indexes on JSON documents and hashes, for ``JSON.FIND`` and ``FT.SEARCH``. No I/O."""
