@@ -121,7 +121,8 @@ def _may_reply_with_values(argv: Argv) -> bool:
 
 
 def _is_script(argv: Argv) -> bool:
-    return TABLE[unwrap_script(argv)[0].upper()].group == "scripting"
+    command = TABLE.get(unwrap_script(argv)[0].upper())  # the marker of a plugin's writes is not a command
+    return command is not None and command.group == "scripting"
 
 
 def _exceeded_limit(machine: StateMachine, database: int, commands: bytes) -> int:
