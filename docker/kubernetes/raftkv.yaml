@@ -1,5 +1,5 @@
 # For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
-# chart 34b41efa7129375b
+# chart 6614c2a3dbca709b
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.
@@ -120,7 +120,7 @@ spec:
                     app.kubernetes.io/instance: "raftkv"
       containers:
         - name: raftkv
-          image: "raftkv:0.1.0"
+          image: "raftkv:0.2.0"
           imagePullPolicy: IfNotPresent
           # Who is no founder, or was told to by the file join, waits until it is added to the running cluster.
           command:

@@ -17,11 +17,12 @@ from typing import Final, NamedTuple
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-PYTHON_ROOTS: Final = ("raftkv", "persistence", "chaos", "tests", "benchmarks", "examples")
+PYTHON_ROOTS: Final = ("raftkv", "persistence", "chaos", "tests", "benchmarks", "examples", "release")
 
 MAY_IMPORT: Final = {
     "raftkv.errors": "",
     "raftkv.versions": "",
+    "raftkv.revision": "",
     "raftkv.serialization": "",
     "raftkv.fast": "",
     "raftkv.grpc": "",
@@ -48,9 +49,9 @@ MAY_IMPORT: Final = {
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",
     "raftkv.migration": "errors util tls protocol store commands machine offline client admin",
-    "raftkv.server": "errors grpc util config tls fast replicator protocol vectors indexes store commands access branches hooks machine eventual consensus offline",
+    "raftkv.server": "errors revision grpc util config tls fast replicator protocol vectors indexes store commands access branches hooks machine eventual consensus offline",
     "raftkv.local": "errors util config client admin server",
-    "raftkv.cli": "errors util config tls protocol store commands access client admin offline migration server",
+    "raftkv.cli": "errors revision util config tls protocol store commands access client admin offline migration server",
     "persistence": "",
 }
 """The parts of raftkv that each package may import, from the lowest layer up."""

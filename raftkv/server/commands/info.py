@@ -17,6 +17,7 @@ from raftkv import __version__, fast
 from raftkv.commands.registry import Argv, command
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
+from raftkv.revision import COMMIT
 from raftkv.server.client_state import CHANNEL, PATTERN, SHARD
 from raftkv.server.commands.common import host_port, text
 from raftkv.server.commands.modules import module_versions
@@ -45,6 +46,7 @@ def _server(node: Node, status: ReplicationStatus) -> Fields:
     return {
         "redis_version": redis_version(node.machine.cluster_version),
         "raftkv_version": __version__,
+        **({"raftkv_git_sha1": COMMIT} if COMMIT else {}),
         "redis_mode": "cluster" if is_cluster_node(node) else "standalone",
         "os": _OS,
         "arch_bits": sys.maxsize.bit_length() + 1,

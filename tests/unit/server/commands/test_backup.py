@@ -6,6 +6,7 @@ import errno
 
 import pytest
 
+from raftkv import __version__
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError
 from raftkv.replicator import OpenSnapshot
 from raftkv.server.disk.backups import HELD_MAX, PIECE_BYTES_MAX
@@ -41,7 +42,7 @@ def test_backup_covers_all_acknowledged_writes(server, replicator):
         b"size": 100,
         b"cluster": b"c1",
         b"node": b"n1",
-        b"program": b"raftkv 0.1.0",
+        b"program": f"raftkv {__version__}".encode(),
         b"piece": PIECE_BYTES_MAX,
         b"left_out": b"",
     }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv import __version__
 from raftkv.config import Secret
 from raftkv.errors import AuthError, CommandError, InvariantError, NoLeaderError, RaftKVError
 
@@ -119,7 +120,7 @@ def test_hello_describes_the_server(server):
         b"mode": b"cluster",
         b"role": b"master",
         b"modules": [],
-        b"raftkv_version": b"0.1.0",
+        b"raftkv_version": __version__.encode(),
     }
     server.node.replicator.follow("n2")
     reply = server.line("HELLO 3 SETNAME worker")

@@ -6,10 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from raftkv import __version__
 from raftkv.config import Secret
 from raftkv.errors import BusyError, CommandError, NodeStoppedError
 from raftkv.fast import FORM
 from raftkv.protocol.replies import Verbatim
+from raftkv.revision import COMMIT
 from raftkv.server.client_state import ReplicaOptions
 from raftkv.server.client_state.registry import client_flags
 from raftkv.server.commands.info import SECTIONS, percentile_us
@@ -48,7 +50,8 @@ class TestInfo:
 
     def test_server(self, server):
         shown = fields(server.line("INFO server"))
-        assert (shown["redis_version"], shown["raftkv_version"], shown["redis_mode"]) == ("7.0.0", "0.1.0", "cluster")
+        assert (shown["redis_version"], shown["redis_mode"]) == ("7.0.0", "cluster")
+        assert (shown["raftkv_version"], shown.get("raftkv_git_sha1", "")) == (__version__, COMMIT)
         assert (shown["uptime_in_seconds"], shown["tcp_port"], shown["run_id"]) == ("100", "7379", "f" * 40)
 
     def test_cluster_mode_disabled(self, server):

@@ -1,0 +1,1 @@
+"""Builds the distributions of a release. This package is not installed."""

@@ -1,0 +1,82 @@
+"""``make dist``: builds the source archive, a manylinux wheel and the client's wheel from the last commit.
+
+Building from ``git archive`` keeps stray files out, and records the commit (:mod:`raftkv.revision`).
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+import zipfile
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+LIST_CLIENT_FILES: Final = """
+import sys, raftkv.client
+print(*(module.__file__ for name, module in sys.modules.items() if name.split(".")[0] == "raftkv"), sep="\\n")
+"""
+
+
+def build_server(source: Path, output: Path) -> None:
+    """Build the source archive, and the wheel from that archive, which proves that the archive is complete."""
+    with tempfile.TemporaryDirectory() as scratch:
+        _run_module("build", "--no-isolation", "--outdir", scratch, source)
+        [wheel], [archive] = Path(scratch).glob("*.whl"), Path(scratch).glob("*.tar.gz")
+        if missing := missing_extensions(source, wheel):
+            sys.exit(f"{', '.join(missing)} did not compile: install a C compiler and the Python headers")
+        _run_module("auditwheel", "repair", "--strip", "--wheel-dir", output, wheel)
+        shutil.copy(archive, output)
+
+
+def missing_extensions(source: Path, wheel: Path) -> list[str]:
+    """Return the C extensions that are not in the wheel. They are optional, so setuptools omits them silently."""
+    declared = tomllib.loads((source / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]
+    with zipfile.ZipFile(wheel) as files:
+        built = {name.partition(".")[0].replace("/", ".") for name in files.namelist() if name.endswith(".so")}
+    return [extension["name"] for extension in declared["ext-modules"] if extension["name"] not in built]
+
+
+def build_client(source: Path, output: Path) -> None:
+    """Build the wheel of ``raftkv-client`` from the modules that ``import raftkv.client`` loads."""
+    listed = subprocess.check_output([sys.executable, "-B", "-c", LIST_CLIENT_FILES], cwd=source, text=True)
+    files = [*map(Path, listed.splitlines()), *source.glob("raftkv/client/**/*.pyi")]
+    with tempfile.TemporaryDirectory() as scratch:
+        for file in (*files, source / "raftkv" / "py.typed", source / "LICENSE"):
+            copy = Path(scratch, file.relative_to(source))
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, copy)
+        shutil.copy(source / "release" / "client.toml", Path(scratch, "pyproject.toml"))
+        _run_module("build", "--no-isolation", "--wheel", "--outdir", output, scratch)
+
+
+def _run_module(*arguments: str | Path) -> None:
+    # auditwheel looks for patchelf on the path, and the virtual environment need not be active.
+    env = os.environ | {"PATH": os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])}
+    command = [sys.executable, "-m", *arguments]
+    done = subprocess.run(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    if done.returncode:
+        sys.exit(done.stdout)
+
+
+def main(output: Path) -> None:
+    """Write the three files to the directory ``output``."""
+    with tempfile.TemporaryDirectory() as scratch:
+        archive, source = Path(scratch, "source.tar"), Path(scratch, "source").resolve()
+        if subprocess.run(["git", "archive", "--output", archive, "HEAD"], cwd=ROOT, check=False).returncode:
+            sys.exit("a release is built from a commit: run this in a git clone")
+        if subprocess.run(["git", "diff", "--quiet", "HEAD"], cwd=ROOT, check=False).returncode:
+            print("uncommitted changes are not included", file=sys.stderr)
+        source.mkdir()
+        subprocess.run(["tar", "-xf", archive, "-C", source], check=True)
+        build_client(source, output)
+        build_server(source, output)
+    print(*sorted(output.iterdir()), sep="\n")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
