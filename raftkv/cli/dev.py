@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 import select
+import shutil
 import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from shlex import quote
 from typing import Final
 
@@ -21,6 +23,7 @@ from raftkv.admin import probe
 from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.shards import Candidate, ShardAdmin, is_running
 from raftkv.admin.topology import LOOPBACK, Member, log_tail, ports_in_use, spawn
+from raftkv.cli.program import program
 from raftkv.cli.progress import Progress
 from raftkv.cli.shards.render import progress_text
 from raftkv.config import Settings
@@ -65,10 +68,12 @@ class TlsFlags:
     @classmethod
     def of(cls, settings: Settings, client: Mapping[str, object]) -> TlsFlags:
         """Derive the flags from the node settings and ``client``, the client arguments from :mod:`raftkv.admin.tls`."""
-        trust = f" --cacert {quote(str(settings.tls_ca_cert_file))}" if settings.tls_ca_cert_file else ""
+        trust = f" --cacert {_shell_path(settings.tls_ca_cert_file)}" if settings.tls_ca_cert_file else ""
         cli = "" if settings.tls_clients == "no" else f" --tls{trust}"
         if settings.tls_auth_clients == "yes":
-            cli += "".join(f" --{item} {quote(str(client.get(f'ssl_{item}file', 'FILE')))}" for item in ("cert", "key"))
+            for option in ("cert", "key"):
+                file = client.get(f"ssl_{option}file")
+                cli += f" --{option} {_shell_path(file) if file else 'FILE'}"
         return cls(cli) if settings.tls_http == "no" else cls(cli, trust, "https")
 
 
@@ -125,7 +130,7 @@ class Cluster:
             for member in self.members
             if set(member.ports) & set(taken) and (pid := _running_pid(member))
         ]
-        lines.append("Stop the process that listens there, or choose other ports: raftkv dev --port PORT")
+        lines.append(f"Stop the process that listens there, or choose other ports: {program()} dev --port PORT")
         raise ConfigError("\n".join(lines))
 
     def _start(self, member: Member) -> NodeProcess:
@@ -234,31 +239,44 @@ class Cluster:
             progress.end()
         return not self.stop_requests
 
-    def _announce(self, leader_member: Member) -> None:
-        first, last, sharded = self.members[0], self.members[-1], len(self.shards) > 1
-        cli, curl = self.tls_flags.cli, f"curl{self.tls_flags.curl} {self.tls_flags.scheme}"
-        for_api = cli.removeprefix(" --tls")
+    def _examples(self, leader_member: Member) -> list[tuple[str, str]]:
+        """Return shell commands to try, each with a comment that may be empty."""
+        first, last, raftkv = self.members[0], self.members[-1], program()
+        flags, curl = self.tls_flags.cli, f"curl{self.tls_flags.curl} {self.tls_flags.scheme}"
+        for_api = flags.removeprefix(" --tls")
         if self.user:
-            cli, for_api = f"{cli} --user admin --pass PASSWORD", f"{for_api} -u admin:PASSWORD"
-        echo("")
+            flags, for_api = f"{flags} --user admin --pass PASSWORD", f"{for_api} -u admin:PASSWORD"
+        own_cli = f"{raftkv} cli{flags}"
+        cli, redirects = (f"redis-cli{flags}", " -c") if shutil.which("redis-cli") else (own_cli, "")
         proxy = next(iter(self.proxy_ports.values()), None)
+        if len(self.shards) > 1:
+            examples = [(f"{cli}{redirects} -p {first.client_port} set greeting hello", "follows redirects")]
+            if proxy:
+                examples.append((f"{cli} -p {proxy} get greeting", "a proxy port serves all keys to any client"))
+            examples.append((f"{raftkv} shards status{flags} -p {first.client_port}", ""))
+        else:
+            examples = [
+                (f"{cli} -p {first.client_port} set greeting hello", ""),
+                (f"{cli} -p {last.client_port} get greeting", ""),
+            ]
+        if api := self._api_url(first):
+            examples.append((f"curl{for_api} {api}/kv/greeting", "the HTTP API, described at /openapi.json"))
+        return [
+            *examples,
+            (f"{own_cli} -p {proxy or first.client_port}", "a prompt with completion; try RAFT.STATUS"),
+            (f"{curl}://{LOOPBACK}:{first.http_port}/ready", "also /health and /metrics"),
+            (f"kill -9 $(cat {_shell_path(leader_member.pid_file)})", "kill the leader; acknowledged writes survive"),
+        ]
+
+    def _announce(self, leader_member: Member) -> None:
+        sharded = len(self.shards) > 1
+        echo("")
         if sharded:
             echo(f"The keys are spread over {len(self.shards)} shards. In another terminal, try:")
-            echo(f"  redis-cli{cli} -c -p {first.client_port} set greeting hello   a cluster client follows redirects")
-            if proxy:
-                echo(f"  redis-cli{cli} -p {proxy} get greeting   a proxy port serves all keys to any client")
-            echo(f"  raftkv shards status{cli} -p {first.client_port}")
         else:
             echo("Every node accepts every command. In another terminal, try:")
-            echo(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
-            echo(f"  redis-cli{cli} -p {last.client_port} get greeting")
-        if api := self._api_url(first):
-            echo(f"  curl{for_api} {api}/kv/greeting   data over HTTP; /openapi.json describes it")
-        echo(
-            f"  raftkv cli{cli} -p {proxy or first.client_port}          a prompt with completion; RAFT.STATUS shows the replica"
-        )
-        echo(f"  {curl}://{LOOPBACK}:{first.http_port}/ready   also /health and /metrics")
-        echo(f"  kill -9 $(cat {leader_member.pid_file})   kill the leader; acknowledged writes survive")
+        for command, comment in self._examples(leader_member):
+            echo(f"  {command}   # {comment}" if comment else f"  {command}")
         echo("Ctrl-C here stops all nodes and keeps their data.")
         echo("")
         if self.has_console and (url := next(filter(None, map(self._api_url, self.members)), "")):
@@ -364,6 +382,11 @@ class Cluster:
                 os.read(wake, 4096)
             except BlockingIOError:
                 return
+
+
+def _shell_path(path: object) -> str:
+    """Return a path as a shell word that is valid in any working directory."""
+    return quote(str(Path(str(path)).absolute()))
 
 
 def _ignore(_number: int, _frame: object) -> None:

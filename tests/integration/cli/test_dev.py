@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -131,6 +132,43 @@ def test_ready_means_that_every_address_serves_and_a_second_run_finds_the_data(s
         connection.handshake(password="not known to dev")
         assert connection.request("GET", "greeting") == b"hello"
     assert again.stop(signal.SIGTERM) == 0
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_the_suggested_commands_work_as_printed(shards, tmp_path, wait_until):
+    """Neither raftkv nor redis-cli is on the path, and the commands run in another directory."""
+    ports = iter(lambda: free_fixed_layout(1, tmp_path), None)
+    port = next(port for port in ports if not ports_in_use(sharded_layout(shards, 1, port, tmp_path)))
+    tools, output = tmp_path / "tools", tmp_path / "output"
+    tools.mkdir()
+    (tools / "cat").symlink_to(shutil.which("cat"))
+    env = os.environ | {"PATH": str(tools)}
+    words = ["dev", "--nodes", "1", "--shards", str(shards), "--port", str(port), "--data", "my data"]
+    with output.open("wb") as file:
+        dev = subprocess.Popen([Path(sys.executable).with_name("raftkv"), *words], cwd=tmp_path, env=env, stdout=file)
+    try:
+        wait_until(lambda: "\nready" in output.read_text(), "ready", within_s=60)
+        lines = output.read_text().partition("try:\n")[2].partition("Ctrl-C")[0].splitlines()
+        printed = []
+        for line in lines:
+            if line.split()[0] != "curl":
+                done = subprocess.run(
+                    ["/bin/sh", "-c", line],
+                    cwd=tools,
+                    env=env,
+                    input="",
+                    capture_output=True,
+                    text=True,
+                    timeout=60,
+                    check=False,
+                )
+                assert (done.returncode, done.stderr) == (0, ""), line
+                printed.append(done.stdout)
+        assert printed[:2] == ["OK\n", "hello\n"]
+        wait_until(lambda: "killed by SIGKILL" in output.read_text(), "the leader's death is reported")
+    finally:
+        dev.terminate()
+        dev.wait(30)
 
 
 def test_a_second_cluster_on_the_same_ports_is_refused(start: Start):
