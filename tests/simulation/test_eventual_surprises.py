@@ -1,4 +1,4 @@
-"""The surprising merges that docs/guides/eventual.md lists. In each case n3 writes later than n1, but concurrently."""
+"""The surprising merges that docs/reference/eventual.md lists. In each case n3 writes later than n1, but concurrently."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from tests.integration.frameworks.installing import redis_py_source
 pytestmark = pytest.mark.soak
 
 DIFFERENCES = {"test_uncompressed"}
-"""The tests that fail because of a difference that docs/guides/time-series.md lists."""
+"""The tests that fail because of a difference that docs/reference/data-types.md lists."""
 PASSED_MIN = 69
 AS_REDIS_8_8 = """
 import pytest, redis

@@ -21,7 +21,7 @@ DIFFERENCES = {
     "test_vlinks",
     "test_vset_commands_without_decoding_responces",
 }
-"""The tests that need REDUCE, VLINKS or the height of the graph (see docs/guides/vectors.md)."""
+"""The tests that need REDUCE, VLINKS or the height of the graph (see docs/reference/search.md)."""
 PASSED_MIN = 50
 
 
