@@ -12,6 +12,7 @@ from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, always
 from raftkv.errors import CommandError
@@ -130,25 +131,7 @@ def object_freq(ctx: Context, argv: Argv) -> Reply:
     script_cost=costs.fixed(300, per_arg=50),
 )
 def object_help(ctx: Context, _argv: Argv) -> Reply:
-    if ctx.keyspace.local:
-        frequency = "The logarithmic counter of its uses, under an LFU policy."
-        idle = "Seconds since it was used, under a limit or policy of memory."
-    else:  # applying a log entry: these replies must never change
-        frequency = "Refused: access frequency is not tracked."
-        idle = "Always 0: reads leave no trace in the replicated state."
-    return [
-        "OBJECT <subcommand> [<arg> ...]. Subcommands are:",
-        "ENCODING <key>",
-        "    The encoding that Redis would use for the value.",
-        "FREQ <key>",
-        f"    {frequency}",
-        "IDLETIME <key>",
-        f"    {idle}",
-        "REFCOUNT <key>",
-        "    Always 1: values are not shared.",
-        "HELP",
-        "    Prints this help.",
-    ]
+    return data_help(ctx, "OBJECT")
 
 
 # ------------------------------------------------------------------ memory

@@ -11,6 +11,7 @@ from typing import Any
 
 from raftkv.commands.args import INT64_MAX, parse_int, printable_arg, syntax_error
 from raftkv.commands.cluster_wide import cluster_wide
+from raftkv.commands.help import data_help
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.json.reads import text_at
 from raftkv.commands.registry import Argv, Context, command
@@ -125,18 +126,8 @@ def json_index_list(ctx: Context, argv: Argv) -> Reply:
     summary="List the JSON.INDEX subcommands.",
     reads_any_key=always,
 )
-def json_index_help(_ctx: Context, _argv: Argv) -> Reply:
-    return [
-        "JSON.INDEX <subcommand> [<arg> ...]. Subcommands are:",
-        "ADD <collection> <path> [PREFIX <prefix>]",
-        "    Index a path in the documents whose keys begin with '<collection>:', or with the prefix.",
-        "DEL <collection> [<path>]",
-        "    Remove one index of a collection, or all.",
-        "LIST [<collection>]",
-        "    The indexes, and how large they are.",
-        "HELP",
-        "    Prints this help.",
-    ]
+def json_index_help(ctx: Context, _argv: Argv) -> Reply:
+    return data_help(ctx, "JSON.INDEX")
 
 
 @dataclass(slots=True)

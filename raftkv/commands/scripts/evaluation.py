@@ -7,6 +7,7 @@ from __future__ import annotations
 from raftkv.commands import costs
 from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
+from raftkv.commands.help import data_help
 from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS, is_built_in, run_natively
@@ -14,27 +15,13 @@ from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
+from raftkv.versions import LATEST, V10
 
 _WRITES = "logged noscript stale skip_monitor no_mandatory_keys"
 _READS = "readonly noscript stale skip_monitor no_mandatory_keys"
 _SYNTAX = "numkeys [key [key ...]] [arg [arg ...]]"
 _COST = "Depends on the script"
 _SHA_LENGTH = 40
-_HELP = [
-    "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "DEBUG (YES|SYNC|NO)",
-    "    Refused: every replica runs a script, and none can wait for a person.",
-    "EXISTS <sha1> [<sha1> ...]",
-    "    Return information about the existence of the scripts in the script cache.",
-    "FLUSH [ASYNC|SYNC]",
-    "    Flush the Lua scripts cache, on all nodes.",
-    "KILL",
-    "    Nothing to kill: a script is stopped by itself after a number of steps.",
-    "LOAD <script>",
-    "    Load a script into the scripts cache of all nodes, without executing it.",
-    "HELP",
-    "    Prints this help.",
-]
 
 
 def not_busy_error() -> CommandError:
@@ -45,14 +32,19 @@ def not_busy_error() -> CommandError:
     return CommandError("No scripts in execution right now.", code="NOTBUSY")
 
 
-def no_debugger_error() -> CommandError:
+def no_debugger_error(version: int = LATEST) -> CommandError:
     """Return the error that says that there is no Lua debugger.
 
     It is the reply to SCRIPT DEBUG, and to every EVAL on that connection until SCRIPT DEBUG NO.
     """
+    if version < V10:  # a session may have stored this text in the reply to a transaction
+        return CommandError(
+            "the debugger is not there: every replica runs a script, and none can wait for a person. Use redis.log, or "
+            "try the script on a Redis. This connection runs no EVAL until SCRIPT DEBUG NO"
+        )
     return CommandError(
-        "the debugger is not there: every replica runs a script, and none can wait for a person. Use redis.log, or try the "
-        "script on a Redis. This connection runs no EVAL until SCRIPT DEBUG NO"
+        "the Lua debugger is not supported, because scripts run on every replica and cannot pause. Use redis.log, or "
+        "debug the script on Redis. This connection refuses EVAL until you send SCRIPT DEBUG NO"
     )
 
 
@@ -249,13 +241,13 @@ def script_kill(_ctx: Context, _argv: Argv) -> Reply:
     syntax="<YES | SYNC | NO>",
     summary="Only NO is accepted. Scripts run on every replica, so they cannot pause for a debugger.",
 )
-def script_debug(_ctx: Context, argv: Argv) -> Reply:
+def script_debug(ctx: Context, argv: Argv) -> Reply:
     mode = argv[2].upper()
     if mode == b"NO":
         return OK
     if mode not in {b"YES", b"SYNC"}:
         raise CommandError("Use SCRIPT DEBUG YES/SYNC/NO")
-    raise no_debugger_error()
+    raise no_debugger_error(ctx.version)
 
 
 @command(
@@ -268,5 +260,5 @@ def script_debug(_ctx: Context, argv: Argv) -> Reply:
     summary="List the SCRIPT subcommands.",
     script_cost=costs.fixed(800),
 )
-def script_help(_ctx: Context, _argv: Argv) -> Reply:
-    return list(_HELP)
+def script_help(ctx: Context, _argv: Argv) -> Reply:
+    return data_help(ctx, "SCRIPT")

@@ -12,6 +12,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob
+from raftkv.commands.help import data_help
 from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
@@ -31,27 +32,6 @@ _READS: Final = "readonly noscript stale skip_monitor no_mandatory_keys"
 _SYNTAX: Final = "function numkeys [key [key ...]] [arg [arg ...]]"
 _FLAG_ORDER: Final = ("no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys")
 _POLICIES: Final = (b"FLUSH", b"APPEND", b"REPLACE")
-_HELP: Final = [
-    "FUNCTION <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "LOAD [REPLACE] <FUNCTION CODE>",
-    "    Create a new library with the given library name and code.",
-    "DELETE <LIBRARY NAME>",
-    "    Delete the given library.",
-    "LIST [LIBRARYNAME PATTERN] [WITHCODE]",
-    "    The libraries, with their functions; with their code if WITHCODE is given.",
-    "STATS",
-    "    How many libraries and functions there are. None runs while anybody can ask.",
-    "KILL",
-    "    Nothing to kill: a function is stopped by itself after a number of steps.",
-    "FLUSH [ASYNC|SYNC]",
-    "    Delete all the libraries.",
-    "DUMP",
-    "    Return a serialized payload representing the current libraries, can be restored using FUNCTION RESTORE command",
-    "RESTORE <PAYLOAD> [FLUSH|APPEND|REPLACE]",
-    "    Restore the libraries represented by the given payload. On collision, APPEND (the default) aborts.",
-    "HELP",
-    "    Prints this help.",
-]
 
 
 # ------------------------------------------------------------------ calls
@@ -319,5 +299,5 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
     summary="List the FUNCTION subcommands.",
     script_cost=costs.fixed(800),
 )
-def function_help(_ctx: Context, _argv: Argv) -> Reply:
-    return list(_HELP)
+def function_help(ctx: Context, _argv: Argv) -> Reply:
+    return data_help(ctx, "FUNCTION")

@@ -14,6 +14,7 @@ from typing import Final
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
+from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.streams.args import (
     active_consumer,
@@ -217,22 +218,8 @@ def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     summary="List the XGROUP subcommands.",
     script_cost=costs.fixed(800),
 )
-def xgroup_help(_ctx: Context, _argv: Argv) -> Reply:
-    return [
-        "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        "CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD entries_read]",
-        "    Make a group; MKSTREAM makes the stream, too, if there is none.",
-        "CREATECONSUMER <key> <groupname> <consumer>",
-        "    Make a consumer.",
-        "DELCONSUMER <key> <groupname> <consumer>",
-        "    Remove a consumer.",
-        "DESTROY <key> <groupname>",
-        "    Remove a group.",
-        "SETID <key> <groupname> <id|$> [ENTRIESREAD entries_read]",
-        "    Let a group go on after another id.",
-        "HELP",
-        "    Prints this help.",
-    ]
+def xgroup_help(ctx: Context, _argv: Argv) -> Reply:
+    return data_help(ctx, "XGROUP")
 
 
 # ------------------------------------------------------------------ pending

@@ -10,6 +10,7 @@ from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int
+from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.streams.args import counter_reply, printable_name, subcommand_error
 from raftkv.commands.streams.entries import entries_reply
@@ -212,15 +213,5 @@ def _consumer_info(ctx: Context, consumer: Consumer) -> Reply:
     summary="List the XINFO subcommands.",
     script_cost=costs.fixed(2500, per_item=100),
 )
-def xinfo_help(_ctx: Context, _argv: Argv) -> Reply:
-    return [
-        "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        "CONSUMERS <key> <groupname>",
-        "    The consumers of a group.",
-        "GROUPS <key>",
-        "    The groups of a stream.",
-        "STREAM <key> [FULL [COUNT <count>]]",
-        "    The stream itself; FULL: all of it.",
-        "HELP",
-        "    Prints this help.",
-    ]
+def xinfo_help(ctx: Context, _argv: Argv) -> Reply:
+    return data_help(ctx, "XINFO")

@@ -6,7 +6,8 @@ from collections.abc import Awaitable
 from typing import Any, Final
 
 from raftkv.commands.args import parse_int
-from raftkv.commands.registry import TABLE, Argv, command
+from raftkv.commands.help import generated_help
+from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, Verbatim
 from raftkv.server.context import ServerContext
@@ -18,12 +19,7 @@ def declare_help(parent: str, group: str, since: str) -> None:
     """Declare ``<parent> HELP``. Its reply is generated from the command table, so it cannot go stale."""
 
     def show_help(_context: object, _argv: Argv) -> Reply:
-        lines = [f"{parent} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
-        found = {command.name: command for command in TABLE[parent.encode()].subcommands.values()}
-        for name in sorted(found):
-            lines.append(f"{name} {found[name].syntax}".rstrip())
-            lines.append(f"    {found[name].summary}")
-        return lines
+        return generated_help(parent)
 
     command(
         f"{parent} HELP",
@@ -32,8 +28,8 @@ def declare_help(parent: str, group: str, since: str) -> None:
         group=group,
         since=since,
         scope="server",
-        summary=f"List the sub-commands of {parent}.",
-        complexity="O(N) with N the number of sub-commands",
+        summary=f"List the {parent} subcommands.",
+        complexity="O(N) with N the number of subcommands",
     )(show_help)
 
 

@@ -163,7 +163,7 @@ class TestScripts:
     def test_the_debugger_is_refused_and_nothing_is_run(self, port, script, mode):
         output = _cli(port, mode, "--eval", script, "n", ",", "42", stdin=b"")
         assert _cli(port, "EXISTS", "n") == "0\n"
-        assert "the debugger is not there" in output
+        assert "the Lua debugger is not supported" in output
 
 
 class TestListening:
