@@ -62,7 +62,10 @@ def run(
     ] = "dev",
     nodes: Annotated[int, typer.Option("--nodes", min=1, max=9, help="Nodes of a dev cluster, or of each shard.")] = 3,
     shards: Annotated[
-        int, typer.Option("--shards", min=1, max=4, help="Shards of a dev cluster. Each fault strikes a random one.")
+        int,
+        typer.Option(
+            "--shards", min=1, max=4, help="Shards of a dev cluster. Each fault is injected into a random one."
+        ),
     ] = 1,
     tier: Annotated[
         bool,

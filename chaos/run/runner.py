@@ -186,7 +186,7 @@ class Run:
                     self._wait(min(until, self.load.now() + lasts_s), f"{nemesis.name}: {what}", observer)
                 self._call_hook("end", nemesis.name, what)
             except CLUSTER_ERRORS as error:
-                self.failures.append(f"during {nemesis.name} ({what or 'at its begin'}): {error}")
+                self.failures.append(f"during {nemesis.name} ({what or 'at its start'}): {error}")
             undone = self.load.now()
             self.progress(f"{undone:5.0f} s  recovering from {nemesis.name}: {what}")
             recovered = self._attempt(f"recover from {nemesis.name} ({what})", self.target.heal)

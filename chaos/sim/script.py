@@ -140,7 +140,7 @@ def difference(path: Path) -> str:
 
 def main(argv: list[str] | None = None) -> int:
     """Run the command line described in the module docstring."""
-    parser = argparse.ArgumentParser(prog="python -m chaos.sim.script", description="Plays golden scripts.")
+    parser = argparse.ArgumentParser(prog="python -m chaos.sim.script", description="Run golden scripts.")
     parser.add_argument("files", nargs="*", type=Path)
     parser.add_argument("--rewrite", action="store_true", help="write the outcome into the files")
     parser.add_argument("--verbs", action="store_true", help="list the available verbs")

@@ -14,7 +14,7 @@ _OPTIONS: Final[dict[str, tuple[bool | str, str]]] = {
     "tls": (False, "Connect with TLS; implied by each of the options below."),
     "cacert": ("", "CA certificates to trust instead of the system's."),
     "cert": ("", "Certificate of this client."),
-    "key": ("", "Its private key."),
+    "key": ("", "Private key for --cert."),
     "insecure": (False, "Do not verify the node's certificate."),
 }
 

@@ -150,7 +150,8 @@ class Cluster:
         return f"{scheme}://{LOOPBACK}:{self.api_ports[member.node_id]}" if member.node_id in self.api_ports else ""
 
     def _print_layout(self) -> None:
-        echo(f"{len(self.members)} nodes, one process each; their files are in {self.members[0].directory.parent}")
+        nodes = "1 node; its" if len(self.members) == 1 else f"{len(self.members)} nodes, one process each; their"
+        echo(f"{nodes} files are in {self.members[0].directory.parent}")
         for node in self.nodes:
             client, peer, http = node.member.ports
             name, proxy = node.member.node_id, self.proxy_ports.get(node.member.node_id)

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
-_MEMBERS: Final = "members come and go with RAFT.ADD and RAFT.REMOVE, or raftkv cluster add and remove"
-_SLOTS: Final = "every node has all slots, and nothing has to be assigned"
+_MEMBERS: Final = "change the members with RAFT.ADD and RAFT.REMOVE, or raftkv cluster add and remove"
+_SLOTS: Final = "slots are assigned automatically; move them between shards with raftkv shards move"
 _LEADER: Final = "RAFT.TRANSFER makes another member the leader"
-_MODULES: Final = "a node cannot load modules"
-_EPOCHS: Final = "the Raft log says who the members are, and RAFT.STATUS shows it"
+_MODULES: Final = "Redis modules cannot be loaded; MODULE LIST shows the built-in ones"
+_EPOCHS: Final = "the Raft log defines the membership; see RAFT.STATUS"
 
 _BY_REASON: Final = {
     "a new node copies its cluster when it is added (RAFT.ADD); to copy a Redis, use raftkv import": "REPLICAOF SLAVEOF",
     "search graphs are not replicated; VSIM key ELE element finds the neighbours of an element": "VLINKS",
     _LEADER: "FAILOVER CLUSTER|FAILOVER",
-    "end the process of the node with SIGTERM, and it hands leadership over first": "SHUTDOWN",
-    "RESTORE does it": "RESTORE-ASKING",
+    "stop the node with SIGTERM; a leader transfers leadership before it exits": "SHUTDOWN",
+    "use RESTORE": "RESTORE-ASKING",
     _MEMBERS: "CLUSTER|MEET CLUSTER|FORGET CLUSTER|REPLICATE CLUSTER|RESET",
     _SLOTS: "CLUSTER|ADDSLOTS CLUSTER|ADDSLOTSRANGE CLUSTER|DELSLOTS CLUSTER|DELSLOTSRANGE CLUSTER|FLUSHSLOTS CLUSTER|SETSLOT",
     _EPOCHS: "CLUSTER|BUMPEPOCH CLUSTER|SET-CONFIG-EPOCH CLUSTER|SAVECONFIG CLUSTER|COUNT-FAILURE-REPORTS",

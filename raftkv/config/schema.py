@@ -218,7 +218,7 @@ class SettingsSchema:
         FilePath(optional=True),
         "File for ACL LOAD and ACL SAVE. Loaded at startup if the cluster has never had users.",
     )
-    acllog_max_len: int = _setting(128, Integer(0, 1_000_000), "Entries that ACL LOG keeps.", runtime=True)
+    acllog_max_len: int = _setting(128, Integer(0, 1_000_000), "Maximum number of ACL LOG entries.", runtime=True)
     peer_secret: Secret = _setting(
         Secret(""), Password(), "Shared secret that authenticates peers; same on every node."
     )
@@ -334,7 +334,7 @@ class SettingsSchema:
         unit="microseconds",
         runtime=True,
     )
-    slowlog_max_len: int = _setting(128, Integer(0, 1_000_000), "Entries that SLOWLOG keeps.", runtime=True)
+    slowlog_max_len: int = _setting(128, Integer(0, 1_000_000), "Maximum number of SLOWLOG entries.", runtime=True)
     analytics: bool = _setting(
         True, YesNo(), "Sample key accesses for ANALYZE, HOTKEYS, SUGGEST-TTL and ANOMALIES.", runtime=True
     )
@@ -396,42 +396,64 @@ class SettingsSchema:
 
     # -- Plugins
     plugin_threads: int = _setting(
-        4, Integer(1, 64), "Plugin functions that this node runs at once. Further calls wait."
+        4, Integer(1, 64), "Maximum number of plugin functions that this node runs at once. Further calls wait."
     )
     plugin_max_fuel: int = _setting(
-        500_000_000, Integer(1, 10**15), "Fuel for one run of a plugin, about one unit per instruction.", runtime=True
+        500_000_000,
+        Integer(1, 10**15),
+        "Fuel limit for one run of a plugin, about one unit per instruction.",
+        runtime=True,
     )
     plugin_timeout_ms: int = _setting(
         2000,
         Integer(1, 600_000),
-        "Time for one run of a plugin, not counting the waits for its reads.",
+        "Time limit for one run of a plugin, not counting the waits for its reads.",
         unit="milliseconds",
         runtime=True,
     )
     plugin_max_memory_bytes: int = _setting(
-        64 * MIB, Size(64 * KIB, 2 * GIB), "Linear memory of one run, in addition to maxmemory.", runtime=True
+        64 * MIB,
+        Size(64 * KIB, 2 * GIB),
+        "Maximum linear memory of one plugin run, in addition to maxmemory.",
+        runtime=True,
     )
-    plugin_max_stack_bytes: int = _setting(512 * KIB, Size(16 * KIB, MIB), "Call stack of one run.")
+    plugin_max_stack_bytes: int = _setting(512 * KIB, Size(16 * KIB, MIB), "Maximum stack size of one plugin run.")
     plugin_max_table_elements: int = _setting(
-        10_000, Integer(0, 1_000_000), "Elements in each of a plugin's tables, of which it may have four.", runtime=True
+        10_000,
+        Integer(0, 1_000_000),
+        "Maximum number of elements in each of a plugin's tables (at most four).",
+        runtime=True,
     )
     plugin_max_host_calls: int = _setting(
-        4096, Integer(1, 100_000), "Calls that one run makes to raftkv's functions.", runtime=True
+        4096, Integer(1, 100_000), "Maximum number of host function calls in one plugin run.", runtime=True
     )
     plugin_max_input_bytes: int = _setting(
-        8 * MIB, Size(KIB, 256 * MIB), "Arguments and replies to reads that one run receives.", runtime=True
+        8 * MIB,
+        Size(KIB, 256 * MIB),
+        "Maximum size of the arguments and read replies that one plugin run receives.",
+        runtime=True,
     )
     plugin_max_output_bytes: int = _setting(
-        4 * MIB, Size(KIB, 32 * MIB), "Commands and replies that one run produces.", runtime=True
+        4 * MIB,
+        Size(KIB, 32 * MIB),
+        "Maximum size of the commands and reply that one plugin run produces.",
+        runtime=True,
     )
     plugin_max_retries: int = _setting(
-        16, Integer(0, 1000), "Further runs of a plugin call whose keys other clients have changed.", runtime=True
+        16,
+        Integer(0, 1000),
+        "Maximum number of retries of a plugin call after other clients change its keys.",
+        runtime=True,
     )
     plugin_max_module_bytes: int = _setting(
         4 * MIB, Size(KIB, 16 * MIB), "Largest module that PLUGIN.LOAD accepts.", runtime=True
     )
     plugin_compile_timeout_ms: int = _setting(
-        8000, Integer(1, 600_000), "Time to compile a module, in a child process.", unit="milliseconds", runtime=True
+        8000,
+        Integer(1, 600_000),
+        "Time limit for compiling a module, in a child process.",
+        unit="milliseconds",
+        runtime=True,
     )
 
     # -- Replication

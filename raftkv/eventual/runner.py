@@ -41,15 +41,15 @@ def _refusal(command: Command, argv: Argv, database: int, *, strict: bool) -> Co
     name, blocking = command.full_name, command.blocking
     if blocking is not None and blocking.timeout_ms(argv) is not None:
         return CommandError(
-            f"{name} cannot wait: database {database} is eventual, and nodes that do not hear of each other could give one "
+            f"{name} cannot block: database {database} is eventual, so partitioned nodes could deliver the same "
             "element to two clients. Use a linearizable database"
         )
     if command.cross_database(argv):
-        return CommandError(f"database {database} is eventual: {name} cannot move data between it and another one")
+        return CommandError(f"database {database} is eventual: {name} cannot move data between it and another database")
     if strict and command.if_absent(argv):
         return CommandError(
-            f"{name} cannot know what other nodes do, and database {database} is eventual: two clients could both be told "
-            "that they were first. Use a linearizable database, or set eventual_strict = no"
+            f"{name} cannot check its condition on all nodes: database {database} is eventual, so it could succeed for "
+            "two clients at once. Use a linearizable database, or set eventual_strict = no"
         )
     return None
 

@@ -177,7 +177,7 @@ def groups_in(forwarded: Group) -> list[Group]:
     found = groups(forwarded.data, 0)
     for group in found:
         if group.kind not in FORWARDABLE:
-            msg = f"log entry holds a forwarded group of kind {group.kind}, which no node forwards"
+            msg = f"log entry holds a forwarded group of kind {group.kind}, which cannot be forwarded"
             raise InvariantError(msg)
     return found
 
@@ -196,7 +196,7 @@ def groups(entry: bytes | memoryview, at: int = _ENTRY_BYTES) -> list[Group]:
         kind, database, commands, size = _GROUP.unpack_from(entry, at)
         at += _GROUP_BYTES
         if at + size > end:
-            msg = f"log entry ends inside a group: {at + size} bytes declared, {end} there"
+            msg = f"log entry ends inside a group: {at + size} bytes declared, {end} found"
             raise InvariantError(msg)
         if commands * COMMAND_BYTES_MIN > size:
             msg = f"log entry holds a group of {size} bytes that declares {commands} commands"
@@ -237,7 +237,7 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
         msg = f"log entry holds a group of unknown kind {kind}: upgrade this node"
         raise InvariantError(msg)
     if run is not None and kind not in {PLAIN, TXN, ORDER}:
-        msg = f"log entry holds a session's request of kind {kind}, which no session makes"
+        msg = f"log entry holds a session's request of kind {kind}, which is not valid in a session"
         raise InvariantError(msg)
     return new_group((kind, database, commands, body[at:], watches, run, numbers))
 

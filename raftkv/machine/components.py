@@ -70,6 +70,6 @@ def control_group(component: bytes, *args: bytes, database: int = 0) -> Group:
 def target_component(components: Mapping[bytes, Component], commands: Sequence[Argv]) -> Component:
     """Return the state component that a logged control command names. Raise InvariantError if there is none."""
     if len(commands) != 1 or commands[0][0] not in components:
-        msg = f"an ORDER group of {len(commands)} commands for {[argv[0][:32] for argv in commands[:1]]}, unknown here: upgrade this node"
+        msg = f"a control record of {len(commands)} commands names the unknown component {[argv[0][:32] for argv in commands[:1]]}; upgrade this node"
         raise InvariantError(msg)
     return components[commands[0][0]]

@@ -169,7 +169,7 @@ def _find(kind: type, table: dict[type, _Encode]) -> _Encode:
         if base in table:
             table[kind] = table[base]
             return table[base]
-    raise TypeError(f"{kind.__name__} is no reply")
+    raise TypeError(f"{kind.__name__} cannot be encoded as a reply")
 
 
 def encode(value: Reply, proto: int) -> bytes:

@@ -32,7 +32,9 @@ class Size:
     storm_s: float
 
     def __str__(self) -> str:
-        return f"{self.nodes} nodes, {self.clients} clients, {self.faults} faults, {self.storm_s:g} s of storm"
+        return (
+            f"{self.nodes} nodes, {self.clients} clients, {self.faults} faults, {self.storm_s:g} s of fault injection"
+        )
 
 
 def size(plan: Plan, result: Result) -> Size:

@@ -100,7 +100,7 @@ def deaf_follower(world: SimCluster, rng: Random) -> InjectedFault | None:
     seconds = 1.0 + 3.0 * rng.random()
     world.network.cut(leader.id, victim)
     world.scheduler.after(seconds, world.network.heal, leader.id, victim)
-    return InjectedFault(f"{victim} does not hear {leader.id} for {seconds:.1f} s", (victim,))
+    return InjectedFault(f"{victim} receives nothing from {leader.id} for {seconds:.1f} s", (victim,))
 
 
 def one_way(world: SimCluster, rng: Random) -> InjectedFault | None:
@@ -124,7 +124,7 @@ def half_open(world: SimCluster, rng: Random) -> InjectedFault | None:
     a, b = _pair(world, rng)
     seconds = _duration(rng)
     world.network.half_open(world.network.links[a, b], seconds)
-    return InjectedFault(f"{a} to {b}, found out after {seconds:.1f} s", (a, b))
+    return InjectedFault(f"{a} to {b}, detected after {seconds:.1f} s", (a, b))
 
 
 def slow_link(world: SimCluster, rng: Random) -> InjectedFault | None:
@@ -404,7 +404,7 @@ def deaf_transfer(world: SimCluster, rng: Random) -> InjectedFault | None:
 
     leader.transfer_leadership(target.id)
     watch()
-    return InjectedFault(f"{leader.id} to {target.id}, and then deaf for {seconds:.1f} s", (leader.id,))
+    return InjectedFault(f"{leader.id} to {target.id}, then receives nothing for {seconds:.1f} s", (leader.id,))
 
 
 def slow_leader(world: SimCluster, rng: Random) -> InjectedFault | None:
@@ -458,7 +458,7 @@ def forgetful_voter(world: SimCluster, rng: Random) -> InjectedFault | None:
     world.scheduler.after(0.3, deafen)
     world.scheduler.after(strike_s, strike)
     return InjectedFault(
-        f"{leader.id} unheard by {candidate}, then cut off; {','.join(voters)} restart", (leader.id, *voters)
+        f"{leader.id} cannot reach {candidate}, then is cut off; {','.join(voters)} restart", (leader.id, *voters)
     )
 
 

@@ -52,7 +52,7 @@ _ERRORS: Final[dict[int, Callable[[], RaftKVError]]] = {
     FAIL_REASON.QUEUE_FULL: lambda: BusyError("the engine's queue is full"),
     FAIL_REASON.MISSING_LEADER: lambda: NoLeaderError("the engine knows no leader"),
     FAIL_REASON.DISCARDED: lambda: NoLeaderError("another command took its place"),
-    FAIL_REASON.NOT_LEADER: lambda: NoLeaderError("forwarded to a node that does not lead"),
+    FAIL_REASON.NOT_LEADER: lambda: NoLeaderError("forwarded to a node that is not the leader"),
     FAIL_REASON.REQUEST_DENIED: lambda: NoLeaderError("denied"),
 }
 """Failure reasons that mean the command was definitely not applied. Any other reason is an unknown outcome."""

@@ -29,7 +29,7 @@ NodeId = Annotated[str, typer.Argument(metavar="NODE", help="Node id.", show_def
 Address = Annotated[
     str,
     typer.Argument(
-        metavar="HOST:PORT", help="Its peer address, at which the other nodes reach it.", show_default=False
+        metavar="HOST:PORT", help="Peer address of the new node, at which the other nodes reach it.", show_default=False
     ),
 ]
 Wait = Annotated[
@@ -192,7 +192,7 @@ def _alarms(
     admin: Admin,
     link: Output,
     action: Annotated[
-        str | None, typer.Argument(metavar="clear", help="Clear the alarm of NODE. Without it: list the alarms.")
+        str | None, typer.Argument(metavar="clear", help="Clear the alarm of NODE. If omitted, list the alarms.")
     ] = None,
     node: Annotated[str | None, typer.Argument(metavar="NODE", help="The member whose alarm to clear.")] = None,
     kind: Annotated[str, typer.Argument(metavar="KIND", help="Kind of alarm to clear.")] = "NOSPACE",

@@ -115,7 +115,7 @@ def _add(
     """Add a user. The password is prompted for, or read from standard input."""
     with _connected(endpoint) as connection:
         add_user(connection, name, _new_password(connection, generate=generate), role)
-        print(f"{name} is added, as {role}", file=sys.stderr)
+        print(f"added the user {name} with the role {role}", file=sys.stderr)
         if not endpoint.password and connection.call("ACL", "WHOAMI") == b"default":
             print(
                 "clients without a password are still accepted; to stop that: ACL SETUSER default off", file=sys.stderr

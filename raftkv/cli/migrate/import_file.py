@@ -19,7 +19,7 @@ RedisPassword = Annotated[
     typer.Option(
         "--redis-pass",
         envvar="REDIS_URL_PASSWORD",
-        help="Password of the Redis, if its URL has none.",
+        help="Password of the Redis server, if its URL has none.",
         show_default=False,
     ),
 ]

@@ -124,7 +124,7 @@ class Changes:
         # A plan with a warning would never finish, or would break something.
         if not (self.dry_run or self.force) and (warnings := self.admin.change(*words, dry_run=True)["warnings"]):
             more = f" (--dry-run lists {len(warnings) - 1} more warnings)" if len(warnings) > 1 else ""
-            raise RaftKVError(f"nothing was changed: {warnings[0]}{more}. --force goes ahead anyway")
+            raise RaftKVError(f"nothing was changed: {warnings[0]}{more}. Use --force to proceed anyway")
         try:
             plan = self.admin.change(*words, dry_run=self.dry_run, force=self.force)
         except UnknownOutcomeError as error:

@@ -27,7 +27,7 @@ EXIT_INTERRUPTED: Final = 130
 
 app = typer.Typer(
     help="Show, add, remove and rebalance shards while the cluster serves. Connect to any node of any shard.\n\n"
-    "A change logs a plan, which the cluster executes by itself. After Ctrl-C or a crash, repeat the command to go on "
+    "A change logs a plan, which the cluster executes by itself. After Ctrl-C or a crash, repeat the command to keep "
     "watching. Exit code 0: done; 1: refused or failed; 2: wrong usage; 3: still running after --wait-timeout.",
     no_args_is_help=True,
 )
@@ -49,7 +49,10 @@ _OPTIONS: Final = {
         True,
     ),
     "wait_s": (
-        Annotated[float, typer.Option("--wait-timeout", min=0, metavar="SECONDS", help="Stop waiting; 0: never.")],
+        Annotated[
+            float,
+            typer.Option("--wait-timeout", min=0, metavar="SECONDS", help="Stop waiting after this time; 0: never."),
+        ],
         0,
     ),
     "as_json": (AsJson, False),

@@ -112,7 +112,7 @@ def _lines(found: dict[str, Any]) -> list[str]:
             for name, counts in found.get("extensions", {}).items()
         ),
         *(f"ALARM     {item['kind']} of {item['node']}: {item['reason']}" for item in found["alarms"]),
-        f"keys      {keys:,}, {found['expired']:,} more have expired by then",
+        f"keys      {keys:,}, {found['expired']:,} more had expired when it was written",
         "",
         table(
             ("db", "type", "keys", "elements", "bytes", "with expiry"),

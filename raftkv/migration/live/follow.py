@@ -154,9 +154,7 @@ class Follower:
         if not complete:
             text = "the cluster may be MISSING CHANGES from Redis. Do not switch over; run the same command again"
         elif quiet and skipped:
-            text = (
-                f"the cluster has {self._union.size:,} keys of Redis; switch over if you can do without the following"
-            )
+            text = f"the cluster has {self._union.size:,} keys from Redis; switch over only if you do not need the following"
         elif quiet:
             masters = "" if self._view is None else f" Cluster ({len(self._shards)} masters)"
             text = f"the cluster has all {self._union.size:,} keys of Redis{masters}; switch over now"

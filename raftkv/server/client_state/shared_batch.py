@@ -115,7 +115,7 @@ class SharedBatch(PendingRequest):
     def complete_raw(self, replies: bytes) -> None:
         parts = fast.split_replies(replies, self.sizes)
         if parts is None:
-            self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
+            self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may have been applied"))
         elif may_hold_errors(replies):
             rows = zip(self.split(), parts, strict=True)
             self.complete_rows([row.find_errors(part) if may_hold_errors(part) else part for row, part in rows])

@@ -30,7 +30,7 @@ def _databases(context: ServerContext, *, selected: bool = False) -> EventualDat
     found = context.node.eventual
     if found is None or (selected and context.client.db not in found):
         which = f"database {context.client.db} is not" if selected else "no database is"
-        raise CommandError(f"{which} eventual: see the setting eventual")
+        raise CommandError(f"{which} eventual; the `eventual` setting lists the eventual databases")
     return found
 
 

@@ -185,4 +185,4 @@ def keys_of(argv: Argv) -> list[bytes]:
 
 
 def _overtaken_error(slot: int) -> RaftKVError:
-    return BusyError(f"slot {slot} was moving, and later commands of this connection came first; nothing was done")
+    return BusyError(f"slot {slot} was moving, and a retry would reorder this connection's commands; nothing was done")

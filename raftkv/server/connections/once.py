@@ -31,7 +31,9 @@ def exec_once(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     if failed:
         raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
     if client.eventual:
-        raise CommandError("an idempotency key needs consensus, and this database is eventual")
+        raise CommandError(
+            "an idempotency key needs consensus, and this database is eventual; use a linearizable database"
+        )
     if watches or client.tracking is not None:
         raise CommandError("RAFT.ONCE may return cached replies, so it cannot be used with WATCH or CLIENT TRACKING")
     if any(item.command.scope != "data" or item.command.group == "scripting" for item in queue):

@@ -90,10 +90,12 @@ def session_run(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     if isinstance(resolved.wrapped, ResolvedCommand) and resolved.wrapped.command.full_name == "EXEC":
         return exec_(connection, resolved.wrapped, run)
     if client.transaction is not None:
-        raise CommandError("RAFT.SESSION RUN inside MULTI takes EXEC only")
+        raise CommandError("RAFT.SESSION RUN inside MULTI accepts only EXEC")
     inner = resolved.unwrap()
     if inner.command.scope != "data" and not inner.command.takes_session:
-        raise CommandError(f"'{inner.command.full_name.lower()}' is not a data command: a session cannot repeat it")
+        raise CommandError(
+            f"'{inner.command.full_name.lower()}' is not a data command, so it cannot run in a session; send it directly"
+        )
     refusal = node.routing.refusal(inner.command)
     if refusal is not None and not is_completed_retry(connection, run):
         raise refusal

@@ -98,7 +98,8 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
         raise CommandError(f"Transaction discarded because of: {refusal}", code="EXECABORT")
     if _spans_eventual_database(connection, queue):
         raise CommandError(
-            "Transaction discarded because of: it selects an eventual database, or leaves one", code="EXECABORT"
+            "Transaction discarded because of: SELECT cannot switch to or from an eventual database in a transaction",
+            code="EXECABORT",
         )
     # Apply checks this too, but sees neither shard channels nor read-only transactions.
     if (

@@ -43,7 +43,7 @@ def is_enabled(settings: Settings) -> bool:
 
 def why_disabled(settings: Settings) -> str:
     """Return the cause and the remedy, for a node that does not serve the console."""
-    cause = "the setting console is no" if settings.console == "no" else "api_listen is not a loopback address"
+    cause = "the console setting is no" if settings.console == "no" else "api_listen is not a loopback address"
     return f"the console is off because {cause}; start the node with --console yes, or run CONFIG SET console yes"
 
 

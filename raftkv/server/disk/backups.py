@@ -77,7 +77,7 @@ class Backups(Component):
         try:
             return await asyncio.to_thread(held.pread, min(length, PIECE_BYTES_MAX), offset)
         except OSError as error:
-            raise CommandError(f"the snapshot cannot be read: {error.strerror or error}; ask another node") from error
+            raise CommandError(f"the snapshot cannot be read: {error.strerror or error}; try another node") from error
         finally:
             held.readers -= 1
             held.last_used = self._monotonic()
@@ -105,7 +105,7 @@ class Backups(Component):
         if held is None:
             raise CommandError(
                 f"no backup {backup_id} is being read: it was ended, it was idle for {IDLE_TIMEOUT_S:g} s, or the node "
-                "restarted; begin another one"
+                "restarted; start the backup again"
             )
         return held
 

@@ -26,7 +26,7 @@ DIRECTORY: Final = "eventual-backup"
 CATCH_UP_S: Final = 30.0
 POLL_S: Final = 0.02
 META: Final = SnapshotMeta(0, 0, b"")
-REMEDY: Final = "see the node's log; ask another node, or back up with --no-eventual"
+REMEDY: Final = "see the node's log; try another node, or back up with --no-eventual"
 
 
 async def catch_up(exchange: EventualReplicator, calls: PeerCalls) -> list[str]:

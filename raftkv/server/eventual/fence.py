@@ -27,8 +27,8 @@ FILE: Final = "eventual-fenced"
 CONFIRM_AGAIN_S: Final = 0.5
 CONTACT_S: Final = 1.0
 """How long a starting node waits for a member to tell it whether it was removed while it was down."""
-FENCED: Final = "this node is leaving the cluster or was removed: nothing was done; ask another one"
-NO_MEMBER: Final = "this node is not a member of the cluster: nothing was done; ask another one"
+FENCED: Final = "this node is leaving the cluster or was removed: nothing was done; use another node"
+NO_MEMBER: Final = "this node is not a member of the cluster: nothing was done; use another node"
 
 
 class WriteFence:

@@ -96,7 +96,7 @@ class Api(web.Server):
     ) -> web.StreamResponse:
         node = self._serving()
         if request.transport is None:
-            raise ProblemError("CLOSED", "the client is gone")
+            raise ProblemError("CLOSED", "the client has disconnected")
         with closing(LocalConnection(node, request.transport)) as connection:
             if request.headers.get("X-Requested-With") == CONSOLE_CLIENT_NAME:
                 connection.client.name = CONSOLE_CLIENT_NAME
@@ -165,7 +165,7 @@ class _Protocol(web.RequestHandler):
         # The rest of the message quotes the line, which may contain a password.
         cause = (message or type(exc).__name__).partition(":")[0]
         response = ProblemError(
-            "INVALID", f"no HTTP request: {cause}; keys and parameters in a URL are percent-encoded"
+            "INVALID", f"invalid HTTP request: {cause}; keys and parameters in a URL must be percent-encoded"
         ).response()
         response.headers.update(browsers.SECURITY_HEADERS)
         response.force_close()

@@ -222,7 +222,7 @@ class MemoryManager(Component):
                 self._log.warning("maxmemory_policy tier moves nothing to disk until maxmemory is set")
             if limit and 2 * limit + PROCESS_BYTES > budget.available:
                 self._log.warning(
-                    "maxmemory leaves too little for a snapshot under heavy writes, which may double the data",
+                    "maxmemory leaves too little RAM for a snapshot under heavy writes, which may double the memory use",
                     maxmemory=limit,
                     available=budget.available,
                 )

@@ -75,7 +75,7 @@ class _Barriers:
         If the caller is cancelled, the barrier still counts towards BARRIERS_MAX until it completes.
         """
         if self._outstanding >= BARRIERS_MAX:
-            return BusyError(f"{BARRIERS_MAX} probes are waiting already")
+            return BusyError(f"{BARRIERS_MAX} probes are already waiting; try again")
         answer: asyncio.Future[RaftKVError | None] = asyncio.get_running_loop().create_future()
         self._outstanding += 1
 
@@ -248,7 +248,7 @@ async def _probe(node: Node, barriers: _Barriers) -> str:
         own = f"{status.node_id} {node.settings.peer_advertise}"
         if status.place_taken:
             return (
-                f"the members know {status.node_id} with another data directory, which was wiped or replaced: raftkv cluster remove "
+                f"the data directory of {status.node_id} was wiped or replaced since it joined; run raftkv cluster remove "
                 f"{status.node_id}, then raftkv cluster add {own}"
             )
         return f"this node is not a member yet; add it through any member: raftkv cluster add {own}"

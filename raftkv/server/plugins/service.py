@@ -112,7 +112,9 @@ class PluginService(Component):
         node = self._node
         self._check_unsharded()
         if client.eventual:
-            raise CommandError("a plugin call is a transaction that needs consensus, and this database is eventual")
+            raise CommandError(
+                "a plugin call is a transaction that needs consensus, and this database is eventual; use a linearizable database"
+            )
         plugin = (await self.current()).get(request.plugin)
         if node.machine.cluster_version < V9:
             raise CommandError(f"plugins need cluster version {V9}; upgrade all members")

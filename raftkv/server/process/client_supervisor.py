@@ -92,14 +92,16 @@ class ClientSupervisor(Component):
         for_api = apis * self._settings.api_max_connections
         self._files = clients_possible(self._files_each * wanted + for_api + tier.OPEN_FILES_MAX) - for_api
         if (possible := self.clients_max) < wanted:
-            self._log.warning("fewer clients than maxclients: raise the limit of open files", clients=possible)
+            self._log.warning(
+                "the limit of open files allows fewer clients than maxclients; raise it (ulimit -n)", clients=possible
+            )
 
     def _warn_of_unreadable_values(self) -> None:
         """Warn if the limits allow writing a value that is too large to read in one reply."""
         writable, readable = limits = _size_limits(self._settings)
         if writable > readable and limits != DEFAULT_SIZE_LIMITS:
             self._log.warning(
-                "a value above client_output_buffer_limit can be written, and GET of it closes the client (GETRANGE reads parts)",
+                "values above client_output_buffer_limit can be written, but GET of one disconnects the client; use GETRANGE",
                 proto_max_bulk_len=writable,
                 client_output_buffer_limit=readable,
             )

@@ -56,7 +56,7 @@ class ShardRelay:
                 continue
             outbox = self._outboxes.get(shard.number) or self._outboxes.setdefault(shard.number, _Outbox())
             if outbox.size >= QUEUED_BYTES_MAX:
-                self._report_loss(shard.number, "it does not keep up")
+                self._report_loss(shard.number, "it is receiving them too slowly")
                 continue
             outbox.messages.append((channel, message))
             outbox.size += _OVERHEAD_BYTES + len(channel) + len(message)

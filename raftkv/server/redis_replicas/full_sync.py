@@ -100,7 +100,7 @@ class RedisReplicas(Component):
         ``announced`` means that the client sent PSYNC and expects a FULLRESYNC line first.
         """
         if self._copies >= COPIES_MAX:
-            raise BusyError(f"{COPIES_MAX} copies are being written already; ask again")
+            raise BusyError(f"{COPIES_MAX} full syncs are already in progress; try again later")
         self._copies += 1
         client.blocked = True
         try:
@@ -138,7 +138,9 @@ class RedisReplicas(Component):
         into = child_end.fileno()
         sized = not options.eof
         try:
-            child = forked.start("a copy for Redis", lambda: self._write(into, options, sized=sized), {into})
+            child = forked.start(
+                "a full sync to a Redis replica", lambda: self._write(into, options, sized=sized), {into}
+            )
         except OSError as error:
             raise CommandError(f"cannot fork a process for the full sync: {error.strerror}") from error
         finally:
@@ -147,7 +149,7 @@ class RedisReplicas(Component):
             stream.mark_field_ttls()
             self._streams.append(stream)
             self._listen()
-        self._log.info("a copy for Redis begins", client=client.address)
+        self._log.info("full sync to a Redis replica started", client=client.address)
         try:
             size = await self._transfer(stream, parent_end, child, announced=announced, sized=sized)
         except BaseException:
@@ -157,7 +159,7 @@ class RedisReplicas(Component):
             self._drop(stream)
             raise
         self._log.info(
-            "a copy for Redis was sent",
+            "full sync to a Redis replica finished",
             client=client.address,
             bytes=size,
             seconds=round(self._clock.monotonic() - began, 3),
@@ -216,7 +218,7 @@ class RedisReplicas(Component):
         while (status := forked.exit_status(child)) is None:  # noqa: ASYNC110 -- the child closed its socket and is exiting, and no event signals that
             await asyncio.sleep(0.001)
         if status:
-            self._log.error("a copy for Redis could not be written", reason=str(forked.failure(status) or "see above"))
+            self._log.error("full sync to a Redis replica failed", reason=str(forked.failure(status) or "see above"))
             raise ConnectionError("the copy could not be written")
         if not sized:
             await stream.send(mark)

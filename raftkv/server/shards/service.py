@@ -93,7 +93,9 @@ class ShardService(Component):
         try:
             write_file(str(self._settings.data_dir), REPLACED_FILE, content, OsFiles())
         except OSError as error:
-            self._log.warning("a restart will forget the state of this shard's refusal", reason=error.strerror)
+            self._log.warning(
+                "cannot record whether this shard has lost its data; a restart will forget it", reason=error.strerror
+            )
 
     def _run_blocking(self, work: Callable[[], object], done: Done) -> None:
         def finished(future: asyncio.Future[object]) -> None:
@@ -191,7 +193,11 @@ class ShardService(Component):
 
         def done(_plan: object, error: RaftKVError | None) -> None:
             if error is not None:
-                self._log.warning("the chosen leader may be moved again", leader=node_id, reason=error.message)
+                self._log.warning(
+                    "cannot record the chosen leader, so leader balancing may move it again",
+                    leader=node_id,
+                    reason=error.message,
+                )
 
         if self.enabled:
             self.control.administer(PinLeader(self.number, node_id), done)

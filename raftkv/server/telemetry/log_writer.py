@@ -109,7 +109,7 @@ class QueueingHandler(logging.Handler):
 
 def _notice(record: logging.LogRecord, dropped: int) -> logging.LogRecord:
     """Build a warning that ``dropped`` log lines were lost, to be written just before ``record``."""
-    text = "log lines are missing: their reader was too slow, or their disk full"
+    text = "log lines were dropped, because the log output was too slow or its disk was full"
     notice = logging.LogRecord("raftkv.logs", logging.WARNING, "", 0, text, (), None)
     notice.created = record.created
     notice.fields = {"lines": dropped}

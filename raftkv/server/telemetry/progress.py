@@ -58,7 +58,7 @@ class RecoveryStatus:
 
     def __str__(self) -> str:
         if not self.total:
-            return f"{self.phase}: nothing known yet"
+            return f"{self.phase}: no progress reported yet"
         amount, rate = f"{self.done:,} of {self.total:,} entries", f"{self.rate:,.0f}/s"
         if self.unit == "bytes":
             amount, rate = f"{_mib(self.done)} of {_mib(self.total)} MiB", f"{_mib(self.rate)} MiB/s"

@@ -69,7 +69,9 @@ def make_contexts(settings: Settings, files: Files) -> Contexts:
         # A member is verified by its node id, not by the address dialled.
         contexts.by_use["dialling"].check_hostname = False
         if why := _self_handshake_error(settings, contexts):
-            raise ConfigError(f"no member with {authorities.origin} would accept a node with {chain.origin}: {why}")
+            raise ConfigError(
+                f"members that trust {authorities.origin} would reject the certificate in {chain.origin}: {why}"
+            )
     return contexts
 
 

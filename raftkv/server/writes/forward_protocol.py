@@ -123,7 +123,7 @@ def deliver(request: PendingRequest, response: Response) -> bool:
     elif request.group is None and response.raw is not None:
         request.complete_raw(response.raw)
     elif not _fits(request, response):
-        request.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
+        request.fail(UnknownOutcomeError("the leader's response cannot be read; the command may have been applied"))
         return False
     elif response.parts is not None:
         request.complete([[Raw(part) for part in response.parts]])

@@ -53,7 +53,11 @@ class ForwardReceiver:
         """Propose the requests of a message. Raises ProtocolError, and proposes none, if one is malformed."""
         if message.term != self._core.term or self._core.halted:
             # Meant for another term's leader. Running it now could reorder it with requests sent to a later leader.
-            self._refuse(peer, message, NoLeaderError("the leader changed on the way; nothing was done"))
+            self._refuse(
+                peer,
+                message,
+                NoLeaderError("the leader changed while the command was being forwarded; nothing was done"),
+            )
             return
         if message.batch is not None and self._machine.cluster_version < V4:
             self._refuse(peer, message, NoLeaderError("the leader is still replaying its log; nothing was done"))
@@ -75,7 +79,7 @@ class ForwardReceiver:
         timestamp_of(message.entry)
         found = groups(message.entry)
         if not (len(numbers) == len(protos) == len(found) and {*protos} <= PROTOS):
-            msg = f"{len(numbers)} numbers, {len(found)} groups, and of RESP versions {protos[:10]}"
+            msg = f"{len(numbers)} numbers, {len(found)} groups, and the RESP versions {protos[:10]}"
             raise InvariantError(msg)
         requests: list[PendingRequest] = []
         for number, proto, group in zip(numbers, protos, found, strict=True):

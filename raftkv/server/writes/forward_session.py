@@ -246,7 +246,9 @@ class ForwardSession:
                 msg = "no leader confirmed the write within request_timeout_ms; it may have been applied"
                 self._fail(batch, UnknownOutcomeError(msg))
             elif stranded:
-                msg = "this node halted and lost the leader before the outcome was known; the write may be applied"
+                msg = (
+                    "this node halted and lost the leader before the outcome was known; the write may have been applied"
+                )
                 self._fail(batch, UnknownOutcomeError(msg))
 
     def _fail(self, batch: _Batch, error: RaftKVError) -> None:

@@ -190,7 +190,7 @@ class Forwarder(Component):
             elif waiting.issuperset(request.successors()):
                 kept.append((request, until))
             else:
-                error = NoLeaderError("the leader changed, and later commands of this connection came first")
+                error = NoLeaderError("the leader changed, and a retry would reorder this connection's commands")
                 failed.append((request, error))
         # Rejections arrive in any order, so restore each connection's order: an earlier request has more requests
         # waiting behind it.
@@ -336,8 +336,8 @@ class Forwarder(Component):
         silent = {peer for peer in gone if not self._raft.is_alive(peer)}
         for number in [number for number, sent in self._sent.items() if sent.deadline <= now or sent.peer in silent]:
             late = self._sent.pop(number)
-            why = "was replaced and is silent" if late.peer in silent else "did not answer in time"
-            late.request.fail(UnknownOutcomeError(f"the leader {why}; the command may be applied"))
+            why = "was replaced and does not respond" if late.peer in silent else "did not answer in time"
+            late.request.fail(UnknownOutcomeError(f"the leader {why}; the command may have been applied"))
 
     def on_message(self, peer: str, data: bytes) -> None:
         """Handle a forwarding message from ``peer``.
@@ -369,7 +369,7 @@ class Forwarder(Component):
         if refused:
             self._requeue([sent.request for sent in refused], refused[0].until)
         if mismatched:
-            msg = f"forwarding message answers requests {mismatched} in a form that does not belong to them"
+            msg = f"forwarding message has the wrong kind of response for the requests {mismatched}"
             raise ProtocolError(msg)
 
 
@@ -383,6 +383,4 @@ def _is_forwardable(request: PendingRequest) -> bool:
 
 
 def _too_many_held() -> BusyError:
-    return BusyError(
-        f"{HELD_MAX} writes are waiting for a leader at this node, which takes no more; nothing was done, try again"
-    )
+    return BusyError(f"{HELD_MAX} writes are already waiting for a leader at this node; nothing was done, try again")

@@ -208,7 +208,7 @@ class _Remainder(PendingRequest):
     def complete_raw(self, replies: bytes) -> None:
         parts = split_replies(replies, [1] * self.count)
         if parts is None:
-            self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
+            self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may have been applied"))
             return
         for index, error in self._refused.items():
             parts.insert(index, encode(error, self.proto))

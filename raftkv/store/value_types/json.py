@@ -42,7 +42,7 @@ class JsonType(ValueType[Document]):
     command_group = "json"
     value_class = Document
     is_scalar = True
-    eventual_refusal = "JSON documents: nodes that do not hear each other would overwrite each other's changes"
+    eventual_refusal = "JSON documents, because partitioned nodes would overwrite each other's changes"
     eventual_restore_refusal = "documents or streams. Use a linearizable one"
     number = 7
     snapshot_version = 3

@@ -207,7 +207,7 @@ class TestLimits:
             )
         try:
             cluster.wait_ready()
-            assert "raise the limit of open files" in cluster.log(0)
+            assert "the limit of open files allows fewer clients than maxclients" in cluster.log(0)
             with contextlib.ExitStack() as stack:
                 first = stack.enter_context(Wire(member.client_port))
                 refused = 0
@@ -267,7 +267,9 @@ class TestLimits:
         wait_until(lambda: guarded.log(place).count(shown) == 2, f"{shown} in the log, twice")
         with _login(port) as wire:
             assert wire.do("CONFIG", "SET", "client_output_buffer_limit", "2mb") == OK
-            wait_until(lambda: "can be written, and GET of it closes the client" in guarded.log(place), "a warning")
+            wait_until(
+                lambda: "can be written, but GET of one disconnects the client" in guarded.log(place), "a warning"
+            )
             assert wire.do("CONFIG", "SET", "client_output_buffer_limit", "4mb") == OK
             assert wire.do("DEL", "huge") == ("integer", 1)
 

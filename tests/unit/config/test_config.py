@@ -487,7 +487,7 @@ def test_the_table_has_every_field_and_no_name_twice():
     assert SETTINGS["node_id"].flag == "--id"
     assert SETTINGS["data_dir"].flag == "--data"
     assert SETTINGS["slowlog_max_len"].help_text == (
-        "Entries that SLOWLOG keeps. Allowed: an integer from 0 to 1000000. Default: 128."
+        "Maximum number of SLOWLOG entries. Allowed: an integer from 0 to 1000000. Default: 128."
     )
 
 

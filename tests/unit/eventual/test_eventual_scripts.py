@@ -26,7 +26,7 @@ def test_increments_from_scripts_are_summed() -> None:
 def test_script_cannot_run_commands_that_its_database_refuses() -> None:
     node = Node(WallClock(), 1, strict=True)
     for script, message in {
-        "return redis.call('SET', 'lock', 1, 'NX')": "cannot know what other nodes do",
+        "return redis.call('SET', 'lock', 1, 'NX')": "cannot check its condition on all nodes",
         "return redis.call('MOVE', 'k', 0)": "cannot move data",
         "return redis.call('SELECT', 0)": "a script cannot leave it",
     }.items():

@@ -51,7 +51,7 @@ def test_nested_groups_get_distinct_ordinals():
 
 @pytest.mark.parametrize("inner", [batch(2), Group(ALARM, 0, 0, b"")])
 def test_a_batch_holds_only_forwardable_kinds(inner):
-    with pytest.raises(InvariantError, match="which no node forwards"):
+    with pytest.raises(InvariantError, match="which cannot be forwarded"):
         list(groups_in(batch(1, inner=(inner,))))
 
 

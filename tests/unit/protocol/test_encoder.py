@@ -70,7 +70,7 @@ def test_every_error_is_encoded_by_its_base():
 
 @pytest.mark.parametrize("value", [object(), {1, 2}, 1j])
 def test_unsupported_reply_type_is_refused(value):
-    with pytest.raises(TypeError, match="is no reply"):
+    with pytest.raises(TypeError, match="cannot be encoded as a reply"):
         encode(value, 2)
 
 

@@ -61,7 +61,7 @@ def test_a_stalled_reader_does_not_block_logging_and_drops_are_reported(pipe, mo
     lines = b"".join(found).decode().splitlines()
     due = 0
     for line in lines[:-1]:  # each number is either written or covered by a drop notice in its position
-        missing = re.search(r"log lines are missing.* lines=(\d+)$", line)
+        missing = re.search(r"log lines were dropped.* lines=(\d+)$", line)
         if missing is None:
             assert line.endswith(f"raftkv.test {due} {LINE}")
         due += int(missing[1]) if missing else 1

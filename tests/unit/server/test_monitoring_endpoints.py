@@ -243,7 +243,7 @@ def test_probes_do_not_pile_up_in_replication(node, monkeypatch):
     async def scenario(client):
         statuses = [await (await client.get("/ready")).json() for _ in range(3)]
         assert node.replicator.asked == 2
-        assert statuses[2]["reason"] == "2 probes are waiting already"
+        assert statuses[2]["reason"] == "2 probes are already waiting; try again"
         for done in node.replicator.waiting:
             done(0, NoLeaderError("late"))
         node.replicator.answers = [None]

@@ -60,7 +60,7 @@ def test_a_new_phase_starts_at_zero_and_the_old_duration_is_kept(clock):
     progress.update(5, 5)
     progress.begin("replay")
     assert (progress.status().phase, progress.status().done, progress.status().total) == ("replay", 0, 0)
-    assert str(progress.status()) == "replay: nothing known yet"
+    assert str(progress.status()) == "replay: no progress reported yet"
     clock.now += 1
     progress.update(2_000, 10_000)
     assert str(progress.status()) == "replay: 2,000 of 10,000 entries (20%), 2,000/s, 4 s left"

@@ -136,7 +136,7 @@ def _eventual_database(caller: Caller, db: str) -> str:
         raise ProblemError("DISABLED", "eventual databases have their replicas on shard 0; ask a node of that shard")
     if not caller.is_eventual(db):
         eventual = [*map(str, caller.eventual_databases())]
-        remedy = f"choose one of {', '.join(eventual)} with ?db=" if eventual else "see the setting eventual"
+        remedy = f"choose one of {', '.join(eventual)} with ?db=" if eventual else "list it in the `eventual` setting"
         raise ProblemError("DISABLED", f"database {db!r} is not eventual; {remedy}")
     return db
 

@@ -92,7 +92,7 @@ def extensions_metrics() -> tuple[Metric, ...]:
         Metric(
             "raftkv_extension_items",
             "gauge",
-            "What such a feature holds; for history: rules, overflowed_rules, paused_rules and versions.",
+            "Items that a feature holds, by kind; for history: rules, overflowed_rules, paused_rules and versions.",
             lambda s: [
                 ((name, kind), count) for name, extension in in_use(s) for kind, count in extension.info().items()
             ],
@@ -121,7 +121,7 @@ def plugins_metrics() -> tuple[Metric, ...]:
         Metric(
             "raftkv_plugin_fuel_total",
             "counter",
-            "Fuel that those runs used, about one unit per instruction.",
+            "Fuel used by plugin functions on this node, about one unit per instruction.",
             unlabeled(lambda s: s.metrics.plugin_fuel),
         ),
         Metric(

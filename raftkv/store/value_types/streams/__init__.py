@@ -43,7 +43,7 @@ class StreamType(ValueType[Stream]):
 
     name = command_group = "stream"
     value_class = Stream
-    eventual_refusal = "streams: nodes that do not hear each other would give entries in another order"
+    eventual_refusal = "streams, because partitioned nodes would order the entries differently"
     eventual_restore_refusal = "documents or streams. Use a linearizable one"
     number = 6
     snapshot_version = 2
