@@ -48,10 +48,18 @@ def spawn_patched(
     launcher = member.directory.parent / f"patched-{member.node_id}.py"
     member.directory.mkdir(parents=True, exist_ok=True)
     launcher.write_text(f"{patch}\n\nimport sys\nfrom raftkv.cli.main import main\n\nsys.exit(main())\n")
+    return spawn_program(member, founders, args, env, [*PYTHON, str(launcher)])
+
+
+def spawn_program(
+    member: Member, founders: Sequence[Member], args: Sequence[str], env: Mapping[str, str], program: Sequence[str]
+) -> subprocess.Popen[bytes]:
+    """Start a node with the command ``program`` in place of ``raftkv``."""
+    member.directory.mkdir(parents=True, exist_ok=True)
     command = server_command(member, founders, args)
     with member.log.open("ab") as log:
         return subprocess.Popen(
-            [*PYTHON, str(launcher), *command[command.index("server") :]],
+            [*program, *command[command.index("server") :]],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -84,6 +92,8 @@ class Cluster:
         """Python code per node that runs before the server starts. It injects a bug or fault without a hook in the
         product.
         """
+        self.programs: dict[int, Sequence[str]] = {}
+        """The command per node that replaces ``raftkv``, for example to use another interpreter. A patch overrides it."""
         self.env = RELAXED_TIMEOUTS | {f"RAFTKV_{name.upper()}": str(value) for name, value in settings.items()}
         self.password = str(settings.get("requirepass", ""))
         self.processes: list[subprocess.Popen[bytes] | None] = [None] * len(self.members)
@@ -128,6 +138,8 @@ class Cluster:
         founders = [] if "--join" in args else self.founders
         if patch := self.patches.get(node):
             self.processes[node] = spawn_patched(self.members[node], founders, args, self.environment(node), patch)
+        elif program := self.programs.get(node):
+            self.processes[node] = spawn_program(self.members[node], founders, args, self.environment(node), program)
         else:
             self.processes[node] = spawn(self.members[node], founders, args, env=self.environment(node))
 
