@@ -369,7 +369,7 @@ class Forwarder(Component):
         if refused:
             self._requeue([sent.request for sent in refused], refused[0].until)
         if mismatched:
-            msg = f"forwarding message has the wrong kind of response for the requests {mismatched}"
+            msg = f"forwarding message has a response of the wrong form for the requests {mismatched}"
             raise ProtocolError(msg)
 
 
