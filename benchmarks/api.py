@@ -19,18 +19,11 @@ from typing import Final
 from benchmarks.processor import CpuMeter
 from benchmarks.systems import Etcd, RaftKV
 from benchmarks.tools import BenchError
-from raftkv.admin.topology import LOOPBACK, free_ports
+from raftkv.admin.topology import LOOPBACK
 
 CLIENTS: Final = 32
 REQUESTS_EACH: Final = 200
 VALUE: Final = "x" * 64
-
-
-class RaftKVWithApi(RaftKV):
-    """raftkv with the HTTP API on explicit ports. If one is taken, startup fails, so no other server gets the load."""
-
-    (api_port,) = free_ports(1)
-    options = ("--api-port", str(api_port))
 
 
 def measure(system: RaftKV | Etcd, port: int, path: str, body: object = None, *, once: bool = False) -> None:
@@ -56,8 +49,8 @@ def measure(system: RaftKV | Etcd, port: int, path: str, body: object = None, *,
 
 def main() -> None:
     """Measure a three-node cluster of each system in turn."""
-    with tempfile.TemporaryDirectory() as folder, RaftKVWithApi(Path(folder)) as raftkv:
-        port = raftkv.api_port + raftkv.leader()
+    with tempfile.TemporaryDirectory() as folder, RaftKV(Path(folder)) as raftkv:
+        port = raftkv.api_ports[raftkv.leader()]
         measure(raftkv, port, "/kv/key", {"value": VALUE})
         measure(raftkv, port, "/kv/key", {"value": VALUE}, once=True)
         measure(raftkv, port, "/kv/key")

@@ -29,6 +29,7 @@ from benchmarks.systems import LoadedSystem, RaftKV, RedisStandalone
 from benchmarks.tools import BenchError
 from benchmarks.turns import info_field, run_alternating, send_command, start_load
 from raftkv.admin.topology import free_ports
+from raftkv.config import Settings
 from raftkv.tls.authority import issue_local_certificates
 
 KEYS: Final = 100_000
@@ -43,12 +44,14 @@ SYSTEMS: Final = (RaftKV.name, RedisStandalone.name)
 class RaftKVWithTls(RaftKV):
     """raftkv with TLS between members. It is optional for clients, because the leader probes do not use it."""
 
-    options = ("--tls",)
-    variables = (("RAFTKV_TLS_CLIENTS", "optional"),)
+    def configure(self) -> None:
+        certificates = issue_local_certificates(self.directory / "tls", Settings().tls_peer_domain)
+        self.settings = certificates | {"tls_peer_domain": Settings().tls_peer_domain, "tls_clients": "optional"}
+        super().configure()
 
 
 def _tls(system: LoadedSystem) -> list[str]:
-    directory = system.directory / "data" / "tls"
+    directory = system.directory / "tls"
     args = ["--tls", "--cacert", str(directory / "ca.crt")]
     if isinstance(system, RaftKV):
         return args

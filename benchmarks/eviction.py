@@ -9,7 +9,7 @@ import argparse
 import subprocess
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from pathlib import Path
 from random import Random
@@ -48,7 +48,7 @@ LOADS: Final = (
 class _Eventual(RaftKV):
     """Three nodes whose database 0 is eventual."""
 
-    options = ("--eventual", "0")
+    settings: Mapping[str, object] = {"eventual": 0}
 
 
 def _connect(port: int) -> Any:
@@ -178,7 +178,7 @@ def resident(cluster: RaftKV, _reference: RedisStandalone) -> None:
         ) as one:
             while one.poll() is None:
                 used = max(used, client.info("memory")["used_memory"] / MIB)
-                rss = max(rss, *(resident_mib(cluster.pid(index)) for index in range(cluster.count)))
+                rss = max(rss, *(resident_mib(cluster.pid(index)) for index in range(cluster.nodes)))
                 time.sleep(0.1)
         if one.returncode:
             raise subprocess.CalledProcessError(one.returncode, one.args)

@@ -12,7 +12,7 @@ import gc
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -39,7 +39,7 @@ PAUSE_S: Final = 0.002
 class WithEventual(RaftKV):
     """Three nodes whose database 1 is eventual."""
 
-    options = ("--eventual", "1")
+    settings: Mapping[str, object] = {"eventual": 1}
 
 
 def pipelines(keys: int) -> Iterator[list[bytes]]:

@@ -87,17 +87,19 @@ def measure(system: RaftKV, method: Method, times: int) -> list[Gap]:
     for _ in range(times):
         system.heal()
         leader = system.leader()
-        with Writers([f"{host}:{port}" for host, port in (member.client for member in system.members)]) as writers:
+        with Writers(system.cluster.addresses) as writers:
             writers.wait(WARM_ACKS)
             since = time.perf_counter()
             if method == "stop":
                 os.kill(system.pid(leader), signal.SIGTERM)
             else:
-                with client.RaftKV([f"{host}:{port}" for host, port in [system.members[leader].client]]) as admin:
+                with client.RaftKV([system.cluster.addresses[leader]]) as admin:
                     admin.transfer_leadership()
             wait_until(lambda place=leader: system.leader() != place, "another node leads")  # type: ignore[misc]  # bound now
             writers.wait(WARM_ACKS)
             found.append(writers.gap(since))
+        if method == "stop":
+            wait_until(lambda: len(system.pids()) < system.nodes, "the former leader exits")
         if writers.errors:
             raise BenchError(f"{len(writers.errors)} writes failed, the first with: {writers.errors[0]}")
     return found

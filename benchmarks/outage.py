@@ -208,7 +208,7 @@ def main() -> int:
     except KeyboardInterrupt:
         console.print("interrupted")
         code = 130
-    except (BenchError, OSError) as error:
+    except (BenchError, OSError, AssertionError) as error:
         console.print(f"stopped: {error}", markup=False)
         code = 1
     finally:

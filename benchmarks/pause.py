@@ -117,7 +117,7 @@ def _children(pid: int) -> list[int]:
 
 def measure(system: OneRaftKV | OneRedis, keys: int, pipeline: int) -> Pause:
     """Measure one snapshot, with a background load of ``pipeline`` commands at a time (0: none)."""
-    pid, workers = system.processes[0].pid, ThreadGroup()
+    pid, workers = system.pids()[0], ThreadGroup()
     probe = _Probe(system.port, keys, workers.stop)
     workers.threads.append(threading.Thread(target=probe.run))
     if pipeline:

@@ -98,16 +98,16 @@ def recovery(directory: Path, keys: int, record: Recorder) -> None:
         fill(node.port, keys)
         log_s, _, replay_s = node.recover()
         record("raftkv/log replay commands /s", keys / (log_s + replay_s))
-        record("raftkv/memory after log replay MiB", resident_mib(node.pid))
+        record("raftkv/memory after log replay MiB", resident_mib(node.pid(0)))
         began = time.monotonic()
         node.call("SAVE")
         record("raftkv/snapshot write s", time.monotonic() - began)
-        newest = SnapshotStore(str(node.directory / "data" / "snapshots")).newest()
+        newest = SnapshotStore(str(node.members[0].data / "snapshots")).newest()
         assert newest is not None  # it was just written
         record("raftkv/snapshot MiB", newest.size_bytes / MIB)
         _, snapshot_s, _ = node.recover()
         record("raftkv/snapshot load s", snapshot_s)
-        record("raftkv/memory after snapshot load MiB", resident_mib(node.pid))
+        record("raftkv/memory after snapshot load MiB", resident_mib(node.pid(0)))
     with OneRedisWithAof(directory) as redis:
         fill(redis.port, keys)
         record("redis/AOF load commands /s", keys / redis.recover())
@@ -143,7 +143,7 @@ def compression(directory: Path, keys: int, record: Recorder) -> None:
     with OneRaftKV(directory) as node:
         fill(node.port, keys)
         node.call("SAVE")
-        store = SnapshotStore(str(node.directory / "data" / "snapshots"))
+        store = SnapshotStore(str(node.members[0].data / "snapshots"))
         newest = store.newest()
         assert newest is not None  # it was just written
         pieces = list(store.read(newest))

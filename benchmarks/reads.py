@@ -78,15 +78,15 @@ class Reads:
 def measure_all(directory: Path, seconds: float, pipeline: int, table: Table) -> None:
     """Measure every mode and target, without and with the leader lease."""
     for lease in ("no", "yes"):
-        os.environ["RAFTKV_READ_LEASE"] = lease
-        with RaftKV(directory) as system:
+        system = RaftKV(directory)
+        system.settings = {"read_lease": lease}
+        with system:
             reads = Reads(system, seconds, pipeline, table)
             note = ", lease" if lease == "yes" else ""
             for mode in MODES if lease == "no" else MODES[:1]:
                 reads.measure(f"leader{note}", mode, [0])
                 reads.measure(f"follower{note}", mode, [1])
                 reads.measure(f"all three{note}", mode, [0, 1, 2])
-        shutil.rmtree(directory / "data", ignore_errors=True)
 
 
 def main() -> int:

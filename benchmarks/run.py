@@ -12,6 +12,7 @@ from rich.console import Console
 from benchmarks.ratios import Ratio
 from benchmarks.report import Results
 from benchmarks.tools import BenchError, Sample
+from raftkv.errors import RaftKVError
 
 MEMORY_KEYS: Final = 1_000_000
 
@@ -82,7 +83,7 @@ class Run:
         """Run ``part``, recording a failure instead of raising it."""
         try:
             part()
-        except (BenchError, OSError, TimeoutError) as error:
+        except (BenchError, RaftKVError, OSError, AssertionError) as error:  # Cluster reports a timeout as the last
             self.results.problems.append(f"{what}: {error}")
             self.console.print(f"  {what}: {error}", markup=False, style="red")
 

@@ -43,7 +43,7 @@ RANDOM_SET: Final = ("SET", "key:__key__", "__random__")
 """Values that the log cannot compress, so that snapshots come as often as they can."""
 BYTES_PER_KEY: Final = 1500
 """The memory that three nodes need for a key, if their snapshot children cause every page to be copied."""
-NO_AUTOMATIC_DIGESTS: Final = (("RAFTKV_DIGEST_INTERVAL", str(2**31 - 1)),)
+NO_AUTOMATIC_DIGESTS: Final = {"digest_interval": 2**31 - 1}
 
 
 @dataclass(slots=True)
@@ -217,7 +217,7 @@ def _measure(run: Run, lineup: Lineup) -> None:
         for keys in _fitting(run, checkouts=2 if lineup.other else 1):
             for system in lineup.checkouts(run.directory / f"{keys}-keys"):
                 run.console.print(f"  filling {system.name} with {keys:,} keys")
-                system.variables = NO_AUTOMATIC_DIGESTS
+                system.settings = NO_AUTOMATIC_DIGESTS
                 databases.append(Database(stack.enter_context(system), keys))
                 run.results.versions[system.name] = system.describe()
                 databases[-1].prepare()

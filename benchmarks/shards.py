@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -27,7 +27,6 @@ from benchmarks.turns import alternate, send_command, verified
 from benchmarks.workloads import CLIENTS
 from chaos.shards import ShardedCluster
 from raftkv.admin.topology import free_ports
-from raftkv.errors import RaftKVError
 
 SHARDS: Final = 3
 NODES: Final = 3
@@ -227,12 +226,5 @@ def _load(run: Run, system: Shards, title: str) -> Iterator[list[Sample]]:
 
 def measure(run: Run) -> None:
     """Run both measurements, each on new clusters."""
-
-    def reported(part: Callable[[Run], None]) -> None:
-        try:
-            part(run)
-        except (AssertionError, RaftKVError) as error:  # how ShardedCluster reports timeouts and refusals
-            raise BenchError(str(error)) from error
-
-    run.attempt("three shards against one", partial(reported, steady_state))
-    run.attempt("rebalancing", partial(reported, rebalancing))
+    run.attempt("three shards against one", partial(steady_state, run))
+    run.attempt("rebalancing", partial(rebalancing, run))

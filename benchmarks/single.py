@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import re
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from random import Random
 from typing import ClassVar, Final
 
-from benchmarks.systems import RedisStandalone, System, kill_now, wait_until
+from benchmarks.systems import RaftKV, RedisStandalone, kill_now, wait_until
 from benchmarks.tools import BenchError
-from raftkv.admin import probe
-from raftkv.admin.children import RAFTKV
 from raftkv.admin.connection import Connection
-from raftkv.admin.topology import LOOPBACK, free_ports
+from raftkv.admin.topology import LOOPBACK
 
 RECOVERY_WITHIN_S: Final = 300.0
 FILL_TIMEOUT_S: Final = 60.0
@@ -53,57 +51,30 @@ def fill(port: int, keys: int) -> None:
                 missing -= len(reply)
 
 
-class OneRaftKV(System):
+class OneRaftKV(RaftKV):
     """A one-node cluster with fsync always, which takes snapshots only on request."""
 
     name = "raftkv-one"
+    nodes = 1
+    has_api = False
+    settings: Mapping[str, object] = {"snapshot_entries": 100_000_000, "snapshot_log_bytes": "64gb"}
 
-    def start(self) -> None:
-        self.port, self.peer_port, self.http_port = free_ports(3)
-        self.launch_node()
-        wait_until(lambda: probe.serves((LOOPBACK, self.port)), f"the node serves\n{self.log()}")
-
-    def launch_node(self) -> None:
-        """Start the process."""
-        command = [
-            *RAFTKV,
-            "server",
-            "--id",
-            "n1",
-            "--listen",
-            f"{LOOPBACK}:{self.port}",
-            "--peer-listen",
-            f"{LOOPBACK}:{self.peer_port}",
-            "--http-listen",
-            f"{LOOPBACK}:{self.http_port}",
-            "--peers",
-            f"n1={LOOPBACK}:{self.peer_port}",
-            "--data",
-            str(self.directory / "data"),
-            "--snapshot-entries",
-            "100000000",
-            "--snapshot-log-bytes",
-            "64gb",
-        ]
-        self.launch(0, command)
+    @property
+    def port(self) -> int:
+        return self.ports[0]
 
     def recover(self) -> tuple[float, float, float]:
         """SIGKILL and restart the node. Return the (log, snapshot, replay) seconds that it reports."""
-        kill_now(self.processes[0].pid)
-        self.processes[0].wait()
-        (self.directory / "log0").unlink()
-        self.launch_node()
-        found = wait_until(lambda: _RECOVERED.search(self.log()), "the node recovers", RECOVERY_WITHIN_S)
+        self.kill(0)
+        self.members[0].log.unlink()
+        self.cluster.start(0)
+        found = wait_until(lambda: _RECOVERED.search(self.cluster.log(0)), "the node recovers", RECOVERY_WITHIN_S)
         return float(found[2]), float(found[3]), float(found[4])
 
     def call(self, *args: str) -> None:
         """Run a command that must succeed."""
-        with Connection(LOOPBACK, self.port, timeout_s=RECOVERY_WITHIN_S) as connection:
+        with self.cluster.connect(0, RECOVERY_WITHIN_S) as connection:
             connection.request(*args)
-
-    @property
-    def pid(self) -> int:
-        return self.processes[0].pid
 
 
 class OneRedis(RedisStandalone):

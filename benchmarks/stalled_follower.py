@@ -81,7 +81,7 @@ def main() -> None:
     for delay_ms in (Settings().spare_follower_delay_ms, 0):
         with tempfile.TemporaryDirectory() as directory:
             system = RaftKV(Path(directory))
-            system.variables = (("RAFTKV_SPARE_FOLLOWER_DELAY_MS", str(delay_ms)), ("RAFTKV_SEGMENT_BYTES", SEGMENT))
+            system.settings = {"spare_follower_delay_ms": delay_ms, "segment_bytes": SEGMENT}
             with system:
                 system.wait_quiet()
                 measure(system, 1, "none", TURN_S)  # a write uses up the spare segment, so that another is zero-filled

@@ -12,9 +12,9 @@ import subprocess
 import threading
 import time
 from base64 import b64encode
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self
@@ -22,11 +22,12 @@ from typing import Any, ClassVar, Final, Self
 from benchmarks import tools
 from benchmarks.processor import CpuMeter, Roles, children, exact_cpu_s
 from benchmarks.tools import BenchError, Sample
+from chaos.cluster import Cluster
 from persistence.spares import PREPARATION_SUFFIX
 from raftkv.admin import probe
-from raftkv.admin.children import RAFTKV, search_path
+from raftkv.admin.children import RAFTKV
 from raftkv.admin.connection import Connection
-from raftkv.admin.topology import LOOPBACK, fixed_layout, free_ports, ports_in_use
+from raftkv.admin.topology import LOOPBACK, Member, free_layout, free_ports
 from raftkv.protocol.typed import ErrorText
 
 READY_WITHIN_S: Final = 60.0
@@ -150,7 +151,6 @@ class System:
                 stdout=log,
                 stderr=log,
                 process_group=0,
-                env=os.environ | search_path(),
             )
 
     def launch_missing(self, count: int, command: Callable[[int], list[str]]) -> None:
@@ -360,74 +360,61 @@ class ValkeyReplicated(RedisReplicated):
 
 
 class RaftKV(LoadedSystem):
-    """Three nodes started by ``raftkv dev``, with fsync always."""
+    """A :class:`chaos.cluster.Cluster` of three nodes, with fsync always and the server's default timeouts."""
 
     name = "raftkv"
     title = "raftkv"
-    count: ClassVar[int] = 3
-    options: ClassVar[tuple[str, ...]] = ()
-    variables: tuple[tuple[str, str], ...] = ()
+    nodes = 3
+    spares: ClassVar[int] = 0
+    """Further nodes, which can join later."""
+    has_api: ClassVar[bool] = True
+    """Whether the nodes open the HTTP API, as those of ``raftkv dev`` do. It counts towards their resident memory."""
+    settings: Mapping[str, object] = {}
+    """The settings of every node that differ from the defaults."""
+    ready_within_s: ClassVar[float] = READY_WITHIN_S
 
-    def _program(self) -> tuple[Sequence[str], dict[str, str]]:
-        """Return the command that runs raftkv, and the environment variables that it needs."""
-        return RAFTKV, search_path()
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.cluster = Cluster([])
+        self.api_ports: list[int] = []
 
     def start(self) -> None:
-        data = self.directory / "data"
-        ports = (port for port in free_ports(200) if port < 20_000)
-        self.members = next(
-            layout for port in ports if not ports_in_use(layout := fixed_layout(self.count, port, data))
-        )
-        self.ports = [member.client_port for member in self.members]
-        program, path = self._program()
-        command = [
-            *program,
-            "dev",
-            "--nodes",
-            str(self.count),
-            "--port",
-            str(self.members[0].client_port),
-            "--data",
-            str(data),
-            "--restart",
-            *self.options,
-        ]
-        self.processes[0] = process = subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            process_group=0,
-            env={**os.environ, **path, "RAFTKV_FSYNC": "always", **dict(self.variables)},
-        )
-        assert process.stdout is not None
-        os.set_blocking(process.stdout.fileno(), False)
-        self._output = b""
-        wait_until(self._ready, "raftkv dev says ready")
+        count = self.nodes + self.spares
+        ports = free_ports(4 * count)
+        self.cluster = Cluster(free_layout(count, self.directory, among=ports[count:]), self.spares)
+        self.ports = self.cluster.ports
+        if self.has_api:
+            self.api_ports = ports[:count]
+            for node, port in enumerate(self.api_ports):
+                self.cluster.extra_args[node] = ["--api-listen", f"{LOOPBACK}:{port}"]
+        self.configure()
+        self.start_nodes()
 
-    def _ready(self) -> bool:
-        process = self.processes[0]
-        self.drain()
-        if process.poll() is not None:
-            raise BenchError(
-                f"raftkv dev ended with {process.returncode}:\n{self._output.decode(errors='replace')[-3000:]}"
-            )
-        return b"\nready" in self._output
+    def configure(self) -> None:
+        """Set up :attr:`cluster` before its first start. This replaces the relaxed timeouts that tests use."""
+        settings = {"fsync": "always", **self.settings}
+        self.cluster.env = {f"RAFTKV_{name.upper()}": str(value) for name, value in settings.items()}
 
-    def drain(self) -> None:
-        """Read the output of ``raftkv dev``, so that its pipe never fills."""
-        stdout = self.processes[0].stdout
-        assert stdout is not None
-        while select.select([stdout], [], [], 0)[0] and (data := stdout.read()):
-            self._output += data
+    def start_nodes(self) -> None:
+        """Start every node that does not run, and wait until all serve."""
+        self.cluster.start_all()
+        self.cluster.wait_ready(self.ready_within_s)
+
+    def stop_all(self) -> None:
+        super().stop_all()
+        self.cluster.close()
+
+    @property
+    def members(self) -> list[Member]:
+        return self.cluster.members
 
     def leader(self) -> int:
         """Return the index of the serving leader."""
-        return probe.wait_leader([member.client for member in self.members], within_s=READY_WITHIN_S)
+        return self.cluster.leader(self.ready_within_s)
 
     @property
     def port(self) -> int:
-        return self.members[self.leader()].client_port
+        return self.ports[self.leader()]
 
     def roles(self) -> Roles:
         leader = self.leader()
@@ -435,15 +422,14 @@ class RaftKV(LoadedSystem):
         return {"leader": [self.pid(leader)], **({"follower": followers} if followers else {})}
 
     def pids(self) -> list[int]:
-        return children(super().pids())
+        return [self.pid(node) for node in self.cluster.running]
 
     def _is_quiet(self) -> bool:
-        self.drain()
         return super()._is_quiet() and not any(self.directory.rglob(f"*{PREPARATION_SUFFIX}"))
 
     def info(self, node: int, section: str) -> dict[str, str]:
         """Return the fields of a section of a node's INFO."""
-        with Connection(*self.members[node].client, timeout_s=READY_WITHIN_S) as connection:
+        with self.cluster.connect(node, READY_WITHIN_S) as connection:
             info = connection.request("INFO", section)
         assert isinstance(info, bytes)
         return dict(line.split(":", 1) for line in info.decode().splitlines() if ":" in line)
@@ -454,28 +440,24 @@ class RaftKV(LoadedSystem):
         return f"Python {fields['python_version']}, fast path {fields.get('fast_path', 'not reported')}"
 
     def pid(self, node: int) -> int:
-        return int(self.members[node].pid_file.read_text())
+        pid = self.cluster.pids[node]
+        assert pid is not None, f"node {node} was never started"
+        return pid
 
     def kill(self, node: int) -> None:
-        """SIGKILL a node. ``raftkv dev --restart`` starts it again."""
-        kill_now(self.pid(node))
+        """SIGKILL a node, and wait until it has exited."""
+        self.cluster.kill(node)
 
     def heal(self) -> None:
-        """Wait until every node serves and has applied everything."""
-
-        def serving() -> bool:
-            self.drain()
-            return all(probe.serves(member.client) for member in self.members)
-
-        wait_until(serving, "all nodes serve")
+        """Start every node that does not run, and wait until all have applied everything."""
+        self.start_nodes()
         self.settle()
 
     def settle(self) -> None:
         """Wait until every node has applied everything."""
 
         def same() -> bool:
-            self.drain()
-            found = [probe.status(member.client) for member in self.members]
+            found = [self.cluster.status(node) for node in range(self.nodes)]
             indexes = {item[name] for item in found if item for name in ("commit_index", "applied_index")}
             return all(found) and len(indexes) == 1
 
@@ -485,11 +467,8 @@ class RaftKV(LoadedSystem):
         """Connect to a node, and return a function that SETs a key and says whether it was acknowledged. Raises
         OSError.
         """
-        return _setter(self.members[node].client, timeout_s)
-
-    @property
-    def nodes(self) -> int:
-        return len(self.members)
+        connection = Connection(*self.members[node].client, timeout_s=timeout_s)
+        return lambda key: not isinstance(connection.call("SET", key, b"x" * 64), ErrorText)
 
 
 class OtherRaftKV(RaftKV):
@@ -507,77 +486,51 @@ class OtherRaftKV(RaftKV):
         """Return the path of a checkout's interpreter."""
         return checkout / ".venv" / "bin" / "python"
 
-    def _program(self) -> tuple[Sequence[str], dict[str, str]]:
-        return (str(self.python(self._checkout)), *RAFTKV[1:]), {"PYTHONPATH": str(self._checkout)}
+    def configure(self) -> None:
+        super().configure()
+        self.cluster.env["PYTHONPATH"] = str(self._checkout)
+        self.cluster.programs = dict.fromkeys(range(self.nodes), (str(self.python(self._checkout)), *RAFTKV[1:]))
 
 
-class RaftKVOnHosts(System):
-    """One ``raftkv server`` per host, with default settings."""
+@dataclass(frozen=True, slots=True)
+class _HostedMember(Member):
+    host: str = LOOPBACK
 
-    name = "raftkv"
-    client_port: ClassVar[int] = 7379
-    peer_port: ClassVar[int] = 17379
+    @property
+    def client(self) -> tuple[str, int]:
+        return self.host, self.client_port
+
+
+class RaftKVOnHosts(RaftKV):
+    """Three nodes, each on a host of its own."""
+
+    has_api = False
 
     def __init__(self, directory: Path, hosts: Sequence[Host]) -> None:
         super().__init__(directory)
         self.hosts = hosts
-        self.clients = [(host.client, self.client_port) for host in hosts]
 
-    @property
-    def nodes(self) -> int:
-        return len(self.hosts)
-
-    def start(self) -> None:
-        self.start_nodes()
-
-    def start_nodes(self) -> None:
-        """Start every node that does not run, and wait until all serve."""
-        self.launch_missing(self.nodes, self._command)
-        for node, client in enumerate(self.clients):
-            wait_until(partial(probe.serves, client), f"node {node} serves\n{self.log(node)}")
-
-    def _command(self, node: int) -> list[str]:
-        host = self.hosts[node]
-        peers = ",".join(f"n{number}={host.peer}:{self.peer_port}" for number, host in enumerate(self.hosts))
-        return [
-            *host.enter,
-            *RAFTKV,
-            "server",
-            "--id",
-            f"n{node}",
-            "--insecure",
-            "--listen",
-            f"{host.client}:{self.client_port}",
-            "--peers",
-            peers,
-            "--data",
-            str(self.directory / f"data{node}"),
-        ]
-
-    def leader(self) -> int:
-        """Return the index of the serving leader."""
-        return probe.wait_leader(self.clients, within_s=READY_WITHIN_S)
-
-    def kill(self, node: int) -> None:
-        """SIGKILL a node."""
-        kill_now(self.processes[node].pid)
-
-    def write(self, node: int, timeout_s: float) -> Callable[[bytes], bool]:
-        """As :meth:`RaftKV.write`."""
-        return _setter(self.clients[node], timeout_s)
-
-
-def _setter(client: probe.Address, timeout_s: float) -> Callable[[bytes], bool]:
-    connection = Connection(*client, timeout_s=timeout_s)
-    return lambda key: not isinstance(connection.call("SET", key, b"x" * 64), ErrorText)
+    def configure(self) -> None:
+        super().configure()
+        placed = list(zip(self.members, self.hosts, strict=True))
+        peers = ",".join(f"{member.node_id}={host.peer}:{member.peer_port}" for member, host in placed)
+        for node, (member, host) in enumerate(placed):
+            self.members[node] = _HostedMember(**asdict(member), host=host.client)
+            self.cluster.programs[node] = (*host.enter, *RAFTKV)
+            self.cluster.extra_args[node] = [  # these come last, so they replace the loopback addresses
+                f"--listen={host.client}:{member.client_port}",
+                f"--peer-listen={host.peer}:{member.peer_port}",
+                f"--peers={peers}",
+                "--insecure",
+            ]
 
 
 class Eventual(RaftKV):
     """One node, with the load on an eventual database."""
 
     name = "raftkv-eventual"
-    count = 1
-    options: ClassVar[tuple[str, ...]] = ("--eventual", "1")
+    nodes = 1
+    settings: Mapping[str, object] = {"eventual": 1}
     first = "SELECT 1"
 
 
@@ -585,8 +538,8 @@ class ThreeEventual(Eventual):
     """Three nodes, each of which takes writes."""
 
     name = "raftkv-eventual-three"
-    count = 3
-    options = ("--eventual", "1", "--faults")
+    nodes = 3
+    settings: Mapping[str, object] = {"eventual": 1, "faults": "yes"}
 
 
 class Etcd(LoadedSystem):

@@ -20,13 +20,12 @@ from benchmarks import tools
 from benchmarks.cgroup import MemoryGroup
 from benchmarks.processor import children
 from benchmarks.run import FULL, Run
-from benchmarks.systems import LoadedSystem, ThreadGroup, resident_mib, wait_until
-from benchmarks.tools import BenchError, LoadOptions, Sample
+from benchmarks.systems import LoadedSystem, RaftKV, ThreadGroup, resident_mib, wait_until
+from benchmarks.tools import LoadOptions, Sample
 from benchmarks.turns import alternate, send_command, verified
 from benchmarks.workloads import CLIENTS
-from chaos.cluster import Cluster
 from raftkv.admin import probe
-from raftkv.admin.topology import LOOPBACK, free_layout, free_ports
+from raftkv.admin.topology import LOOPBACK, free_ports
 from raftkv.util.setting_types import MIB
 
 VALUE_BYTES: Final = 4096
@@ -61,30 +60,18 @@ class Size:
         return self.keys // 25
 
 
-class Nodes(LoadedSystem):
+class Nodes(RaftKV):
     """raftkv nodes with default timeouts. One spare node can join."""
 
-    name = "raftkv"
+    spares = 1
+    has_api = False
+    ready_within_s = WITHIN_S
 
     def __init__(self, directory: Path, count: int, maxmemory: int = 0) -> None:
         """Without a ``maxmemory``, tiering is off."""
         super().__init__(directory / f"{count}-nodes-{maxmemory}")
-        self.cluster = Cluster(free_layout(count + 1, self.directory), spares=1)
-        self.cluster.env = {"RAFTKV_MAXMEMORY": str(maxmemory), "RAFTKV_MAXMEMORY_POLICY": "tier"} if maxmemory else {}
-
-    def start(self) -> None:
-        self.cluster.start_all()
-        self.cluster.wait_ready(WITHIN_S)
-
-    def pids(self) -> list[int]:
-        return [pid for pid in self.cluster.pids if pid is not None]
-
-    def stop_all(self) -> None:
-        self.cluster.close()
-
-    @property
-    def port(self) -> int:
-        return self.cluster.ports[self.cluster.leader()]
+        self.nodes = count
+        self.settings = {"maxmemory": maxmemory, "maxmemory_policy": "tier"} if maxmemory else {}
 
     def snapshot(self, node: int) -> float:
         """Write a new snapshot, and return the seconds that it took."""
@@ -99,7 +86,7 @@ class Nodes(LoadedSystem):
         """Kill a node, and return the seconds from its start until it serves."""
         self.cluster.kill(node)
         began = time.monotonic()
-        self.start()
+        self.start_nodes()
         return time.monotonic() - began
 
     def term(self) -> int:
@@ -277,7 +264,7 @@ class Tiering:
         size, peaks = Size(self.size.keys // 5), []
         with Nodes(self.run.directory, 1, size.maxmemory) as node:
             fill(node, size.keys)
-            data = node.cluster.members[0].directory / "data"
+            data = node.members[0].data
             for _ in range(CHURN_PASSES):
                 with peak(partial(_disk_bytes, data / "tier")) as tier, peak(partial(_disk_bytes, data)) as whole:
                     fill(node, size.keys, mode="set")
@@ -307,13 +294,6 @@ class Tiering:
 
 def measure(run: Run) -> None:
     """Run all measurements."""
-
-    def reported(part: Callable[[], None]) -> None:
-        try:
-            part()
-        except AssertionError as error:  # how Cluster reports timeouts
-            raise BenchError(str(error)) from error
-
     tiering = Tiering(run)
     for part in (tiering.reads, tiering.growth, tiering.churn, tiering.elections):
-        run.attempt(f"tiering, {part.__name__}", partial(reported, part))
+        run.attempt(f"tiering, {part.__name__}", part)
