@@ -181,7 +181,7 @@ def test_bolt_counter_commands(shared):
     two.execute_command("CINCRBY", "n", 4)
     one.execute_command("CDECR", "n")
     wait_on_all_nodes(shared, lambda client: client.execute_command("CGET", "n") == 4)
-    with pytest.raises(redis.ResponseError, match="select one, or use INCR"):
+    with pytest.raises(redis.ResponseError, match="CINCR needs an eventual database; use INCR here"):
         clients(shared, 0)[0].execute_command("CINCR", "n")
 
 
