@@ -12,8 +12,10 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Final, TypeVar
 
+from chaos.patches import NO_PATCH, Patch
 from raftkv.admin import probe
 from raftkv.admin.children import PYTHON, search_path
 from raftkv.admin.connection import Connection
@@ -42,13 +44,11 @@ def wait_until(condition: Callable[[], T | None], what: str, within_s: float = 3
 
 
 def spawn_patched(
-    member: Member, founders: Sequence[Member], args: Sequence[str], env: Mapping[str, str], patch: str
+    member: Member, founders: Sequence[Member], args: Sequence[str], env: Mapping[str, str], patch: Patch
 ) -> subprocess.Popen[bytes]:
-    """Start a node that runs the Python code ``patch`` before it imports the server."""
-    launcher = member.directory.parent / f"patched-{member.node_id}.py"
-    member.directory.mkdir(parents=True, exist_ok=True)
-    launcher.write_text(f"{patch}\n\nimport sys\nfrom raftkv.cli.main import main\n\nsys.exit(main())\n")
-    return spawn_program(member, founders, args, env, [*PYTHON, str(launcher)])
+    """Start a node that applies ``patch`` before it imports the server."""
+    launcher = Path(__file__).with_name("patched_node.py")
+    return spawn_program(member, founders, args, env, [*PYTHON, str(launcher), patch.encode()])
 
 
 def spawn_program(
@@ -66,6 +66,11 @@ def spawn_program(
             process_group=0,
             env={**os.environ, **search_path(), **env},
         )
+
+
+def _run_source(source: str) -> None:
+    """Run a patch that a benchmark or the resource fuzzer still gives as Python source."""
+    exec(source, {"__name__": "patch"})  # noqa: S102 -- the source is the project's own
 
 
 class Cluster:
@@ -88,10 +93,8 @@ class Cluster:
         """Additional command-line arguments per node, used at every later start."""
         self.extra_env: dict[int, dict[str, str]] = {}
         """Additional environment variables per node, used at every later start."""
-        self.patches: dict[int, str] = {}
-        """Python code per node that runs before the server starts. It injects a bug or fault without a hook in the
-        product.
-        """
+        self.patches: dict[int, Patch | str] = {}
+        """The patch per node, applied at every later start."""
         self.programs: dict[int, Sequence[str]] = {}
         """The command per node that replaces ``raftkv``, for example to use another interpreter. A patch overrides it."""
         self.env = RELAXED_TIMEOUTS | {f"RAFTKV_{name.upper()}": str(value) for name, value in settings.items()}
@@ -137,6 +140,7 @@ class Cluster:
         args = self.extra_args.get(node, [])
         founders = [] if "--join" in args else self.founders
         if patch := self.patches.get(node):
+            patch = Patch.of(_run_source, patch) if isinstance(patch, str) else patch
             self.processes[node] = spawn_patched(self.members[node], founders, args, self.environment(node), patch)
         elif program := self.programs.get(node):
             self.processes[node] = spawn_program(self.members[node], founders, args, self.environment(node), program)
@@ -150,11 +154,9 @@ class Cluster:
         self.absent.discard(node)
         self.start(node)
 
-    def start_patched(self, node: int, patch: str) -> None:
-        """Start a node that is down. The Python code ``patch`` runs in its process before the server does, to inject a
-        bug or fault. Later starts do not use this patch.
-        """
-        usual = self.patches.pop(node, "")
+    def start_patched(self, node: int, patch: Patch | str) -> None:
+        """Start a node that is down, with a patch that later starts do not use."""
+        usual = self.patches.pop(node, NO_PATCH)
         self.patches[node] = patch
         self.start(node)
         self.patches[node] = usual

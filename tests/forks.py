@@ -23,18 +23,21 @@ from importlib import import_module
 from pathlib import Path
 
 from chaos.cluster import spawn_patched
+from chaos.patches import NO_PATCH, Patch, inject
 from raftkv.admin import topology
 
 ROOT = Path(__file__).resolve().parents[1]
 POLL_S = 0.005
 FORK_SERVERS = 3
 PR_SET_PDEATHSIG = 1
-AFTER_IMPORTS = "# This patch also works after the server's imports.\n"
-"""The first line of a patch that may run in a forked node. Any other patch gets a fresh interpreter.
 
-Use it only for a patch that changes a class or a command in place, and whose test fails if it has no effect. A function
-that is replaced in its module would be missed by the modules that have already imported it.
-"""
+
+def _in_new_interpreter():
+    """Mark a patch, and do nothing."""
+
+
+NEW_INTERPRETER = Patch.of(_in_new_interpreter)
+"""Add this to a patch whose node must not be forked, because the test hides a package or measures the process."""
 
 
 class Forked:
@@ -70,12 +73,15 @@ class Forked:
 
 
 class ForkServer:
-    """A handle to one fork server process, which has the extra variables ``env`` and first runs the code ``setup``."""
+    """A handle to one fork server process, which has the extra variables ``env``.
 
-    def __init__(self, setup="", env=None):
+    Its nodes run the source tree ``release``, if there is one.
+    """
+
+    def __init__(self, release="", env=None):
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
-            [sys.executable, "-c", f"from tests import forks\n{setup}\nforks.main()"],
+            [sys.executable, "-c", "from tests import forks; forks.main()", str(release)],
             cwd=ROOT,
             env=os.environ | (env or {}),
             stdin=subprocess.PIPE,
@@ -89,12 +95,12 @@ class ForkServer:
             self._process.stdin.flush()
             return json.loads(self._process.stdout.readline())
 
-    def fork(self, words, out, err, env=None, patch=""):
-        """Start ``raftkv`` with the arguments ``words``. The code ``patch`` runs first, after the imports."""
-        request = {"words": words, "env": os.environ | (env or {}), "cwd": str(Path.cwd()), "patch": patch}
+    def fork(self, words, out, err, env=None, patch=NO_PATCH):
+        """Start ``raftkv`` with the arguments ``words``. ``patch`` is applied first, after the imports."""
+        request = {"words": words, "env": os.environ | (env or {}), "cwd": str(Path.cwd()), "patch": patch.encode()}
         return Forked(self, self.request(request | {"out": str(out), "err": str(err)}))
 
-    def spawn(self, member, members, extra, env, patch=""):
+    def spawn(self, member, members, extra, env, patch=NO_PATCH):
         """Start a node."""
         member.directory.mkdir(parents=True, exist_ok=True)
         member.log.touch()  # the node itself opens it, a little later
@@ -135,17 +141,19 @@ class ForkServerPool:
         return process
 
     def spawn_patched(self, member, members, extra, env, patch):
-        """Like :func:`chaos.cluster.spawn_patched`, but forks if the patch starts with :data:`AFTER_IMPORTS`."""
-        start = self._fork_node if patch.startswith(AFTER_IMPORTS) and only_settings(env) else spawn_patched
-        return start(member, members, extra, env, patch)
+        """Like :func:`chaos.cluster.spawn_patched`, but forks unless the patch includes :data:`NEW_INTERPRETER`."""
+        assert all(name != "_run_source" for _, name, _ in patch.calls), "patch a node with a function, not with source"
+        forked = Patch(tuple(call for call in patch.calls if call not in NEW_INTERPRETER.calls))
+        start = self._fork_node if forked == patch and only_settings(env) else spawn_patched
+        return start(member, members, extra, env, forked)
 
-    def _fork_node(self, member, members, extra, env, patch=""):
+    def _fork_node(self, member, members, extra, env, patch=NO_PATCH):
         return self._server(member.number).spawn(member, members, extra, env, patch)
 
     def run(self, *args, timeout=90.0):
         return self._server(0).run(*args, timeout=timeout)
 
-    def start(self, *words, output, patch=""):
+    def start(self, *words, output, patch=NO_PATCH):
         """Start ``raftkv`` in the background, with its output going to the file ``output``."""
         output.touch()
         return self._server(0).fork(words, output, output, patch=patch)
@@ -189,10 +197,25 @@ def preload():
     gc.freeze()  # a collection in a child would visit, and so copy, every inherited object
 
 
+def preload_release(tree):
+    """Import the server from the source tree of another release, in place of this one."""
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("raftkv", "persistence", "chaos")]:
+        del sys.modules[name]
+    sys.path.insert(0, tree)
+    for name in ("raftkv.cli.main", "raftkv.server.start"):
+        assert import_module(name).__file__.startswith(tree)
+    gc.freeze()
+
+
 def main():
-    preload()
+    if release := sys.argv[1]:
+        preload_release(release)
+    else:
+        preload()
     # Other workers keep the cores busy, so a snapshot that yields to them would outlast the clients' timeouts.
-    import_module("raftkv.util.forked").CHILD_NICENESS = 0
+    forked = import_module("raftkv.util.forked")
+    if not release or hasattr(forked, "CHILD_NICENESS"):  # the first two releases do not yield
+        inject(forked, "CHILD_NICENESS", 0)
     for line in sys.stdin.buffer:
         request = json.loads(line)
         if "ended" in request:
@@ -224,7 +247,7 @@ def run_child(request):
     os.environ.clear()
     os.environ.update(request["env"])
     sys.argv = ["raftkv", *request["words"]]
-    exec(request["patch"], {"__name__": "patch"})
+    Patch.decode(request["patch"]).apply()
     try:
         run()
     except SystemExit as ended:

@@ -8,7 +8,8 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from chaos.run.injected_bugs import INJECTED_BUGS, InjectedBug
+from chaos.patches import NO_PATCH, Patch
+from chaos.run.injected_bugs import INJECTED_BUGS, InjectedBug, inject_bug
 from chaos.run.nemeses import select_nemeses
 from chaos.run.runner import Plan
 from chaos.run.sharded_run import new_run
@@ -72,7 +73,7 @@ def detect(name: str, runs: Path) -> Detection:
     If the bug is not detected, the files of the last run stay under the directory ``runs`` for inspection.
     """
     bug = INJECTED_BUGS[name]
-    patch = f"from chaos.run.injected_bugs import inject\n\ninject({name!r})"
+    patch = Patch.of(inject_bug, name)
     directory = runs / name
     for number in range(1, bug.runs + 1):
         shutil.rmtree(directory, ignore_errors=True)
@@ -87,9 +88,9 @@ def detect(name: str, runs: Path) -> Detection:
     return Detection(name, bug.runs, "")
 
 
-def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: str = "") -> dict[str, Any]:
-    """Run the workload and nemeses that expose ``bug`` once, and return the results. ``patch`` is the code that injects
-    the bug; without it, the history should be valid.
+def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: Patch = NO_PATCH) -> dict[str, Any]:
+    """Run the workload and nemeses that expose ``bug`` once, and return the results. ``patch`` injects the bug;
+    without it, the history should be valid.
     """
     nemeses = select_nemeses(bug.nemesis, sharded=bug.shards > 1, tier=bug.tier)
     timeout_s = BUGGY_TIMEOUT_S if patch else HEALTHY_TIMEOUT_S

@@ -29,6 +29,7 @@ from unittest import mock
 
 from msgspec import structs
 
+from chaos.patches import inject
 from persistence.wal import LogOptions
 from raftkv.commands.registry import Argv, Context
 from raftkv.consensus import replica
@@ -85,17 +86,10 @@ class InjectedBug:
     tier: bool = False
 
 
-def inject(name: str) -> None:
+def inject_bug(name: str) -> None:
     """Inject a bug into this process. Raise TypeError or AttributeError if the patched code has changed."""
     for owner, attribute, replacement in INJECTED_BUGS[name].replacements:
-        original = inspect.getattr_static(owner, attribute)
-        if callable(original) and _arity(original) != _arity(replacement):
-            raise TypeError(f"{name}: {attribute} has a different signature now")
-        mock.patch.object(owner, attribute, replacement).start()
-
-
-def _arity(function: Callable[..., Any]) -> int:
-    return len(inspect.signature(function).parameters)
+        inject(owner, attribute, replacement)
 
 
 # ---------------------------------------------------------------- disks and logs

@@ -9,6 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from chaos.patches import NO_PATCH, Patch
 from chaos.run.targets import CONVERGED_WITHIN_S, SPARES, Ability, LocalCluster, local_settings, route_links
 from chaos.run.tier_probe import TierProbe
 from chaos.shards import ShardedCluster
@@ -30,7 +31,7 @@ class ShardedTarget:
         wanted: frozenset[Ability],
         rng: Random,
         toxiproxy: str = "",
-        patch: str = "",
+        patch: Patch = NO_PATCH,
         other: str = "",
     ) -> None:
         """Start the shards and spread the slots over them. For the ``rebalance`` nemesis, the last shard is left out,

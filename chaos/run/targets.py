@@ -15,6 +15,7 @@ from random import Random
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
 from chaos.cluster import Cluster, wait_until
+from chaos.patches import NO_PATCH, Patch
 from chaos.power import Power, build
 from chaos.run import tier_probe
 from chaos.run.tier_probe import TierProbe
@@ -139,7 +140,7 @@ class LocalCluster:
         wanted: frozenset[Ability],
         rng: Random,
         toxiproxy: str = "",
-        patch: str = "",
+        patch: Patch = NO_PATCH,
         other: str = "",
         timeout_s: float = CONVERGED_WITHIN_S,
         shard: Cluster | None = None,
@@ -149,7 +150,7 @@ class LocalCluster:
 
         - ``wanted``: the abilities that the nemeses need. No other fault injection layer is installed.
         - ``toxiproxy``: the URL of a running toxiproxy. By default a new one is started.
-        - ``patch``: Python code that each node runs first, to inject a bug.
+        - ``patch``: what each node applies first, to inject a bug.
         - ``other``: the source tree of another version.
         - ``timeout_s``: how long the cluster may take to elect a leader, recover or converge.
         - ``shard``: the nodes of one shard of a sharded cluster. The caller routes their links and starts them.
@@ -172,9 +173,8 @@ class LocalCluster:
         self.disks = [FailingDisk(directory / f"disk{node}") for node in range(nodes + spares)]
         self.clocks = [JumpingClock(directory / f"clock{node}") for node in range(nodes + spares)]
         for node, (disk, clock) in enumerate(zip(self.disks, self.clocks, strict=True)):
-            patches = [patch, disk.patch if "disk" in wanted else "", clock.patch if "clock" in wanted else ""]
-            patches.append(tier_probe.PATCH if "tier" in wanted else "")
-            self.cluster.patches[node] = "\n".join(filter(None, patches))
+            layers = {"disk": disk.patch, "clock": clock.patch, "tier": tier_probe.PATCH}
+            self.cluster.patches[node] = sum((layer for name, layer in layers.items() if name in wanted), patch)
         directory.mkdir(parents=True, exist_ok=True)
         self._prepare_power(directory)
         self.tiers: Sequence[TierProbe] = self._prepare_tiers(directory) if "tier" in wanted else ()

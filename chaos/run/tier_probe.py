@@ -15,14 +15,13 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final
-from unittest import mock
 
+from chaos.patches import Patch, inject
 from chaos.workloads.tiering import BALLAST
 from raftkv.store.cold import ColdStore
 from raftkv.store.keyspace import Database
 
 SHIM: Final = Path(__file__).with_name("tier_shim.c")
-PATCH: Final = "from chaos.run.tier_probe import instrument\n\ninstrument()"
 SETTINGS: Final = {"maxmemory": "2mb", "maxmemory_policy": "tier"}
 """Half of the ballast, which therefore displaces every idle value within about a second."""
 COUNTS: Final = ("spilled", "loaded", "loaded_from_files", "slowed_reads", "slowed_writes")
@@ -137,5 +136,9 @@ def instrument() -> None:
             counters.loaded_from_files += from_file.pop(stub.record, False)
         return installed
 
-    mock.patch.multiple(ColdStore, write=counting_write, read=noting_read).start()
-    mock.patch.object(Database, "install", counting_install).start()
+    inject(ColdStore, "write", counting_write)
+    inject(ColdStore, "read", noting_read)
+    inject(Database, "install", counting_install)
+
+
+PATCH: Final = Patch.of(instrument)

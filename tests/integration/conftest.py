@@ -21,11 +21,13 @@ import pytest
 
 from chaos.cluster import Cluster, wait_until
 from chaos.load import Load
+from chaos.patches import NO_PATCH, Patch
 from chaos.power import Power, build
 from chaos.shards import ShardedCluster
 from raftkv.admin.topology import Member
 from raftkv.versions import LATEST
 from tests.forks import FORKS, ForkServer
+from tests.injected.machine import activate_power_shim
 from tests.integration.releases import Releases
 from tests.ports import free_layout, free_ports
 
@@ -200,9 +202,6 @@ copies them.
 """
 
 
-ACTIVATE_SHIM: Final = "import ctypes\nctypes.CDLL(None).power_begin()\n"
-
-
 @pytest.fixture(scope="session")
 def power_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build(tmp_path_factory.mktemp("power"))
@@ -227,8 +226,10 @@ def powered(
     The test's nodes are forked, so a patch must work after the server's imports.
     """
 
-    def spawn(member: Member, members: list[Member], args: list[str], env: dict[str, str], patch: str = "") -> Any:
-        return power_forks.spawn(member, members, args, env, ACTIVATE_SHIM + patch)
+    def spawn(
+        member: Member, members: list[Member], args: list[str], env: dict[str, str], patch: Patch = NO_PATCH
+    ) -> Any:
+        return power_forks.spawn(member, members, args, env, Patch.of(activate_power_shim) + patch)
 
     monkeypatch.setattr("chaos.cluster.spawn", spawn)
     monkeypatch.setattr("chaos.cluster.spawn_patched", spawn)

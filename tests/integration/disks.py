@@ -11,12 +11,11 @@ from typing import Any
 
 from chaos.cluster import wait_until
 from chaos.trouble import FailingDisk
-from tests.forks import AFTER_IMPORTS
 
 
 def start_on(cluster: Any, node: int, disk: FailingDisk) -> None:
-    """Start a node whose disk faults ``disk`` controls. It can be forked, because the patch only changes ``os``."""
-    cluster.start_patched(node, AFTER_IMPORTS + disk.patch)
+    """Start a node whose disk faults ``disk`` controls."""
+    cluster.start_patched(node, disk.patch)
 
 
 def log_of(cluster: Any, node: int) -> str:

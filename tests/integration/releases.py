@@ -21,20 +21,6 @@ PREVIOUS: Final = "61f1494d"
 CURRENT: Final = "current"
 SUPPORTS: Final = {FIRST: 1, SECOND: 3, BEFORE_SHARDING: 6, BEFORE_TIERING: 7, PREVIOUS: 9}
 """The highest cluster version of each release."""
-USE_RELEASE: Final = """
-import gc, sys
-
-def preload():
-    for name in [name for name in sys.modules if name.partition(".")[0] in ("raftkv", "persistence", "chaos")]:
-        del sys.modules[name]
-    sys.path.insert(0, {tree!r})
-    import raftkv.cli.main, raftkv.server.start
-    assert raftkv.server.start.__file__.startswith({tree!r})
-    gc.freeze()
-
-forks.preload = preload
-"""
-"""The set-up of a fork server whose nodes run the source in ``tree``."""
 
 
 class Releases:
@@ -64,7 +50,7 @@ class Releases:
     def forks(self, release: str) -> ForkServer:
         """Return the fork server that runs the nodes and tools of a release."""
         if release not in self._forks:
-            self._forks[release] = ForkServer(USE_RELEASE.format(tree=str(self.tree(release))))
+            self._forks[release] = ForkServer(self.tree(release))
         return self._forks[release]
 
     def start(self, cluster: Cluster, place: int, release: str, *args: str) -> None:

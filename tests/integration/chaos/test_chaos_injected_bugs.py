@@ -5,14 +5,14 @@ from __future__ import annotations
 import subprocess
 import sys
 from dataclasses import replace
-from unittest import mock
 
 import pytest
 
 from chaos.checkers.models import check_history
 from chaos.history import Recorder
+from chaos.patches import check_replacement
 from chaos.run.bug_detection import detect, run_scenario
-from chaos.run.injected_bugs import INJECTED_BUGS, inject
+from chaos.run.injected_bugs import INJECTED_BUGS
 from tests.repetition import scaled
 
 SCENARIOS = {(bug.workload, bug.nemesis, bug.tier, *bug.settings): name for name, bug in INJECTED_BUGS.items()}
@@ -21,13 +21,10 @@ SCENARIOS = {(bug.workload, bug.nemesis, bug.tier, *bug.settings): name for name
 
 @pytest.mark.parametrize("name", INJECTED_BUGS)
 def test_injected_bug_still_applies_to_the_product(name):
-    try:
-        inject(name)
-    finally:
-        mock.patch.stopall()
+    for replacement in INJECTED_BUGS[name].replacements:
+        check_replacement(*replacement)
 
 
-@pytest.mark.usefixtures("forked_patches")
 @pytest.mark.parametrize("name", ["ignores-watch", "slices-transactions"])
 def test_injected_bug_is_detected(name, tmp_path, monkeypatch):
     """These bugs show within the first writes, so several short runs are cheaper than one of the usual length."""
@@ -50,9 +47,7 @@ def test_resurrected_set_element_is_a_violation():
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", INJECTED_BUGS)
-def test_every_injected_bug_is_detected(name, tmp_path, request):
-    if not INJECTED_BUGS[name].tier:  # a forked node cannot preload the tier's shim
-        request.getfixturevalue("forked_patches")
+def test_every_injected_bug_is_detected(name, tmp_path):
     assert detect(name, tmp_path).reason
 
 

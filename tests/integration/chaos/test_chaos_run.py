@@ -31,7 +31,7 @@ def chaos(*args, cwd):
 
 
 @pytest.fixture
-def light_chaos(forked_patches, monkeypatch, capsys):
+def light_chaos(monkeypatch, capsys):
     """Like :func:`chaos`, but in this process, with slower clients and shorter faults."""
     monkeypatch.setattr("chaos.run.start.Plan", partial(Plan, pause_s=0.15))
     monkeypatch.setattr("chaos.run.runner.QUIET_S", (0.2, 0.4))

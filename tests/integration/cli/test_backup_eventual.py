@@ -9,10 +9,12 @@ from http.client import HTTPConnection
 import pytest
 import redis
 
+from chaos.patches import Patch
 from raftkv.offline.points import from_backup
 from raftkv.versions import LATEST
+from tests.injected import bugs
 from tests.integration.cli.test_backup import address_flags, as_json, empty_cluster, run
-from tests.integration.eventual.nodes import BUGS, clients, wait_served
+from tests.integration.eventual.nodes import clients, wait_served
 from tests.integration.releases import SECOND
 
 
@@ -110,7 +112,7 @@ def test_a_backup_has_every_members_writes_and_becomes_a_cluster(make_cluster, t
 
 def test_a_backup_omits_only_the_quarantined_key(make_cluster, tmp_path):
     cluster = make_cluster(1, start=False, eventual="1")
-    cluster.patches[0] = BUGS
+    cluster.patches[0] = Patch.of(bugs.break_eventual_keys)
     cluster.start(0)
     wait_served(cluster)
     cluster.wait_until(lambda: cluster.status(0)["cluster_version"] == str(LATEST), "the latest cluster version")

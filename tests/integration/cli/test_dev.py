@@ -14,6 +14,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from chaos.patches import Patch
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import (
     API_OFFSET,
@@ -26,7 +27,7 @@ from raftkv.admin.topology import (
     sharded_layout,
 )
 from tests.forks import FORKS
-from tests.integration.cli import forked_dev
+from tests.injected import forked_dev
 from tests.ports import free_fixed_layout
 
 Start = Callable[..., "Dev"]
@@ -47,7 +48,7 @@ class Dev:
                 command = [sys.executable, "-m", "raftkv", *args]
                 self.process = subprocess.Popen(command, stdout=output, stderr=output, process_group=0)
             else:
-                self.process = FORKS.start(*args, output=self._output, patch=forked_dev.PATCH)
+                self.process = FORKS.start(*args, output=self._output, patch=Patch.of(forked_dev.install))
 
     @property
     def lines(self) -> list[str]:

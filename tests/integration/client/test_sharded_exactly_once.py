@@ -9,34 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from chaos.patches import Patch
 from raftkv.client import ConnectionLostError, RaftKV, ResponseError, policy
 from raftkv.client.effects import Outcome
 from raftkv.client.router import Router
+from tests.injected import bugs
 
 LOST = Outcome((), ConnectionLostError("the test has dropped the reply"))
-
-OWNERSHIP_BEFORE_SESSION = """
-from raftkv.errors import CommandError
-from raftkv.machine.machine import StateMachine
-
-apply_run = StateMachine._apply_run
-
-def check_first(self, context, group, run, commands):
-    try:
-        if self.runner.guard is not None:
-            self.runner.guard.check(context, commands[0])
-    except CommandError as error:
-        return error
-    return apply_run(self, context, group, run, commands)
-
-StateMachine._apply_run = check_first
-"""
-REFUSAL_NOT_STORED = """
-from raftkv.machine.sessions import Sessions
-
-store = Sessions.store_reply
-Sessions.store_reply = lambda self, run, reply: reply[0].startswith(b"-WRONGSHARD") or store(self, run, reply)
-"""
 
 
 def intercept(client, *steps):
@@ -150,14 +129,14 @@ def test_starting_anew_after_any_refusal_repeats_the_write(sharded, monkeypatch)
 @pytest.mark.parametrize(
     ("bug", "scenario", "expected"),
     [
-        (OWNERSHIP_BEFORE_SESSION, count_after_lost_reply, (2, 2)),
-        (REFUSAL_NOT_STORED, count_after_delayed_request, (1, 2)),
+        (bugs.check_ownership_before_session, count_after_lost_reply, (2, 2)),
+        (bugs.forget_wrong_shard_replies, count_after_delayed_request, (1, 2)),
     ],
     ids=["ownership before the session", "refusal not stored"],
 )
 def test_a_server_that_breaks_a_session_rule_repeats_the_write(make_sharded, bug, scenario, expected):
     cluster = make_sharded(0, fsync="no")
-    cluster.prepare().patches[0] = bug
+    cluster.prepare().patches[0] = Patch.of(bug)
     cluster.start(2)
     assert scenario(cluster, cluster.key_in(0)) == expected
 

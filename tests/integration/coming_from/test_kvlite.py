@@ -7,9 +7,10 @@ import json
 import pytest
 import redis
 
+from chaos.patches import Patch
 from raftkv.client import RaftKV
 from raftkv.protocol.typed import ErrorText
-from tests.forks import AFTER_IMPORTS
+from tests.injected import limits
 
 
 def send_inline(connection, line: str):
@@ -101,11 +102,7 @@ def test_analytics_count_each_access_once_on_any_node_and_path(shared_cluster, n
 
 def test_another_node_reports_a_burst_and_missing_members(make_cluster, wait_until):
     cluster = make_cluster(start=False)
-    cluster.start_patched(
-        0,
-        AFTER_IMPORTS
-        + "from raftkv.server.analytics import collector as survey, windows\nwindows.WINDOW_S = 0.3\nsurvey.LEARNING_S = 1",
-    )
+    cluster.start_patched(0, Patch.of(limits.shorten_analytics_windows))
     cluster.start(1)
     cluster.start(2)
     cluster.wait_ready()

@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from chaos.cluster import Cluster, wait_until
+from chaos.patches import Patch
 from raftkv.admin.connection import as_fields
 from raftkv.protocol.typed import ErrorText
-from tests.forks import AFTER_IMPORTS
+from tests.injected import faults
 from tests.integration.disks import info, wait_for_exit
 from tests.repetition import in_soak, scaled
 
@@ -94,23 +95,6 @@ def part_bytes(cluster: Cluster, index: int) -> int:
     return sum(path.stat().st_size for path in cluster.members[index].directory.rglob("incoming-*"))
 
 
-DIES_WHILE_RECEIVING = """
-import os, signal
-from persistence.incoming import IncomingSnapshot
-
-write = IncomingSnapshot.write
-
-
-def write_and_die(self, offset, data):
-    write(self, offset, data)
-    if self.offset - self.resumed_bytes > self.total_bytes // 5:
-        os.kill(os.getpid(), signal.SIGKILL)
-
-
-IncomingSnapshot.write = write_and_die
-"""
-
-
 @pytest.mark.parametrize("keys", [160, in_soak(1536)])
 def test_killed_in_the_middle_of_receiving(make_cluster, keys):
     cluster = make_cluster(**TINY)
@@ -123,7 +107,7 @@ def test_killed_in_the_middle_of_receiving(make_cluster, keys):
     compact(cluster, known)
     kept = [0]
     for _ in range(3):
-        cluster.start_patched(away, AFTER_IMPORTS + DIES_WHILE_RECEIVING)
+        cluster.start_patched(away, Patch.of(faults.die_while_receiving_snapshot))
         assert wait_for_exit(cluster, away) == -signal.SIGKILL
         kept.append(part_bytes(cluster, away))
         # Newer snapshots replace the one being sent; the leader must keep sending the file it started with.

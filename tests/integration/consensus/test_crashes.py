@@ -16,8 +16,9 @@ import pytest
 from chaos.checkers.availability import first_acknowledged_s, longest_gap_s
 from chaos.checkers.linearizability import check
 from chaos.load import Load
+from chaos.patches import NO_PATCH, Patch
 from raftkv.protocol.typed import ErrorText
-from tests.forks import AFTER_IMPORTS
+from tests.injected import bugs
 from tests.integration.load_checks import both_paces, check_load, describe
 from tests.repetition import in_soak, scaled
 
@@ -150,53 +151,17 @@ def test_stopped_leader_transfers_leadership(make_cluster, load_on):
 
 
 # ----------------------------------------------------------- the checker detects injected bugs
-SKIPS_READ_BARRIER = """
-from raftkv.consensus.reads.read_index import ReadIndex
-
-ReadIndex.barrier = lambda self, done: done(0, None)
-"""
-LOSES_REPLIES = """
-from itertools import count
-
-from raftkv import fast
-from raftkv.server.connections.connection import Connection
-
-completed, write_replies, answers = Connection.completed, fast.write_replies, count(1)
 
 
-def lose(self, ticket):
-    if ticket.group is not None and next(answers) % 20 == 0:  # of a session: other groups have another kind of ticket
-        ticket.mute = True
-        self.transport.abort()
-    completed(self, ticket)
-
-
-def lose_batched(sockets, replies):
-    for socket in sockets[: len(replies)]:
-        if next(answers) % 20 == 0:
-            socket.owner.close()
-    return write_replies(sockets, replies)
-
-
-Connection.completed, fast.write_replies = lose, lose_batched
-"""
-FORGETS_SESSIONS = """
-from raftkv.machine.sessions import Sessions
-
-Sessions.find = lambda self, run, now_ms: None
-Sessions.keep = lambda self, run, reply: None
-"""
-
-
-def start_with(cluster: Any, patch: str) -> None:
+def start_with(cluster: Any, patch: Patch) -> None:
     for place in range(3):
-        cluster.start_patched(place, AFTER_IMPORTS + patch)
+        cluster.start_patched(place, patch)
     cluster.wait_ready()
 
 
 def test_injected_stale_reads_are_detected(make_cluster, load_on):
     cluster = make_cluster(start=False)
-    start_with(cluster, SKIPS_READ_BARRIER)
+    start_with(cluster, Patch.of(bugs.skip_read_barrier))
     load = load_on(cluster)
     while load.acknowledged < 5000 and not check(load.recorder.operations()).violations:
         load.wait_acknowledged(200)
@@ -211,15 +176,22 @@ def test_injected_stale_reads_are_detected(make_cluster, load_on):
 def test_lost_replies_are_retried(make_cluster, load_on, forgets, writes):
     """Retries apply exactly once with sessions. With the injected bug they apply twice, and the checker detects it."""
     cluster = make_cluster(start=False)
-    start_with(cluster, LOSES_REPLIES + FORGETS_SESSIONS * forgets)
+    start_with(cluster, Patch.of(bugs.lose_replies) + (Patch.of(bugs.ignore_stored_replies) if forgets else NO_PATCH))
     load = load_on(cluster)
     load.wait_acknowledged(writes)
+    assert sum(member.log.read_text().count(bugs.LOST_REPLY) for member in cluster.members) >= 10
     if not forgets:
         check_load(cluster, load)
         return
+
+    def finds_repetition(operations):
+        return any("was applied twice" in violation.reason for violation in check(operations).violations)
+
+    while load.acknowledged < 5000 and not finds_repetition(load.recorder.operations()):
+        load.wait_acknowledged(200)
     load.stop()
-    verdict = check(load.read_all(cluster.addresses[cluster.leader()]))
-    assert verdict.violations, "writes were applied twice, and the checker missed it"
+    operations = load.read_all(cluster.addresses[cluster.leader()])
+    assert finds_repetition(operations), "writes were applied twice, and the checker missed it"
 
 
 # ------------------------------------------------------------------------- soak

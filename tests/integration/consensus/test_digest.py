@@ -9,34 +9,15 @@ from __future__ import annotations
 import pytest
 
 from chaos.cluster import Cluster, wait_until
+from chaos.patches import Patch
 from raftkv.protocol.typed import ErrorText
-from tests.forks import AFTER_IMPORTS
-
-BUG = """
-from collections import deque
-from raftkv.commands import registry
-
-command = registry.TABLE[b"INCRBYFLOAT"]
-right = command.function
-
-
-def wrong(context, argv):
-    reply = right(context, argv)
-    if argv[1] == b"poisoned":
-        return right(context, argv)
-    if argv[1] == b"bad":
-        context.db.set(b"bad", deque([1]))
-    return reply
-
-
-object.__setattr__(command, "function", wrong)
-"""
+from tests.injected import bugs
 
 
 def start(make_cluster, nodes: int, buggy: list[int], **settings: object) -> Cluster:
     cluster: Cluster = make_cluster(nodes, start=False, **settings)
     cluster.may_diverge = True
-    cluster.patches.update(dict.fromkeys(buggy, AFTER_IMPORTS + BUG))
+    cluster.patches.update(dict.fromkeys(buggy, Patch.of(bugs.diverge_on_incrbyfloat)))
     cluster.start_all()
     cluster.wait_ready()
     return cluster

@@ -15,7 +15,7 @@ from redis.retry import Retry
 from chaos.cluster import wait_until
 from raftkv.offline.points import RestoreTarget, from_archive, load_point
 from tests.forks import FORKS
-from tests.integration.buggy_command import BROKEN, WORKING
+from tests.injected.buggy_command import BROKEN, WORKING
 from tests.integration.wire import Wire
 
 WHEN = ("before", "during", "after")

@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from chaos.cluster import wait_until
-from tests.integration.buggy_command import BROKEN
+from tests.injected.buggy_command import BROKEN
 from tests.integration.consensus.test_failed_apply import client
 from tests.integration.releases import CURRENT, SECOND
 

@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from tests.forks import AFTER_IMPORTS
+from chaos.patches import NO_PATCH, Patch
+from tests.injected import faults
 from tests.integration.conftest import wait_for_version
 from tests.integration.wire import OK, QUEUED, Wire, resp
 from tests.repetition import in_soak
@@ -17,43 +18,17 @@ LONG_TIMEOUT = {"request_timeout_ms": 60_000}
 LARGE = 200_000
 """A number of elements that takes a second or more to process."""
 SMALL = 10_000
-"""A number of elements that is processed quickly, so that some commands must be prolonged with ``WORKS``."""
+"""A number of elements that is processed quickly, so that some commands must be prolonged."""
 WORK_S = 2.0
 """Longer than the longest randomized election timeout."""
-WORKS = """
-import time
-from raftkv.commands.registry import TABLE
-
-def prolong(command):
-    original = command.function
-
-    def work(context, argv):
-        end = time.monotonic() + {seconds}
-        while time.monotonic() < end:  # like a long command on a busy machine, with a tenth of a core
-            used = time.thread_time()
-            while time.thread_time() < used + 0.002:
-                pass
-            time.sleep(0.018)
-        return original(context, argv)
-
-    object.__setattr__(command, "function", work)
-
-for name in {names}:
-    prolong(TABLE[name])
-"""
-HANGS = """
-import time
-import raftkv.commands
-from raftkv.commands.registry import TABLE
-object.__setattr__(TABLE[b"LCS"], "function", lambda _context, _argv: time.sleep(60))
-"""
 
 
 def start(make_cluster, size, *prolonged):
     """Start a cluster. If ``size`` is too small to make commands long, the ``prolonged`` ones take ``WORK_S`` each."""
     cluster = make_cluster(start=False, **LONG_TIMEOUT)
     if size == SMALL:
-        cluster.patches = dict.fromkeys(range(3), AFTER_IMPORTS + WORKS.format(seconds=WORK_S, names=prolonged))
+        patch = sum((Patch.of(faults.prolong_command, name, WORK_S) for name in prolonged), NO_PATCH)
+        cluster.patches = dict.fromkeys(range(3), patch)
     cluster.start_all()
     cluster.patches.clear()  # a patched cluster's logs are not checked for internal errors
     cluster.wait_ready()
@@ -90,7 +65,7 @@ def transaction(client, count):
 
 @pytest.mark.parametrize("count", [SMALL, in_soak(LARGE), in_soak(1_000_000)])
 def test_large_transaction_triggers_no_election(make_cluster, count):
-    cluster = start(make_cluster, count, b"RENAME")
+    cluster = start(make_cluster, count, "RENAME")
     leader, follower = cluster.leader(), cluster.follower()
     before = leadership_views(cluster)
     for place in (leader, follower):
@@ -104,7 +79,7 @@ def test_large_transaction_triggers_no_election(make_cluster, count):
 
 @pytest.mark.parametrize("size", [SMALL, in_soak(LARGE)])
 def test_other_long_commands_trigger_no_election(make_cluster, size):
-    cluster = start(make_cluster, size, b"SUNIONSTORE", b"KEYS")  # a write on all nodes, and a read on the leader
+    cluster = start(make_cluster, size, "SUNIONSTORE", "KEYS")  # a write on all nodes, and a read on the leader
     with connect(cluster, cluster.leader()) as client:
         for at in range(0, size, SMALL):
             numbers = range(at, at + SMALL)
@@ -129,7 +104,7 @@ def test_a_leader_that_hangs_is_replaced(make_cluster):
     cluster = make_cluster(**LONG_TIMEOUT)
     leader = cluster.leader()
     cluster.kill(leader)
-    cluster.start_patched(leader, AFTER_IMPORTS + HANGS)
+    cluster.start_patched(leader, Patch.of(faults.hang_command, "LCS"))
     cluster.wait_ready()
     with connect(cluster, cluster.leader()) as client:
         client.do("RAFT.TRANSFER", f"n{leader + 1}")

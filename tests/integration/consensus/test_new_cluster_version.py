@@ -2,23 +2,19 @@
 
 import pytest
 
+from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from raftkv.admin import probe
 from raftkv.admin.topology import LOOPBACK
 from raftkv.errors import RaftKVError
 from raftkv.versions import LATEST, V6
+from tests.injected import limits
 from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.ports import free_ports
 
-NO_PERIODIC_RAISE = """
-from raftkv.server.writes import ClusterVersion
-ClusterVersion.step = lambda self, tick: None
-"""
-"""Makes the moment last until something is written."""
-
 
 def start_without_raise(cluster):
-    cluster.patches = dict.fromkeys(range(len(cluster.members)), NO_PERIODIC_RAISE)
+    cluster.patches = dict.fromkeys(range(len(cluster.members)), Patch.of(limits.raise_version_only_on_writes))
     cluster.start_all()
     cluster.wait_ready()
     return cluster

@@ -6,22 +6,13 @@ from random import Random
 
 import pytest
 
+from chaos.patches import Patch
 from raftkv.versions import LATEST
+from tests.injected import faults
 
 MIB = 1 << 20
 VALUE_BYTES = 64 << 10
 KEYS = 256
-BLOCKED_SNAPSHOT_READS = """
-import os, pathlib, time
-pread, gate = os.pread, pathlib.Path({gate!r})
-def blocked(fd, length, offset):
-    if gate.exists() and os.readlink(f"/proc/self/fd/{{fd}}").endswith(".snap"):
-        gate.with_suffix(".reached").touch()
-        while gate.exists():
-            time.sleep(0.01)
-    return pread(fd, length, offset)
-os.pread = blocked
-"""
 
 
 def value(number):
@@ -30,7 +21,7 @@ def value(number):
 
 def test_a_leader_serves_while_its_disk_holds_up_an_outgoing_snapshot(make_cluster, tmp_path):
     cluster, gate = make_cluster(1, spares=1, start=False), tmp_path / "gate"
-    cluster.start_patched(0, BLOCKED_SNAPSHOT_READS.format(gate=str(gate)))
+    cluster.start_patched(0, Patch.of(faults.hold_snapshot_reads, str(gate)))
     cluster.wait_ready()
     learner = cluster.members[1]
     with cluster.connect(0) as client:

@@ -5,17 +5,6 @@ from __future__ import annotations
 import redis
 
 from chaos.cluster import wait_until
-from tests.forks import AFTER_IMPORTS
-
-BUGS = (
-    AFTER_IMPORTS
-    + """
-import raftkv.eventual.capture as capture, raftkv.eventual.contents as contents
-shown, commit = contents.visible_value, capture.Capture.commit
-contents.visible_value = lambda cell, numbers: 1 / 0 if cell.sums and b"poison" in cell.writes.values() else shown(cell, numbers)
-capture.Capture.commit = lambda self, *rest: 1 / 0 if self.key == b"unloggable" else commit(self, *rest)
-"""
-)
 
 
 def clients(cluster, database=1):

@@ -8,13 +8,14 @@ import pytest
 import redis
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from raftkv.errors import RaftKVError
 from raftkv.server.disk.failure import EXIT_DISK
 from raftkv.versions import V4
 from tests.forks import FORKS
+from tests.injected import bugs
 from tests.integration.disks import wait_for_exit
 from tests.integration.eventual.nodes import (
-    BUGS,
     clients,
     cluster_wait,
     converged_value,
@@ -217,7 +218,7 @@ def test_a_bug_in_a_merge_or_a_capture_costs_one_key(make_cluster):
     wait_on_all_nodes(cluster, lambda client: client.execute_command("CRDT.INFO", "k") and client.get("k") == "poison")
     cluster_wait(lambda: one.execute_command("CRDT.INFO", "k")["sums"], "the increment")
     cluster.kill(0)
-    cluster.start_patched(0, BUGS)
+    cluster.start_patched(0, Patch.of(bugs.break_eventual_keys))
     wait_served(cluster)
     with pytest.raises(redis.ResponseError, match="internal error: a key of this command is quarantined"):
         one.get("k")

@@ -16,9 +16,12 @@ import pytest
 
 pytest.importorskip("wasmtime")
 
+from chaos.patches import Patch
 from raftkv.admin.resp import encode
 from raftkv.client import AsyncRaftKV, AuthError, PartialError, Plugin, RaftKVError, RejectedError
 from raftkv.protocol.decoder import ResponseError
+from tests.forks import NEW_INTERPRETER
+from tests.injected.machine import hide_packages
 from tests.integration.conftest import wait_for_version
 from tests.integration.extensions.disruptions import (
     FAST_ELECTIONS,
@@ -291,7 +294,7 @@ def test_a_session_retry_on_another_node_gets_the_first_reply_even_without_wasmt
     cluster = make_cluster()
     bare = cluster.follower()
     cluster.kill(bare)
-    cluster.start_patched(bare, "import sys; sys.modules['wasmtime'] = None")
+    cluster.start_patched(bare, NEW_INTERPRETER + Patch.of(hide_packages, "wasmtime"))
     cluster.wait_ready()
     first, second = (at for at in range(3) if at != bare)
     ask(cluster, "PLUGIN.LOAD", "h", HISTOGRAM, at=first)

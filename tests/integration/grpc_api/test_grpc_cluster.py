@@ -11,12 +11,15 @@ from contextlib import ExitStack
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from raftkv.admin import tls
 from raftkv.config import Settings
 from raftkv.errors import ConfigError
 from raftkv.tls.authority import CLIENT, Authority
 from tests.certificates import client_context, node_files
+from tests.forks import NEW_INTERPRETER
+from tests.injected.machine import hide_packages
 from tests.integration.cli.test_dev import Dev
 from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster, wait_for_version
 from tests.integration.grpc_api.calls import changes, connect, failure, grpc, with_grpc
@@ -139,7 +142,7 @@ def test_a_public_address_needs_a_password():
 
 def test_the_extra_is_needed_only_with_the_setting(make_cluster):
     cluster = make_cluster(1, start=False)
-    cluster.patches[0] = "import sys\nsys.modules.update(grpclib=None, google=None, h2=None)\n"
+    cluster.patches[0] = NEW_INTERPRETER + Patch.of(hide_packages, "grpclib", "google", "h2")
     cluster.heal()
     assert ask(cluster, "PING") == "PONG"
     cluster.kill(0)

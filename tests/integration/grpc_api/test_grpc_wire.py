@@ -13,9 +13,10 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.events import ConnectionTerminated, ResponseReceived, StreamReset, TrailersReceived
 
+from chaos.patches import Patch
 from raftkv.grpc import kv_pb2 as kv
 from raftkv.server.grpc import health
-from tests.forks import AFTER_IMPORTS
+from tests.injected import limits
 from tests.integration.grpc_api.calls import TIMEOUT_S, batch, failure, grpc, with_grpc
 from tests.integration.web import ask
 
@@ -128,16 +129,10 @@ def test_the_server_enforces_a_deadline_and_knows_whether_the_write_began(wire):
     assert (blocked["grpc-status"], blocked["raftkv-definite"]) == ("4", "false")
 
 
-IMPATIENT = f"""{AFTER_IMPORTS}
-import raftkv.server.grpc.server, raftkv.server.http_api
-raftkv.server.grpc.server.IDLE_S, raftkv.server.http_api.STALLED_S = 1.0, 0.2
-"""
-
-
 def test_stalled_calls_and_idle_connections_give_up_their_place(make_cluster):
     cluster = make_cluster(1, start=False, api_max_connections=1)
     (address,) = with_grpc(cluster)
-    cluster.patches[0] = IMPATIENT
+    cluster.patches[0] = Patch.of(limits.shorten_grpc_timeouts)
     cluster.heal()
     ask(cluster, "SET", "k", bytes(200_000))
     with wire_to(address) as first, wire_to(address) as second:

@@ -14,8 +14,10 @@ from typing import Any
 import pytest
 
 from chaos.checkers.linearizability import check
+from chaos.patches import Patch
 from chaos.power import Power
 from raftkv.errors import RaftKVError
+from tests.injected import bugs
 from tests.integration.load_checks import both_paces, check_load, describe
 
 PAD_BYTES = 100_000
@@ -33,11 +35,6 @@ def fill(cluster: Any, rng: Random) -> None:
 
 
 # ---------------------------------------------------------------- all at once
-SKIPS_DIRECTORIES = """
-from persistence.files import OsFiles
-
-OsFiles.fsync_dir = lambda self, path: None
-"""
 
 
 def outage(cluster: Any, powers: list[Power], load: Any) -> None:
@@ -78,7 +75,7 @@ def test_a_power_cut_without_fsync_loses_acknowledged_writes(powered, load_on):
 
 def test_an_injected_missing_directory_sync_is_detected(powered, load_on):
     cluster, powers = powered(1)
-    cluster.start_patched(0, SKIPS_DIRECTORIES)
+    cluster.start_patched(0, Patch.of(bugs.skip_directory_syncs))
     cluster.wait_ready()
     load = load_on(cluster)
     outage(cluster, powers, load)

@@ -5,7 +5,6 @@ connections.
 from __future__ import annotations
 
 import json
-import os
 import signal
 import urllib.error
 import urllib.request
@@ -13,27 +12,8 @@ import urllib.request
 import pytest
 
 from chaos.cluster import wait_until
-from tests.forks import AFTER_IMPORTS
-
-PAUSE_RECOVERY_PATCH = """
-import time
-from pathlib import Path
-from raftkv.machine.machine import StateMachine
-from raftkv.server.telemetry.progress import Progress
-
-moved = Progress.update
-gate = Path({gate!r})
-
-
-def slowly(self, done, total):  # stands for a large snapshot: it goes on when the file is there
-    moved(self, done, total)
-    while self.status().phase == "snapshot" and done and not gate.exists():
-        time.sleep(0.01)
-        moved(self, done, total)
-
-
-Progress.update = slowly
-"""
+from chaos.patches import Patch
+from tests.injected import faults
 
 
 def _http(port: int, path: str) -> tuple[int, dict] | None:
@@ -57,7 +37,7 @@ def held(make_cluster, tmp_path):
         client.request("SET", "last", "in the log only")
     cluster.kill(0)
     gate = tmp_path / "gate"
-    cluster.start_patched(0, AFTER_IMPORTS + PAUSE_RECOVERY_PATCH.format(gate=os.fspath(gate)))
+    cluster.start_patched(0, Patch.of(faults.hold_recovery, str(gate)))
     wait_until(lambda: _is_loading(cluster.http_ports[0]), "the load")
     return cluster, gate
 

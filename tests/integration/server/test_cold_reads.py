@@ -8,7 +8,8 @@ from contextlib import ExitStack
 import pytest
 
 from chaos.cluster import Cluster, wait_until
-from tests.forks import AFTER_IMPORTS
+from chaos.patches import Patch
+from tests.injected import faults
 from tests.integration.conftest import kill_cluster
 from tests.integration.wire import OK, PONG, Wire, resp
 from tests.ports import free_layout
@@ -16,20 +17,6 @@ from tests.ports import free_layout
 pytest.importorskip("rocksdict")
 
 ELECTION_MS = 1000
-SLOW_DISK = """
-import pathlib, time
-from persistence.tier import RocksEngine
-
-def read(self, ids, read=RocksEngine.read, flags=pathlib.Path({flags!r})):
-    if (flags / "slow").exists():
-        time.sleep(0.1)  # so long that the loop uses too little CPU to count as busy
-    while (flags / "stuck").exists():
-        (flags / "reading").touch()
-        time.sleep(0.005)
-    return read(self, ids)
-
-RocksEngine.read = read
-"""
 KEYS = 1500
 
 
@@ -47,7 +34,7 @@ def cluster(tmp_path_factory, flags):
     """Three nodes on which the first two thirds of the keys are cold."""
     layout = free_layout(3, tmp_path_factory.mktemp("cold"))
     cluster = Cluster(layout, election_timeout_ms=ELECTION_MS, disk_reserve_bytes=0)
-    cluster.patches = dict.fromkeys(range(3), AFTER_IMPORTS + SLOW_DISK.format(flags=str(flags)))
+    cluster.patches = dict.fromkeys(range(3), Patch.of(faults.delay_cold_reads, str(flags)))
     try:
         cluster.start_all()
         cluster.wait_ready()

@@ -8,15 +8,15 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from chaos.cluster import Cluster, wait_until
+from chaos.patches import Patch
 from raftkv import fast
-from tests.forks import AFTER_IMPORTS
-from tests.integration import injected_bugs
+from tests.injected import bugs, on_demand
 from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.integration.web import ApiClient
 from tests.integration.wire import OK, PONG, QUEUED, Wire, resp
 from tests.ports import free_layout, free_ports
 
-INJECTABLE = AFTER_IMPORTS + injected_bugs.PATCH
+INJECTABLE = Patch.of(on_demand.install)
 VALUE = ("bulk", b"v")
 GENERAL = "GetSet"
 """Only the general path knows this spelling."""
@@ -446,8 +446,7 @@ def test_a_client_whose_new_rights_could_not_be_set_is_closed(leader):
 # ---------------------------------------------------------------- the node's own work
 def test_a_housekeeping_step_that_always_fails_does_not_skip_later_ones(make_cluster):
     cluster = make_cluster(1, start=False, timeout=1)
-    patch = "from raftkv.server.disk import SaveTracker\nSaveTracker.step = lambda self: 1 / 0"
-    cluster.start_patched(0, AFTER_IMPORTS + patch)
+    cluster.start_patched(0, Patch.of(bugs.break_save_tracker))
     cluster.wait_ready()
     with Wire(cluster.ports[0]) as idle:
         assert idle.is_closed()
@@ -494,7 +493,7 @@ def test_the_log_has_the_traceback_but_not_the_exceptions_message(leader):
         assert is_indefinite(leader.connect().do("PUBSUB", "NUMPAT"))
     log = wait_until(lambda: "in pubsub_numpat" in (text := leader.cluster.log(leader.place, 1000)) and text, "the log")
     assert "internal error where=command exception=InjectedError" in log
-    assert injected_bugs.SECRET not in log
+    assert on_demand.SECRET not in log
 
 
 @pytest.mark.parametrize(

@@ -10,31 +10,21 @@ import pytest
 
 from chaos.checkers.linearizability import check
 from chaos.history import Operation
+from chaos.patches import NO_PATCH, Patch
 from chaos.trouble import FailingDisk
-from tests.forks import AFTER_IMPORTS
+from tests.injected import bugs, faults
 from tests.integration.load_checks import check_load
 from tests.repetition import scaled
 
 SKEW_MS = (0, -2000, 2000)
-CLOCK = """
-from raftkv.util.clock import SystemClock
-
-wall_ms = SystemClock.wall_ms
-SystemClock.wall_ms = lambda self: wall_ms(self) + {apart_ms}
-"""
-READS_BY_THE_CLOCK = """
-from raftkv.store.keyspace import Keyspace
-
-Keyspace.observe_expiry = lambda self, at_ms: None
-"""
 SLOW_SYNC_S = 0.02
 """A key can reappear only if it expires while a write to it is in flight. A slow disk makes that frequent."""
 
 
-def start(make_cluster: Any, folder: Path, sync_s: float, patch: str = "") -> Any:
+def start(make_cluster: Any, folder: Path, sync_s: float, patch: Patch = NO_PATCH) -> Any:
     cluster, disk = make_cluster(start=False), FailingDisk(folder / "disk")
     for place, apart_ms in enumerate(SKEW_MS):
-        cluster.start_patched(place, AFTER_IMPORTS + disk.patch + CLOCK.format(apart_ms=apart_ms) + patch)
+        cluster.start_patched(place, disk.patch + Patch.of(faults.skew_clock, apart_ms) + patch)
     cluster.wait_ready()
     for place, apart_ms in enumerate(SKEW_MS):
         with cluster.connect(place) as connection:
@@ -74,7 +64,7 @@ def test_all_clients_observe_expiry_in_the_same_order(make_cluster, load_on, tmp
 
 
 def test_checker_detects_injected_clock_based_reads(make_cluster, load_on, tmp_path):
-    cluster = start(make_cluster, tmp_path, SLOW_SYNC_S, READS_BY_THE_CLOCK)
+    cluster = start(make_cluster, tmp_path, SLOW_SYNC_S, Patch.of(bugs.expire_reads_by_own_clock))
     load = load_on(cluster, clients=12, expiring=1.0)
     while count_ttls(operations := load.recorder.operations()) < 1500 and not check(operations).violations:
         load.wait_acknowledged(100)

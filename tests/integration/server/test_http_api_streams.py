@@ -7,31 +7,13 @@ from contextlib import contextmanager
 
 import pytest
 
+from chaos.patches import Patch
 from raftkv.tls.authority import Authority
 from tests.certificates import node_files
+from tests.injected import event_route
 from tests.integration.releases import BEFORE_SHARDING, CURRENT
 from tests.integration.web import ApiClient, ask
 from tests.ports import free_ports
-
-ROUTE = """
-from collections.abc import AsyncIterator
-from raftkv.server.http_api import streams
-from raftkv.server.http_api.caller import Caller
-from raftkv.server.http_api.routes.commands import Target
-from raftkv.server.http_api.routing import route
-
-streams.CHECK_S = streams.KEEP_ALIVE_S = 0.05
-
-async def changes(caller, query):
-    connection = await caller.connect(query.node)
-    await connection.execute([b"RAFT.WATCH", b"PREFIX", b""])
-    yield "ready"
-    while True:
-        yield repr(await connection.next_push())
-
-changes.__annotations__ = {"caller": Caller, "query": Target, "return": AsyncIterator[str]}
-route("GET", "/changes", needs=("INFO",))(changes)
-"""
 
 
 @contextmanager
@@ -55,7 +37,8 @@ def test_streams_over_tls_between_members(make_cluster, tmp_path):
     for place in range(2):
         files = node_files(authority, f"n{place + 1}")
         cluster.extra_env[place] = {f"RAFTKV_{name.upper()}": str(path) for name, path in files.items()}
-    cluster.extra_args[0], cluster.patches[0] = ["--api-listen", f"127.0.0.1:{web.port}"], ROUTE
+    cluster.extra_args[0] = ["--api-listen", f"127.0.0.1:{web.port}"]
+    cluster.patches[0] = Patch.of(event_route.install)
     cluster.heal()
     cluster.wait_until(lambda: int(cluster.status(0)["cluster_version"]) >= 3, "users can be added")
     ask(cluster, "ACL", "SETUSER", "ada", "on", "nopass", "role:readonly")

@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster import Cluster, wait_until
+from chaos.patches import Patch
 from raftkv.admin.connection import ReplyError
-from tests.forks import AFTER_IMPORTS
+from tests.injected import limits
 from tests.repetition import in_soak
 
 MIB = 1024 * 1024
@@ -20,18 +21,6 @@ LONG_TIMEOUTS = {"election_timeout_ms": 2000, "heartbeat_ms": 100, "request_time
 SOCKET_S = 90.0
 LINK_BYTES = 64 * MIB
 """Unsent bytes on one link (``BUFFER_BYTES_MAX``)."""
-SMALLER_BUFFERS = """
-import ctypes
-
-from raftkv.consensus import replication
-from raftkv.consensus.transport import lanes
-
-lanes.BUFFER_BYTES_MAX //= {divisor}
-replication.WINDOW_BYTES //= {divisor}
-replication.APPEND_BYTES_MAX //= {divisor}
-if {divisor} > 1:  # malloc returns freed blocks to the system from 32 MiB on (M_MMAP_THRESHOLD)
-    ctypes.CDLL(None).mallopt(-3, (32 << 20) // {divisor})
-"""
 PACE_S = 0.05
 
 
@@ -110,7 +99,7 @@ def test_a_paused_follower_blocks_no_writes_and_costs_the_leader_little_memory(m
     cluster = make_cluster(
         start=False, **LONG_TIMEOUTS, log_retain_bytes=1024 * MIB, snapshot_log_bytes=256 * MIB // divisor
     )
-    cluster.patches = dict.fromkeys(range(3), AFTER_IMPORTS + SMALLER_BUFFERS.format(divisor=divisor))
+    cluster.patches = dict.fromkeys(range(3), Patch.of(limits.shrink_buffers, divisor))
     cluster.heal()
     leader, stopped = cluster.leader(), cluster.follower()
     value = blob(8 * MIB // divisor)

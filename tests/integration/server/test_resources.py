@@ -10,44 +10,30 @@ import redis
 from benchmarks.cgroup import MemoryGroup
 from chaos.fuzz import resources
 from chaos.fuzz.checks import CheckError
+from chaos.patches import Patch
 from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
+from tests.forks import NEW_INTERPRETER
+from tests.injected import memory_bugs
+from tests.injected.machine import limit_memory
 from tests.repetition import scaled
 
+AS_IF_CAPPED = NEW_INTERPRETER + Patch.of(limit_memory, resources.RAM)
 BUGS = {
-    "an index build ignores maxmemory": (
-        "raftkv.server.memory.budget",
-        "MemoryBudget.may_build",
-        "lambda *_: True",
-        ["index"],
-    ),
-    "a baseline ignores maxmemory": ("raftkv.history.state", "History._is_paused", "False", ["history"]),
-    "loaded values stay in memory": ("raftkv.store.database.loads", "ALLOWANCE_BYTES", "1 << 60", ["script appends"]),
-    "any command enters the log": (
-        "raftkv.server.writes.forwarding",
-        "screen_cold_values",
-        "lambda request, _: [request]",
-        ["wide write"],
-    ),
-    "replies may outgrow the RAM": (
-        "raftkv.server.node",
-        "with_tiered_output_limit",
-        "lambda settings, _: settings",
-        ["pipeline reads"],
-    ),
-    "a trial copies cold values": (
-        "raftkv.hooks.dry_run",
-        "Copies.add",
-        "lambda self, keys, kept=[]: kept.extend(self._source[db].raw(key) for (db, key), _ in keys)",
-        ["schema", "transaction expires"],
-    ),
+    memory_bugs.build_indexes_beyond_maxmemory: ["index"],
+    memory_bugs.record_baselines_beyond_maxmemory: ["history"],
+    memory_bugs.keep_loaded_values: ["script appends"],
+    memory_bugs.log_every_command: ["wide write"],
+    memory_bugs.keep_default_output_limit: ["pipeline reads"],
+    memory_bugs.copy_cold_values_in_dry_runs: ["schema", "transaction expires"],
 }
+"""The requests that expose each bug."""
 
 
 @pytest.fixture
 def node(make_cluster):
     cluster = make_cluster(nodes=1, start=False, **resources.SETTINGS)
-    cluster.patches[0] = resources.AS_IF_CAPPED
+    cluster.patches[0] = AS_IF_CAPPED
     return cluster
 
 
@@ -82,17 +68,16 @@ def test_each_request_stays_within_the_memory(node, name):
 @pytest.mark.soak
 @pytest.mark.parametrize("bug", BUGS)
 def test_the_oracles_detect_an_injected_bug(node, bug):
-    module, name, value, requests = BUGS[bug]
-    node.patches[0] += f"\nimport {module} as patched\nassert patched.{name}\npatched.{name} = {value}"
+    node.patches[0] += Patch.of(bug)
     with pytest.raises(CheckError, match="too much memory"):
-        resources.run(node, requests)
+        resources.run(node, BUGS[bug])
 
 
 @pytest.mark.soak
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a control group")
 @pytest.mark.parametrize("seed", range(1, 1 + scaled(4)))
 def test_random_combinations_under_a_memory_cap(node, monkeypatch, seed):
-    node.patches[0] = "pass"  # a patched node is a child of this process, and so inherits its group
+    node.patches[0] = NEW_INTERPRETER  # the node is then a child of this process, and so inherits its group
     with MemoryGroup("fuzz") as group:
         group.limit(resources.RAM)
         monkeypatch.setattr(node, "start", group.entered()(node.start))
@@ -128,7 +113,7 @@ def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
 def test_turning_tiering_on_limits_the_replies_of_a_small_node_and_of_its_leader(make_cluster):
     cluster = make_cluster(start=False, fsync="no")
     for number in range(3):
-        cluster.patches[number] = resources.AS_IF_CAPPED
+        cluster.patches[number] = AS_IF_CAPPED
         cluster.start(number)
     cluster.wait_ready()
     leader = cluster.leader()

@@ -13,8 +13,10 @@ from types import SimpleNamespace
 import pytest
 
 from chaos.cluster import Cluster, wait_until
+from chaos.patches import Patch
 from chaos.trouble import FailingDisk, JumpingClock
 from raftkv.config import CLUSTER_WIDE, SETTINGS
+from tests.injected import limits
 from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.integration.web import ApiClient
 from tests.integration.wire import OK, PONG, Wire, resp
@@ -23,8 +25,6 @@ from tests.ports import free_layout, free_ports
 
 MIB = 1 << 20
 MINUTE_MS = 100
-SHORT_MINUTES = f"from raftkv.server.memory import budget\nbudget.MINUTE_MS = {MINUTE_MS}"
-"""A patch that shortens the node's minute, so that LFU counters decay during a test."""
 CHECKS = {}
 
 
@@ -91,7 +91,7 @@ def alone(tmp_path_factory):
     )
     cluster.extra_args[0] = ["--api-listen", f"127.0.0.1:{parts.api.port}"]
     try:
-        cluster.start_patched(0, parts.disk.patch + parts.clock.patch + SHORT_MINUTES)
+        cluster.start_patched(0, parts.disk.patch + parts.clock.patch + Patch.of(limits.shorten_minutes, MINUTE_MS))
         cluster.wait_ready()
         yield cluster, parts
     finally:

@@ -6,13 +6,16 @@ import pytest
 import redis
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from raftkv.util.setting_types import MIB
 from raftkv.versions import LATEST
+from tests.forks import NEW_INTERPRETER
+from tests.injected.machine import hide_packages
 from tests.integration.eventual.nodes import wait_served
 
 TIER = {"maxmemory": "2mb", "maxmemory_policy": "tier"}
 COUNT = 2000
-WITHOUT_PACKAGE = "import sys; sys.modules['rocksdict'] = None"
+WITHOUT_PACKAGE = NEW_INTERPRETER + Patch.of(hide_packages, "rocksdict")
 
 
 def value(number):

@@ -11,9 +11,10 @@ from itertools import islice
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from raftkv.client import AsyncRaftKV, ClosedError, RaftKV, ResponseError
 from raftkv.errors import NoLeaderError
-from tests.forks import AFTER_IMPORTS
+from tests.injected import bugs
 from tests.integration.wire import OK, Wire
 from tests.repetition import in_soak
 
@@ -193,16 +194,9 @@ def test_partitioned_node_ends_the_watch(make_cluster):
         assert next_message(wire)[2].startswith(b"CLUSTERDOWN")
 
 
-BREAKS = f"""{AFTER_IMPORTS}
-import raftkv.commands
-from raftkv.commands.registry import TABLE
-object.__setattr__(TABLE[b"LCS"], "function", lambda _context, _argv: 1 / 0)
-"""
-
-
 def test_node_that_halts_within_an_entry_sends_no_part_of_it(make_cluster):
     cluster = make_cluster(1, start=False)
-    cluster.start_patched(0, BREAKS)
+    cluster.start_patched(0, Patch.of(bugs.break_command, "LCS"))
     cluster.wait_ready()
     with Wire(cluster.ports[0]) as wire, Wire(cluster.ports[0]) as writer:
         wire.do("HELLO", 3)

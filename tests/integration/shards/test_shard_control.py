@@ -5,16 +5,14 @@ from urllib.request import urlopen
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from chaos.shards import slot_of
 from raftkv.errors import RaftKVError
+from tests.injected import faults
 from tests.integration.conftest import wait_for_version
 from tests.ports import free_ports
 
-CLOCK_AHEAD = """
-from raftkv.util.clock import SystemClock
-real = SystemClock.wall_ms
-SystemClock.wall_ms = lambda self: real(self) + 3000
-"""
+CLOCK_AHEAD = Patch.of(faults.skew_clock, 3000)
 
 
 def fill(cluster, keys, size=10):

@@ -10,12 +10,14 @@ from contextlib import contextmanager
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from chaos.shards import slot_of
 from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from raftkv.store.slots import SLOTS
-from tests.forks import AFTER_IMPORTS, FORKS
-from tests.integration.buggy_command import BROKEN
+from tests.forks import FORKS
+from tests.injected import bugs, faults, limits
+from tests.injected.buggy_command import BROKEN
 from tests.integration.conftest import wait_for_version
 from tests.integration.consensus import test_catch_up as catch_up
 from tests.integration.consensus import test_digest as digest
@@ -26,25 +28,6 @@ from tests.integration.shards.test_shard_control import wait_for_error
 pytestmark = pytest.mark.soak
 
 KEYS = 6000
-CRASH_AFTER_ORDER = """
-import os, pathlib, signal
-from raftkv.server.shards.replica import Replica
-
-commit, trigger = Replica.commit, pathlib.Path({trigger!r})
-
-async def crashing(self, order):
-    result = await commit(self, order)
-    armed = trigger.with_name(type(order).__name__)
-    if armed.exists():
-        pids = armed.read_text().split()
-        armed.unlink()
-        for pid in sorted(map(int, pids), key=lambda pid: pid == os.getpid()):
-            os.kill(pid, signal.SIGKILL)
-    return result
-
-Replica.commit = crashing
-"""
-"""Kills the processes that are listed in a file with the name of an order, once that order has been committed."""
 
 
 def fill(cluster):
@@ -90,7 +73,7 @@ def assert_intact(cluster):
 def test_a_plan_survives_crashes_after_every_step(make_sharded, tmp_path):
     cluster = make_sharded(shards=0, nodes=3, fsync="no")
     for _ in range(3):
-        cluster.prepare().patches = dict.fromkeys(range(3), CRASH_AFTER_ORDER.format(trigger=str(tmp_path / "order")))
+        cluster.prepare().patches = dict.fromkeys(range(3), Patch.of(faults.crash_after_order, str(tmp_path)))
     cluster.start(3)
     fill(cluster)
     cluster.move(0, SLOTS - 1, 1)
@@ -123,26 +106,10 @@ def call(shard, *words, node=None):
         return connection.call(*words)
 
 
-HOLD_GIVE = """
-import pathlib
-from raftkv.server.shards.mover import Mover
-
-give = Mover._give
-
-async def held(self, move, parts):
-    while pathlib.Path({path!r}).exists():
-        await self._replica.sleep(0.05)
-    await give(self, move, parts)
-
-Mover._give = held
-"""
-"""Keeps a move frozen and staged while a file exists."""
-
-
 def test_followers_catch_up_by_snapshot_during_a_move_and_then_lead(make_sharded, tmp_path):
     cluster, hold = make_sharded(shards=0, nodes=3, fsync="no", **catch_up.TINY), tmp_path / "hold"
     for _ in range(2):
-        cluster.prepare().patches = dict.fromkeys(range(3), HOLD_GIVE.format(path=str(hold)))
+        cluster.prepare().patches = dict.fromkeys(range(3), Patch.of(faults.hold_moves, str(hold)))
     cluster.start(2)
     fill(cluster)
     away = [shard.follower() for shard in cluster.shards]
@@ -218,7 +185,7 @@ def test_a_full_shard_accepts_writes_again_once_slots_have_left(make_sharded):
 def test_a_shard_recovers_from_a_failed_apply_and_from_divergence_during_a_plan(make_sharded):
     cluster = make_sharded(shards=0, nodes=3, fsync="no", digest_interval=32, request_timeout_ms=30_000)
     cluster.prepare().patches = dict.fromkeys(range(3), BROKEN)
-    cluster.prepare().patches = {0: AFTER_IMPORTS + digest.BUG}
+    cluster.prepare().patches = {0: Patch.of(bugs.diverge_on_incrbyfloat)}
     cluster[1].may_diverge = True
     cluster.start(2)
     fill(cluster)
@@ -322,7 +289,7 @@ def test_leaders_spread_over_hosts(make_sharded):
         founders = ",".join(f"{member.node_id}={peer}" for member, peer in zip(shard.members, peers, strict=True))
         for node, peer in enumerate(peers):
             shard.extra_args[node] = ["--peer-listen", peer, "--peers", founders]
-            shard.patches[node] = "from raftkv.server.shards import spreading\nspreading.SETTLED_S = 2"
+            shard.patches[node] = Patch.of(limits.spread_leaders_sooner)
     cluster.start(1, spares=2)
     for shard in cluster.shards:
         call(shard, "RAFT.TRANSFER", shard.members[0].node_id)

@@ -9,14 +9,13 @@ import subprocess
 import sys
 from types import SimpleNamespace
 
+from chaos.patches import inject
 from raftkv.admin import topology
 from raftkv.cli.main import main
 
-PATCH = f"import {__name__}\n{__name__}.install()"
-
 
 def install():
-    topology.subprocess = SimpleNamespace(Popen=ForkedNode, DEVNULL=subprocess.DEVNULL)
+    inject(topology, "subprocess", SimpleNamespace(Popen=ForkedNode, DEVNULL=subprocess.DEVNULL))
 
 
 class ForkedNode:

@@ -10,11 +10,8 @@ import os
 import signal
 
 import raftkv.commands  # noqa: F401 -- fills the table
+from chaos.patches import Patch, inject
 from raftkv.commands.registry import TABLE
-from tests.forks import AFTER_IMPORTS
-
-BROKEN = f"{AFTER_IMPORTS}import {__name__}\n{__name__}.install(True)"
-WORKING = f"{AFTER_IMPORTS}import {__name__}\n{__name__}.install(False)"
 
 
 def install(fails):
@@ -40,4 +37,8 @@ def install(fails):
         reach(b"after")
         return reply
 
-    object.__setattr__(command, "function", run)
+    inject(command, "function", run)
+
+
+BROKEN = Patch.of(install, fails=True)
+WORKING = Patch.of(install, fails=False)

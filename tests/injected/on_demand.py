@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from importlib import import_module
 
+from chaos.patches import inject
 from raftkv.commands.registry import command
 from raftkv.protocol.replies import OK
 
-PATCH = f"import {__name__}\n{__name__}.install()"
-"""For :attr:`chaos.cluster.Cluster.patches`."""
 SECRET = "a value that must not be logged"
 
 
@@ -38,8 +37,8 @@ def _inject(_context, argv):
         shown = repr(arguments)
         if marker not in shown or "b'INJECT'" in shown:
             return original(*arguments, **keywords)
-        setattr(owner, name, original)
+        inject(owner, name, original)
         raise InjectedError(SECRET)
 
-    setattr(owner, name, broken)
+    inject(owner, name, broken)
     return OK

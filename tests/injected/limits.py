@@ -1,0 +1,48 @@
+"""Shorter periods and smaller buffers, which a test can reach. Apply one with ``Patch.of(function, ...)``."""
+
+from __future__ import annotations
+
+import ctypes
+
+from chaos.patches import inject
+from raftkv.consensus import replication
+from raftkv.consensus.transport import lanes
+from raftkv.server import http_api
+from raftkv.server.analytics import collector, windows
+from raftkv.server.memory import budget
+from raftkv.server.shards import spreading
+from raftkv.server.writes import ClusterVersion
+
+M_MMAP_THRESHOLD = -3
+
+
+def shorten_analytics_windows():
+    inject(windows, "WINDOW_S", 0.3)
+    inject(collector, "LEARNING_S", 1)
+
+
+def shorten_grpc_timeouts():
+    from raftkv.server.grpc import server
+
+    inject(server, "IDLE_S", 1.0)
+    inject(http_api, "STALLED_S", 0.2)
+
+
+def shorten_minutes(minute_ms):
+    """Shorten the minute in which LFU counters decay."""
+    inject(budget, "MINUTE_MS", minute_ms)
+
+
+def spread_leaders_sooner():
+    inject(spreading, "SETTLED_S", 2)
+
+
+def raise_version_only_on_writes():
+    inject(ClusterVersion, "step", lambda _self, _tick: None)
+
+
+def shrink_buffers(divisor):
+    for module, name in ((lanes, "BUFFER_BYTES_MAX"), (replication, "WINDOW_BYTES"), (replication, "APPEND_BYTES_MAX")):
+        inject(module, name, getattr(module, name) // divisor)
+    if divisor > 1:  # malloc returns freed blocks to the system from 32 MiB on
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, (32 << 20) // divisor)
