@@ -22,7 +22,7 @@ from raftkv.client.policy import Policy
 from raftkv.client.pubsub import AsyncPubSub
 from raftkv.client.requests import Request, RequestKind
 from raftkv.client.scripts import AsyncScript
-from raftkv.client.streams import Connection, Pool
+from raftkv.client.streams import Connection, Pool, reset_on_fork
 from raftkv.client.stubs import AsyncCommands, PipelineCommands
 from raftkv.client.urls import parse_url
 from raftkv.errors import CommandError, NoLeaderError
@@ -62,6 +62,7 @@ class AsyncRaftKV(AsyncCommands[T]):
         self._policy = make_policy(options_of(nodes, options), asyncio.Event)
         self._pool = Pool(self._policy)
         self._decode = decode_responses
+        reset_on_fork(self)
 
     @classmethod
     def cluster(cls, nodes: Sequence[str], **options: Any) -> Self:
@@ -142,7 +143,8 @@ class AsyncRaftKV(AsyncCommands[T]):
     def watch(self, *keys: Word) -> AsyncTransaction[T]:
         """Start an optimistic transaction: WATCH ``keys``, read, then commit unless one of them has changed.
 
-        ``async with client.watch("stock") as tx: await tx.get("stock"); await tx.multi().decr("stock").execute()``
+        ``async with client.watch("stock") as tx: left = await tx.get("stock");
+        await tx.multi().decr("stock").execute()``
         """
         return AsyncTransaction(self._policy, self._pool, keys, decode=self._decode)
 

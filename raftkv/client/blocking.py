@@ -1,14 +1,13 @@
+# Generated from asyncio_client.py by `python -m raftkv.client.make_blocking`. Do not edit.
 """The blocking client. One instance can be shared by any number of threads."""
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from types import TracebackType
-from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
-from weakref import WeakSet
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from raftkv.client.base import Batch, ClientOptions, arguments_for, make_policy, options_of, result_of, single_request
 from raftkv.client.changes import Changes, Messages
@@ -24,27 +23,12 @@ from raftkv.client.policy import Policy
 from raftkv.client.pubsub import PubSub
 from raftkv.client.requests import Request, RequestKind
 from raftkv.client.scripts import Script
-from raftkv.client.sockets import Connection, Pool
+from raftkv.client.sockets import Connection, Pool, reset_on_fork
 from raftkv.client.stubs import PipelineCommands
 from raftkv.client.urls import parse_url
 from raftkv.errors import CommandError, NoLeaderError
 
 R = TypeVar("R")
-
-_CLIENTS: Final[WeakSet[RaftKV[Any]]] = WeakSet()
-
-
-def _reset_after_fork() -> None:
-    """Give a child process its own connections and sessions.
-
-    In a shared session, both processes would use the same sequence numbers, and one's writes would count as retries.
-    """
-    for client in _CLIENTS:
-        client._policy.reset_after_fork()
-        client._pool = client._pool.replace_after_fork()
-
-
-os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 class RaftKV(Commands[T]):
@@ -79,7 +63,7 @@ class RaftKV(Commands[T]):
         self._policy = make_policy(options_of(nodes, options), threading.Event)
         self._pool = Pool(self._policy)
         self._decode = decode_responses
-        _CLIENTS.add(self)
+        reset_on_fork(self)
 
     @classmethod
     def cluster(cls, nodes: Sequence[str], **options: Any) -> Self:
@@ -160,7 +144,8 @@ class RaftKV(Commands[T]):
     def watch(self, *keys: Word) -> Transaction[T]:
         """Start an optimistic transaction: WATCH ``keys``, read, then commit unless one of them has changed.
 
-        ``with client.watch("stock") as tx: left = tx.get("stock"); tx.multi().decr("stock").execute()``
+        ``with client.watch("stock") as tx: left = tx.get("stock");
+        tx.multi().decr("stock").execute()``
         """
         return Transaction(self._policy, self._pool, keys, decode=self._decode)
 
@@ -393,7 +378,8 @@ class Pipeline(PipelineCommands[T]):
 class Transaction(Commands[T]):
     """An optimistic transaction on a dedicated connection. Reads run immediately; writes go through :meth:`multi`.
 
-    It is not retried automatically, because a new connection would lack the watches. See :meth:`RaftKV.transaction`.
+    It is not retried automatically, because a new connection would lack the watches. See
+    :meth:`RaftKV.transaction`.
     """
 
     def __init__(self, policy: Policy, pool: Pool, keys: Sequence[Word], *, decode: bool) -> None:

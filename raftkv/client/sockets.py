@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import select
 import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
 from ssl import SSLContext, SSLWantReadError, SSLWantWriteError
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
+from weakref import WeakSet
 
 from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
@@ -343,3 +345,28 @@ class Pool:
                 slots.drop()
             raise
         return connection
+
+
+class _Client(Protocol):
+    _policy: Policy
+    _pool: Pool
+
+
+_CLIENTS: Final[WeakSet[_Client]] = WeakSet()
+
+
+def reset_on_fork(client: _Client) -> None:
+    """Give ``client`` its own connections and sessions in every child process that is forked later.
+
+    In a shared session, both processes would use the same sequence numbers, and one's writes would count as retries.
+    """
+    _CLIENTS.add(client)
+
+
+def _reset_clients() -> None:
+    for client in _CLIENTS:
+        client._policy.reset_after_fork()
+        client._pool = client._pool.replace_after_fork()
+
+
+os.register_at_fork(after_in_child=_reset_clients)

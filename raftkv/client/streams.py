@@ -301,3 +301,7 @@ class Pool:
             slots.drop()
             raise
         return connection
+
+
+def reset_on_fork(_client: object) -> None:
+    """Do nothing: a child process cannot use its parent's event loop, and so creates its own client."""
