@@ -262,9 +262,6 @@ class DiskLock:
     def release(self) -> None:
         self._disk.locks.pop(self._path, None)
 
-    def forget(self) -> None:
-        """Do nothing: after a fork, the parent keeps the lock."""
-
 
 def os_error(number: int, path: str) -> OSError:
     """Build the OSError that the operating system would raise for errno ``number``."""

@@ -80,13 +80,6 @@ class ShardedCluster:
             shard.extra_env[node] = {"RAFTKV_PROXY_LISTEN": f"{LOOPBACK}:{port}"}
         return shard
 
-    def start_spare(self) -> int:
-        """Start an empty cluster that can be added as a shard, and return its index."""
-        shard = self.prepare()
-        shard.start_all()
-        _wait_serving(shard)
-        return len(self.shards) - 1
-
     def heal(self) -> None:
         """Resume paused nodes, restart stopped ones, and wait until all serve requests."""
         for shard in self.shards:

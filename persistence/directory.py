@@ -341,12 +341,6 @@ class DataDirectory:
         """Release the lock. Idempotent."""
         self._lock.release()
 
-    def forget_in_child(self) -> None:
-        """In a forked child, drop the inherited copy of the directory's lock, so that the directory does not stay
-        locked if the child outlives its parent. The parent still holds the lock.
-        """
-        self._lock.forget()
-
     def __enter__(self) -> Self:
         return self
 

@@ -100,10 +100,6 @@ class FileLock(Protocol):
 
     def release(self) -> None: ...
 
-    def forget(self) -> None:
-        """In a forked child, drop the inherited copy of the lock. The parent still holds the lock."""
-        ...
-
 
 class LockHeldError(Exception):
     """Another process holds the lock; ``note`` is what it left in the lock file."""
@@ -311,10 +307,6 @@ class OsFileLock:
     def release(self) -> None:
         if self._fd >= 0:
             fcntl.flock(self._fd, fcntl.LOCK_UN)
-        self.forget()
-
-    def forget(self) -> None:
-        if self._fd >= 0:
             fd, self._fd = self._fd, -1
             os.close(fd)
 

@@ -62,11 +62,10 @@ def test_another_process_holds_it_until_it_is_killed(tmp_path):
     open_it(tmp_path / "d").close()
 
 
-def test_a_forked_child_can_drop_the_lock_without_releasing_the_parents(tmp_path):
-    with open_it(tmp_path / "d") as directory:
+def test_the_exit_of_a_forked_child_does_not_release_the_lock(tmp_path):
+    with open_it(tmp_path / "d"):
         pid = os.fork()
         if not pid:
-            directory.forget_in_child()
             os._exit(0)
         os.waitpid(pid, 0)
         with pytest.raises(DirectoryLockedError):
