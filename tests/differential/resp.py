@@ -34,7 +34,7 @@ class Connection:
         return [self.read() for _ in commands]
 
     def progress(self, commands: list[list[bytes]]) -> None:
-        self._socket.sendall(b"".join(_encode(argv) for argv in commands))
+        self._socket.sendall(b"".join(encode_command(argv) for argv in commands))
 
     def read(self) -> WireReply:
         return read(self._file)
@@ -84,5 +84,5 @@ def _read_container(file: BinaryIO, mark: bytes, count: int) -> WireReply:
     return _CONTAINERS[mark], [read(file) for _ in range(count)]
 
 
-def _encode(argv: list[bytes]) -> bytes:
+def encode_command(argv: list[bytes]) -> bytes:
     return b"*%d\r\n" % len(argv) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in argv)

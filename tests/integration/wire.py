@@ -6,7 +6,7 @@ import socket
 import time
 from typing import Self
 
-from tests.differential.resp import Connection, WireReply
+from tests.differential.resp import Connection, WireReply, encode_command
 
 PONG: WireReply = ("simple", "PONG")
 OK: WireReply = ("simple", "OK")
@@ -15,8 +15,7 @@ QUEUED: WireReply = ("simple", "QUEUED")
 
 def resp(*args: bytes | str | int) -> bytes:
     """Encode one command."""
-    encoded = [word if isinstance(word, bytes) else str(word).encode() for word in args]
-    return b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in encoded)
+    return encode_command([word if isinstance(word, bytes) else str(word).encode() for word in args])
 
 
 CLOSE_WITHIN_S = 120

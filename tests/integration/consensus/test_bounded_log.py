@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster import Cluster
+from raftkv.protocol.encoder import encode_commands
 from tests.repetition import in_soak, scaled
 
 MIB = 1024 * 1024
@@ -43,9 +44,8 @@ class Writer(threading.Thread):
         keys, values = itertools.cycle(range(KEYS)), itertools.cycle(self._values)
         try:
             while not self.stopped.is_set():
-                request = b"".join(
-                    b"*3\r\n$3\r\nSET\r\n$8\r\nkey:%04d\r\n$%d\r\n%s\r\n" % (next(keys), VALUE_BYTES, next(values))
-                    for _ in range(self._pipeline)
+                request = encode_commands(
+                    [b"SET", b"key:%04d" % next(keys), next(values)] for _ in range(self._pipeline)
                 )
                 self._connection.send(request)
                 for _ in range(self._pipeline):

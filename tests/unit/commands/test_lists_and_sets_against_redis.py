@@ -24,6 +24,7 @@ import raftkv.commands.lists
 import raftkv.commands.sets  # noqa: F401 -- registers the commands
 from raftkv.commands.registry import Argv, Context, all_commands, lookup
 from raftkv.errors import CommandError
+from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import NilArray, Reply, SetReply
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.sets import IndexedSet
@@ -144,11 +145,7 @@ class Redis:
         self.stream: BinaryIO = self.socket.makefile("rb")
 
     def send(self, commands: list[Argv]) -> list[Form]:
-        words = b"".join(
-            b"*%d\r\n" % len(argv) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in argv)
-            for argv in commands
-        )
-        self.socket.sendall(words)
+        self.socket.sendall(encode_commands(commands))
         return [self._read() for _ in commands]
 
     def _read(self) -> Form:

@@ -10,12 +10,13 @@ from raftkv.errors import InvariantError
 from raftkv.machine.batch import OPEN, PLAIN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.summary import StateSummary
+from raftkv.protocol.encoder import encode_commands
 from tests.unit.examples import examples
 
 
 def machine_of(index, stamp_ms, keys, sessions):
     machine = StateMachine()
-    commands = b"".join(b"*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$1\r\nv\r\n" % (len(key), key) for key in keys)
+    commands = encode_commands([b"SET", key, b"v"] for key in keys)
     entry = header(stamp_ms) + encode_group(Group(PLAIN, 3, len(keys), commands))
     entry += b"".join(encode_group(Group(OPEN, 0, 0, b"", numbers=(60_000,))) for _ in range(sessions))
     machine.apply(index, entry)

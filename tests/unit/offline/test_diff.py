@@ -25,6 +25,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.summary import StateSummary
 from raftkv.offline import backup as backups
 from raftkv.offline.diff import DiffCounts, differences
+from raftkv.protocol.encoder import encode_command
 from tests.unit.examples import examples
 
 NOW = 1_700_000_000_000
@@ -41,12 +42,8 @@ COMMANDS = st.one_of(
 STATES = st.tuples(st.lists(st.tuples(st.integers(0, 2), COMMANDS), max_size=12), st.sampled_from([NOW, NOW + 7]))
 
 
-def resp(*words):
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-
-
 def entry(stamp, commands):
-    return header(stamp) + b"".join(encode_group(Group(PLAIN, db, 1, resp(*words))) for db, words in commands)
+    return header(stamp) + b"".join(encode_group(Group(PLAIN, db, 1, encode_command(words))) for db, words in commands)
 
 
 def machine_of(commands, stamp=NOW):

@@ -42,14 +42,11 @@ from raftkv.offline.points import (
     parse_time,
 )
 from raftkv.offline.restore import new_cluster_id, restore
+from raftkv.protocol.encoder import encode_command, encode_commands
 from tests.unit.examples import examples
 
 PROPERTY = settings(max_examples=examples(25), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 KEYS = [b"a", b"b", b"c", b"{a}d"]
-
-
-def resp(*words):
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
 
 
 COMMANDS = st.one_of(
@@ -62,10 +59,10 @@ COMMANDS = st.one_of(
 )
 GROUPS = st.one_of(
     st.tuples(st.integers(0, 2), st.lists(COMMANDS, min_size=1, max_size=4)).map(
-        lambda item: encode_group(Group(PLAIN, item[0], len(item[1]), b"".join(resp(*words) for words in item[1])))
+        lambda item: encode_group(Group(PLAIN, item[0], len(item[1]), encode_commands(item[1])))
     ),
     st.just(encode_group(Group(OPEN, 0, 0, b"", numbers=(50,)))),
-    st.just(encode_group(Group(WATCH, 0, 1, resp(b"a", b"b")))),
+    st.just(encode_group(Group(WATCH, 0, 1, encode_command([b"a", b"b"])))),
     st.just(encode_group(Group(TICK, 0, 0, b""))),
 )
 PAYLOADS = st.one_of(
@@ -165,7 +162,7 @@ def small():
 
 @cache
 def _small():
-    groups = [[encode_group(Group(PLAIN, 0, 1, resp(b"SET", b"k%d" % at, b"v")))] for at in range(30)]
+    groups = [[encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", b"k%d" % at, b"v"])))] for at in range(30)]
     entries = history([(10, group) for group in groups])
     disk = Disk()
     archived(disk, entries, {8, 20}, {15})
@@ -437,7 +434,10 @@ def test_a_failure_at_every_call_of_a_restore_is_refused(fault):
 
 
 def test_sessions_and_watches_are_dropped_and_timestamps_continue():
-    groups = [encode_group(Group(OPEN, 0, 0, b"", numbers=(50_000,))), encode_group(Group(WATCH, 0, 1, resp(b"a")))]
+    groups = [
+        encode_group(Group(OPEN, 0, 0, b"", numbers=(50_000,))),
+        encode_group(Group(WATCH, 0, 1, encode_command([b"a"]))),
+    ]
     entries = history([(5, groups), (9, groups)])
     disk = Disk()
     backups.save("/b.backup", *raw_snapshot(entries, disk), files=disk)
@@ -454,7 +454,7 @@ def test_sessions_and_watches_are_dropped_and_timestamps_continue():
 
 
 def test_the_alarms_of_the_old_nodes_do_not_stop_the_new_cluster():
-    groups = [encode_group(Group(ALARM, 0, 1, resp(b"RAISE", b"n2", b"NOSPACE", b"full")))]
+    groups = [encode_group(Group(ALARM, 0, 1, encode_command([b"RAISE", b"n2", b"NOSPACE", b"full"])))]
     disk = Disk()
     backups.save("/b.backup", *raw_snapshot(history([(5, groups), (9, groups)]), disk), files=disk)
     assert from_backup("/b.backup", disk).machine.refusal is not None

@@ -21,6 +21,7 @@ from raftkv.config import Settings
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
+from raftkv.protocol.encoder import encode_command
 from raftkv.replicator import OpenSnapshot
 from raftkv.server.disk import archiver as module
 from raftkv.server.disk.archiver import RETRY_S_MAX, Archiver, ArchiverOptions, make_archiver
@@ -59,12 +60,7 @@ class Node:
         for _ in range(count):
             index = self.log.last_index + 1 if self.log.last_index else self.applied + 1
             value = random.Random(index).randbytes(size)
-            command = b"*3\r\n$3\r\nSET\r\n$%d\r\nk%d\r\n$%d\r\n%s\r\n" % (
-                len(b"k%d" % index),
-                index,
-                len(value),
-                value,
-            )
+            command = encode_command([b"SET", b"k%d" % index, value])
             payload = header(1000 * index) + encode_group(Group(PLAIN, 0, 1, command))
             if index % 7 == 0:
                 payload = b"\x01"
