@@ -230,7 +230,7 @@ def test_routes_serve_every_documented_metric(nodes, client):
     for route in ("health", "ready?sync", "metrics"):
         with urlopen(f"http://127.0.0.1:{nodes.http_ports[0]}/{route}", timeout=30) as response:
             body = response.read().decode()
-    page = (Path(__file__).parents[3] / "docs" / "migration" / "other-stores.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "migration.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`(raftkv_\w+)`", page.partition("## DiskDB")[0]))
     assert len(named) >= 9
     assert named <= set(re.findall(r"^\w+", body, re.MULTILINE))

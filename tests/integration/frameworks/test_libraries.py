@@ -59,7 +59,7 @@ def test_redis_py(make_cluster, tmp_path, major, door, protocol):
 
 
 def test_redis_rs_rejects_a_node_as_a_sentinel(make_cluster, tmp_path):
-    """A limitation listed in docs/guides/redis-clients.md: redis-rs needs ROLE to be "sentinel" and "master" at separate
+    """A limitation listed in docs/reference/interfaces.md: redis-rs needs ROLE to be "sentinel" and "master" at separate
     addresses.
     """
     words = command("rust/with_redis_rs.rs")
@@ -68,7 +68,7 @@ def test_redis_rs_rejects_a_node_as_a_sentinel(make_cluster, tmp_path):
 
 
 def test_redis_rs_accepts_a_node_as_a_sentinel_for_the_sentinel_user(make_cluster, tmp_path):
-    """The setup that docs/guides/redis-clients.md gives for the Sentinel client of redis-rs."""
+    """The setup that docs/reference/interfaces.md gives for the Sentinel client of redis-rs."""
     words, cluster = command("rust/with_redis_rs.rs"), make_cluster()
     with cluster.connect(cluster.leader()) as connection:
         connection.request("ACL", "SETUSER", "raftkv-sentinel", "on", ">password", "+role", "+sentinel")

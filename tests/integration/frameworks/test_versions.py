@@ -1,4 +1,4 @@
-"""The table in docs/guides/redis-clients.md lists every tested library with the version that is tested."""
+"""The table in docs/reference/interfaces.md lists every tested library with the version that is tested."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.integration.frameworks.installing import PINS, PROGRAMS, ROOT, debian
 
 
 def _documented(origin: str) -> set[tuple[str, str]]:
-    page = (ROOT / "docs" / "guides" / "redis-clients.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "interfaces.md").read_text(encoding="utf-8")
     rows = re.findall(rf"^\| (\S+) \| ([^|]+) \| {re.escape(origin)} \|", page, re.MULTILINE)
     return {(name, version) for name, versions in rows for version in versions.split(", ")}
 

@@ -104,9 +104,9 @@ def test_aliases_map_to_settings_and_shadow_none():
 
 
 def test_settings_named_in_the_docs_exist():
-    page = (Path(__file__).parents[3] / "docs" / "migration" / "other-stores.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "migration.md").read_text(encoding="utf-8")
     variables = set(re.findall(r"RAFTKV_\w+", page)) - CLI_VARIABLES.keys()
-    cells = re.findall(r"^\|[^|]*\|((?: `[a-z_]+`,?)+) \|", page.partition("\n## Volt")[0], re.MULTILINE)
+    cells = re.findall(r"^\|[^|]*\|((?: `[a-z_]+`,?)+) \|", page, re.MULTILINE)
     names = {name for name in re.findall(r"\w+", "".join(cells)) if not name.startswith("raftkv_")}
     assert min(len(variables), len(names)) > 15
     assert names - SETTINGS.keys() == set()

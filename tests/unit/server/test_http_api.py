@@ -96,7 +96,7 @@ def test_compose_publishes_the_api_on_loopback():
 
 
 def test_docs_list_every_route_and_error_code():
-    page = (ROOT / "docs" / "guides" / "http-api.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "interfaces.md").read_text(encoding="utf-8")
     assert [(method, path) for path in ROUTES for method in ROUTES[path] if f"| `{method} {path}` |" not in page] == []
     for code, status in STATUSES.items():
         assert any(row.startswith(f"| {status} |") and f"`{code}`" in row for row in page.splitlines()), code
