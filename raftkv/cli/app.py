@@ -6,7 +6,6 @@ import inspect
 import os
 import secrets
 import sys
-from importlib.metadata import version
 from io import BufferedReader, TextIOWrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -18,13 +17,16 @@ from chaos.matrix.command import matrix
 from chaos.run.command import app as chaos_app
 from chaos.sim.command import sim
 from chaos.toxiproxy.command import toxiproxy
+from raftkv import __version__
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.cluster.audit import audit
 from raftkv.cli.cluster.commands import app as cluster_app
 from raftkv.cli.cluster.users import app as users_app
+from raftkv.cli.help import RootGroup
 from raftkv.cli.migrate.export import export
 from raftkv.cli.migrate.import_file import import_file
 from raftkv.cli.options import Database, OutputFormat, connects
+from raftkv.cli.program import program
 from raftkv.cli.rollback.command import rollback
 from raftkv.cli.server import CONFIG, serve
 from raftkv.cli.shards.commands import app as shards_app
@@ -39,6 +41,7 @@ from raftkv.cli.storage.snapshot import app as snapshot_app
 from raftkv.cli.storage.wal import app as wal_app
 from raftkv.config import OTHER_FLAGS, SETTINGS, Setting, load
 from raftkv.errors import ConfigError, RaftKVError
+from raftkv.revision import COMMIT
 from raftkv.util.setting_types import YesNo
 from raftkv.util.text_encoding import BOM_BYTES, encoding_of
 
@@ -54,17 +57,18 @@ TESTING_PANEL: Final = "Test for bugs"
 
 app = typer.Typer(
     name="raftkv",
+    cls=RootGroup,
     help="A replicated, linearizable key-value store that speaks the Redis protocol.",
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["--help"]},
+    context_settings={"help_option_names": ["--help", "-h"]},
 )
 
 
 def _show_version(wanted: bool) -> None:
     if wanted:
-        print(f"raftkv {version('raftkv')}")
+        print(f"raftkv {__version__} ({COMMIT})" if COMMIT else f"raftkv {__version__}")
         raise typer.Exit
 
 
@@ -130,7 +134,7 @@ _declare_server()
 @app.command("dev", rich_help_panel=RUN_PANEL)
 def _dev(
     context: typer.Context,
-    nodes: Annotated[int, typer.Option("--nodes", help="Number of nodes of each shard.")] = 3,
+    nodes: Annotated[int, typer.Option("--nodes", help="Number of nodes per shard.")] = 3,
     shards: Annotated[
         int | None,
         typer.Option(
@@ -182,7 +186,7 @@ def _dev(
     if shards is not None and shards < stored:
         raise ConfigError(
             f"--shards is {shards}, but {data} holds {stored} shards; nothing was started. To shrink the cluster, start "
-            f"it without --shards and run `raftkv shards remove {stored - 1}`, then stop it and delete "
+            f"it without --shards and run `{program()} shards remove {stored - 1} -p {port}`, then stop it and delete "
             f"{data / f'shard{stored - 1}'}."
         )
     flags = ({"eventual": eventual} if eventual else {}) | ({"faults": "yes"} if faults else {})
@@ -331,13 +335,13 @@ def _bench(
             help="Workloads, separated by commas: ping, set, get, incr, lpush, rpush, lpop, rpop, sadd, hset, hget, zadd, xadd.",
         ),
     ] = "set,get",
-    clients: Annotated[int, typer.Option("--clients", "-c", help="Connections.")] = 50,
+    clients: Annotated[int, typer.Option("--clients", "-c", help="Number of connections.")] = 50,
     pipeline: Annotated[int, typer.Option("--pipeline", "-P", help="Commands in flight on each connection.")] = 1,
-    requests: Annotated[int, typer.Option("--requests", "-n", help="Commands of each workload.")] = 100_000,
+    requests: Annotated[int, typer.Option("--requests", "-n", help="Number of commands per workload.")] = 100_000,
     seconds: Annotated[
         float, typer.Option("--seconds", help="Stop sending after this time; 0: after --requests.")
     ] = 0.0,
-    size: Annotated[int, typer.Option("--size", "-d", help="Bytes of a value.")] = 64,
+    size: Annotated[int, typer.Option("--size", "-d", help="Size of each value in bytes.")] = 64,
     keyspace: Annotated[int, typer.Option("--keyspace", "-r", help="Number of distinct keys.")] = 100_000,
     processes: Annotated[int, typer.Option("--processes", help="Processes that share the clients.")] = 1,
     seed: Annotated[int, typer.Option("--seed", help="Seed of the random choice of keys.")] = 1,
