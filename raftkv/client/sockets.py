@@ -32,6 +32,26 @@ size for which ``malloc`` makes system calls.
 _NOT_READY: Final = (BlockingIOError, SSLWantReadError, SSLWantWriteError)
 
 
+class _SelectPoller:
+    """Replaces ``select.poll`` on Windows. Elsewhere ``select`` would fail for descriptors above 1,023."""
+
+    def __init__(self) -> None:
+        self._descriptors: list[int] = []
+
+    def register(self, descriptor: int, _events: int) -> None:
+        self._descriptors.append(descriptor)
+
+    def poll(self, timeout_ms: float) -> list[tuple[int, int]]:
+        if not self._descriptors:  # which Windows rejects
+            time.sleep(timeout_ms / 1000)
+            return []
+        return [(ready, _READABLE) for ready in select.select(self._descriptors, (), (), timeout_ms / 1000)[0]]
+
+
+_poller: Final = getattr(select, "poll", _SelectPoller)
+_READABLE: Final = getattr(select, "POLLIN", 1)
+
+
 def split_address(address: str) -> tuple[str, int]:
     """Split ``host:port`` or ``[ipv6]:port`` into host and port."""
     host, _, port = address.rpartition(":")
@@ -82,8 +102,8 @@ class Connection:
             raise ConnectionLostError(f"cannot connect to {address}: {error}") from error
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket.setblocking(False)
-        self._readable = select.poll()
-        self._readable.register(self._socket, select.POLLIN)
+        self._readable = _poller()
+        self._readable.register(self._socket.fileno(), _READABLE)
         self._closed = False
         self._parser = ReplyParser()
         self._address = address
@@ -155,11 +175,11 @@ class Connection:
 
 def wait_readable(connections: Sequence[Connection], timeout_s: float) -> list[Connection]:
     """Wait up to ``timeout_s`` until any of ``connections`` has something to receive, and return those that do."""
-    poller, by_descriptor = select.poll(), {connection.fileno(): connection for connection in connections}
+    poller, by_descriptor = _poller(), {connection.fileno(): connection for connection in connections}
     if -1 in by_descriptor:  # closed, which receiving reports
         return [by_descriptor[-1]]
     for descriptor in by_descriptor:
-        poller.register(descriptor, select.POLLIN)
+        poller.register(descriptor, _READABLE)
     return [by_descriptor[descriptor] for descriptor, _ in poller.poll(timeout_s * 1000)]
 
 
@@ -369,4 +389,5 @@ def _reset_clients() -> None:
         client._pool = client._pool.replace_after_fork()
 
 
-os.register_at_fork(after_in_child=_reset_clients)
+if hasattr(os, "register_at_fork"):  # Windows cannot fork
+    os.register_at_fork(after_in_child=_reset_clients)

@@ -118,7 +118,7 @@ def trust(context: ssl.SSLContext, *authorities: Pem) -> None:
     blocks.sort(key=lambda item: item[1].label != _TRUSTED)
     for pem, group in groupby(blocks, key=lambda item: item[0]):
         try:
-            with _anonymous_file("".join(block.text() for _, block in group)) as path:
+            with _private_file("".join(block.text() for _, block in group)) as path:
                 context.load_verify_locations(cafile=path)
         except ssl.SSLError as error:
             raise ConfigError(f"{pem.origin} holds a damaged certificate: {error}") from None
@@ -133,7 +133,7 @@ def load_identity(context: ssl.SSLContext, chain: Pem, key: Pem, password: str |
         return password
 
     try:
-        with _anonymous_file(chain.certificates()) as chain_path, _anonymous_file(key.private_key()) as key_path:
+        with _private_file(chain.certificates()) as chain_path, _private_file(key.private_key()) as key_path:
             context.load_cert_chain(chain_path, key_path, get_password)
     except OSError as error:
         if getattr(error, "reason", "") in {"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}:
@@ -143,13 +143,17 @@ def load_identity(context: ssl.SSLContext, chain: Pem, key: Pem, password: str |
 
 
 @contextmanager
-def _anonymous_file(text: str) -> Iterator[str]:
-    """Yield the path of an anonymous file that holds ``text``.
+def _private_file(text: str) -> Iterator[str]:
+    """Yield the path of a temporary file that holds ``text``.
 
     :mod:`ssl` loads keys only from files, and the original file may have changed since it was read.
     """
-    with os.fdopen(os.memfd_create("pem"), "wb") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as file:
-        file.write(text.encode())
-        file.flush()
-        file.seek(0)
-        yield f"/dev/fd/{file.fileno()}"
+    if hasattr(os, "memfd_create"):
+        with os.fdopen(os.memfd_create("pem"), "wb") as file:
+            file.write(text.encode())
+            file.flush()
+            yield f"/dev/fd/{file.fileno()}"
+    else:  # a client on macOS or Windows
+        with tempfile.TemporaryDirectory() as private:
+            Path(private, "pem").write_bytes(text.encode())
+            yield str(Path(private, "pem"))

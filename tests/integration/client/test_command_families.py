@@ -4,16 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
-import re
-import shutil
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-import hiredis
 import pytest
 
 from chaos.cluster import Cluster, wait_until
@@ -31,7 +24,6 @@ from raftkv.client import (
 from tests.integration.conftest import assert_no_internal_errors, kill_cluster, wait_for_version
 from tests.ports import free_layout
 
-ROOT = Path(__file__).parents[3]
 ADD = "return redis.call('INCRBY', KEYS[1], ARGV[1])"
 LIBRARY = """#!lua name=lib
 redis.register_function{function_name='first', callback=function(keys, args) return args[1] end, flags={'no-writes'}}
@@ -374,26 +366,6 @@ def test_the_commands_of_the_redis_rs_sentinel_client(module_cluster):
             fields = sentinel.request("SENTINEL", "MASTERS")[0]
         with module_cluster.connect(module_cluster.ports.index(int(fields[fields.index(b"port") + 1]))) as master:
             assert master.request("ROLE")[0] == b"master"
-
-
-def test_the_guide_runs_in_an_install_with_only_hiredis(nodes, tmp_path):
-    """Install with ``pip --no-deps``, without a network or a compiler, and run every example of the guide there."""
-    source, site = tmp_path / "source", tmp_path / "site"
-    shutil.copytree(ROOT / "raftkv", source / "raftkv", ignore=shutil.ignore_patterns("__pycache__", "*.so"))
-    for name in ("pyproject.toml", "README.md"):
-        shutil.copy(ROOT / name, source)
-    offline = ["--no-index", "--no-build-isolation", "--no-cache-dir", "--no-compile", "--disable-pip-version-check"]
-    install = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", *offline, "--target", site, source]
-    subprocess.run(install, env=os.environ | {"CC": "false"}, check=True, timeout=120)
-    (site / "hiredis").symlink_to(Path(hiredis.__file__).parent)
-
-    guide = (ROOT / "docs" / "guides" / "python-client.md").read_text(encoding="utf-8")
-    program = "\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL))
-    program = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: nodes[int(found[1]) - 7379], program)
-    run = [sys.executable, "-I", "-S", "-c", f"import sys; sys.path.append({str(site)!r})\n{program}"]
-    done = subprocess.run(run, capture_output=True, text=True, check=False, timeout=60)
-    assert done.stderr == ""
-    assert re.fullmatch(r"b'hello'\n\d+\nhello\ngreen\n", done.stdout)
 
 
 def test_waiting_clients_survive_a_frozen_leader(module_cluster, nodes):

@@ -14,6 +14,7 @@ from raftkv.client.tls import Contexts, TlsOptions
 from raftkv.config import Settings
 from raftkv.errors import ConfigError
 from raftkv.tls.authority import CLIENT, NODE, Authority, issue_local_certificates
+from raftkv.tls.files import Pem, load_identity, trust
 from tests.certificates import DOMAIN, load_node_tls, node_files
 
 PAIR = {"tls_cert_file": "c", "tls_key_file": "k"}
@@ -206,3 +207,14 @@ def test_dev_authority_is_reused_and_keeps_its_keys_private(tmp_path):
     (tmp_path / "ca.key").write_text("")
     with pytest.raises(ConfigError, match="move the directory away"):
         issue_local_certificates(tmp_path, DOMAIN)
+
+
+def test_a_client_without_anonymous_files_loads_its_key_and_leaves_no_copy(authority, tmp_path, monkeypatch):
+    (tmp_path / "temporary").mkdir()
+    monkeypatch.delattr("os.memfd_create")
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "temporary"))
+    context, (certificate, key) = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), authority.issue("n1", ["127.0.0.1"])
+    trust(context, Pem.read("ca", authority.file))
+    load_identity(context, Pem.read("certificate", certificate), Pem.read("key", key))
+    assert context.cert_store_stats()["x509_ca"] == 1
+    assert not [*(tmp_path / "temporary").iterdir()]
