@@ -15,6 +15,7 @@ VENV := .venv
 LOCK := requirements/locked.txt
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
+TOOLS := $(VENV)/.tools
 NODES ?= 3
 PORT ?= 7379
 DATA ?= ./data
@@ -26,51 +27,101 @@ SCALE ?= 1
 .NOTPARALLEL:
 # Without bytecode caches, every test worker and subprocess compiles its imports again.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run test test-docker check lint types unit docs bench soak sanitize frameworks fuzz lock newest lowest pythons clean all-tests static-and-docker collect setup system-packages docker-dependencies
+.PHONY: help run test test-extended test-docker check lint types unit docs dist image bench soak sanitize frameworks fuzz \
+  lock newest lowest pythons clean quick-tests extended-tests collect setup system-packages docker-dependencies
 
 help: ## list these targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{sub("%", "PART", $$1); printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 run: $(INSTALLED) ## start a local cluster (NODES=3, first client PORT=7379, DATA=./data, more ARGS); stop it with Ctrl-C
 	@exec $(BIN)/raftkv dev --nodes $(NODES) --port $(PORT) --data $(DATA) --faults $(ARGS)
 
-test: setup static-and-docker all-tests ## install dependencies, then run lint, type checks, the docs build and all tests on WORKERS=2 cores
+# Runs make with the targets $(1) beside make with the targets $(2), and fails if either fails.
+beside = $(MAKE) --no-print-directory $(1) & first=$$!; $(MAKE) --no-print-directory $(2); second=$$?; \
+  wait $$first && exit $$second
 
-# The Docker tests mostly wait, so the static checks run beside them.
-static-and-docker:
-	@$(MAKE) --no-print-directory lint types docs collect & static=$$!; \
-	$(MAKE) --no-print-directory test-docker; docker=$$?; wait $$static && exit $$docker
+test: $(TOOLS) ## run lint, type checks and the quick tests on WORKERS=2 cores; needs no root
+	@+$(call beside,lint types,quick-tests)
+
+# The Docker tests mostly wait, so other work runs beside them.
+test-extended: setup ## install Debian packages (as root or with sudo), build the manual, and run the other tests
+	@+$(call beside,docs collect,test-docker)
+	@$(MAKE) --no-print-directory extended-tests
+
+# Importing only the files that have quick tests saves each worker half a minute. tests/conftest.py sets the marker.
+QUICK = tests/unit tests/compatibility $$(grep -rl --include='test_*.py' mark.quick tests/integration tests/simulation)
+
+quick-tests: $(TOOLS)
+	@$(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 -m 'quick and not soak' $(QUICK)
+
+# Cluster tests spend much time waiting, so one extra worker runs simulations meanwhile (tests/conftest.py).
+SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient
+
+extended-tests: $(TOOLS)
+	@$(BIN)/python -m pytest $(SPREAD) --timeout 600 -m 'not quick and not soak'
 
 # Compiles the test modules once, instead of once in each worker.
-collect: $(INSTALLED)
+collect: $(TOOLS)
 	@$(BIN)/python -m pytest --collect-only >$(VENV)/collected.txt || { cat $(VENV)/collected.txt; exit 1; }
 
-test-docker: $(INSTALLED) docker-dependencies ## test the image and docker/compose.yaml if Docker is available; BASE=IMAGE sets the base image
+test-docker: $(TOOLS) docker-dependencies ## test the image and docker/compose.yaml if Docker is available; BASE=IMAGE sets the base image
 	@if ! docker version >/dev/null 2>&1; then \
 	  echo 'NO DOCKER ENGINE ANSWERS: the image and docker/compose.yaml are NOT TESTED' >&2; \
 	else \
 	  BASE="$(or $(BASE),raftkv-base:12)" $(BIN)/python -m pytest tests/docker/compose.py; \
 	fi
 
-check: $(INSTALLED) lint types unit ## run lint, type checks and unit tests
+check: $(TOOLS) lint types unit ## run lint, type checks and unit tests
 
-docs: $(INSTALLED) ## build the manual into build/site; a broken link or anchor fails the build
+docs: $(TOOLS) ## build the manual into build/site; a broken link or anchor fails the build
 	@$(BIN)/mkdocs build --strict --site-dir build/site
 
-bench: $(INSTALLED) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--quick" for a short run
+dist: $(TOOLS) ## build the last commit's source archive, manylinux wheel and client wheel into dist/
+	@rm -rf dist
+	@$(BIN)/python -m release.distributions dist
+
+VERSION = $(shell $(PYTHON) -Bc 'import raftkv; print(raftkv.__version__)')
+
+image: ## build the last commit's image, tagged raftkv:VERSION; BASE=IMAGE sets the base image
+	@git archive HEAD | docker build --file docker/Dockerfile --build-arg BASE="$(BASE)" --tag raftkv:$(VERSION) \
+	  $(foreach name,PIP_INDEX_URL PIP_EXTRA_INDEX_URL PIP_TRUSTED_HOST PIP_CERT,--build-arg "$(name)=$$$(name)") -
+
+bench: $(TOOLS) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--quick" for a short run
 	@$(BIN)/python -m benchmarks.compare $(ARGS)
 
-soak: setup sanitize ## run the sanitizers and the long tests (SCALE=1 multiplies their seeds), then the regular suite with the fast path in Python
-	@SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak $(SPREAD)
-	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD) --timeout 600
+# Each part of the soak takes under 30 minutes on two cores. A part that is a whole folder omits the other parts in it.
+SOAK_simulator := tests/simulation/test_simulation.py
+SOAK_shards := tests/simulation/test_shards.py tests/integration/shards
+SOAK_models := tests/simulation $(patsubst %,--ignore %,$(SOAK_simulator) $(SOAK_shards))
+SOAK_chaos := tests/integration/chaos
+SOAK_consensus := tests/integration/consensus tests/integration/persistence
+SOAK_frameworks := tests/integration/frameworks
+SOAK_server := tests/integration $(patsubst %,--ignore %,$(SOAK_shards) $(SOAK_chaos) $(SOAK_consensus) $(SOAK_frameworks))
+SOAK_unit := tests --ignore tests/simulation --ignore tests/integration
+SOAK_PARTS := sanitize unit simulator shards models chaos consensus server frameworks python-unit python-processes
 
-sanitize: $(INSTALLED) ## test and fuzz the C extensions under AddressSanitizer and UndefinedBehaviorSanitizer (SCALE=1)
+soak: $(SOAK_PARTS:%=soak-%) ## run every part of the long tests; with -k, also those after a failed one
+
+soak-%: setup ## run one part: sanitize, unit, simulator, shards, models, chaos, consensus, server, frameworks, python-unit or python-processes; SCALE=1 multiplies the seeds
+	$(if $(SOAK_$*),,$(error the soak has no part "$*", but these: $(SOAK_PARTS)))
+	@SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest --numprocesses $(WORKERS) -m soak $(SOAK_$*) $(ARGS)
+
+soak-sanitize: sanitize ;
+
+# The regular tests, with the fast path in Python.
+soak-python-unit: setup
+	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 --ignore tests/integration
+
+soak-python-processes: setup
+	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 tests/integration
+
+sanitize: $(TOOLS) ## test and fuzz the C extensions under AddressSanitizer and UndefinedBehaviorSanitizer (SCALE=1)
 	@SOAK_SCALE=$(SCALE) $(BIN)/python -m tests.sanitize
 
 frameworks: setup ## test task queues, caches and clients in seven languages across a leader crash; ARGS="-k celery" selects some
 	@$(BIN)/python -m pytest -m soak tests/integration/frameworks $(ARGS)
 
-fuzz: $(INSTALLED) ## fuzz the file decoders with EXAMPLES=20000 random inputs per test
+fuzz: $(TOOLS) ## fuzz the file decoders with EXAMPLES=20000 random inputs per test
 	@RAFTKV_FUZZ_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest tests/unit/persistence/test_decoders_fuzz.py
 
 # uv gets its own virtual environment, so that locking works even when pyproject.toml and the lock file conflict.
@@ -85,15 +136,15 @@ lock: ## upgrade the lock files in requirements/; with UPGRADE= apply only the c
 	@$(COMPILE) --all-extras pyproject.toml --output-file requirements/lowest.txt --resolution lowest-direct
 	@set -e; for wanted in requirements/frameworks/*.in; do $(COMPILE) $$wanted --output-file $${wanted%.in}.txt; done
 
-newest: ## run `make test` with the newest dependency versions, ignoring the lock file
+newest: ## run all tests with the newest dependency versions, ignoring the lock file
 	@rm -rf build/newest
-	@$(MAKE) --no-print-directory test VENV=build/newest LOCK=
+	@$(MAKE) --no-print-directory test test-extended VENV=build/newest LOCK=
 
 lowest: ## run all tests with the lowest dependency versions that pyproject.toml allows
-	@$(MAKE) --no-print-directory setup all-tests VENV=build/lowest LOCK=requirements/lowest.txt
+	@$(MAKE) --no-print-directory setup quick-tests extended-tests VENV=build/lowest LOCK=requirements/lowest.txt
 
 # A pyenv shim such as python3.12 works only if its version is selected, so select every installed version.
-pythons: $(INSTALLED) ## run the unit tests on PYTHONS (3.11 to 3.14), and check that each applies a log like the default Python
+pythons: $(TOOLS) ## run the unit tests on PYTHONS (3.11 to 3.14), and check that each applies a log like the default Python
 	@export PYENV_VERSION="$$(pyenv versions --bare 2>/dev/null | paste -sd: -)"; set -e; missing=; for python in $(PYTHONS); do \
 	  if ! "$$python" -c '$(USABLE)' 2>/dev/null; then missing="$$missing $$python"; continue; fi; \
 	  venv="build/$${python##*/}"; \
@@ -106,30 +157,24 @@ pythons: $(INSTALLED) ## run the unit tests on PYTHONS (3.11 to 3.14), and check
 	fi
 
 clean: ## remove build output, virtual environments and benchmark results; keep DATA
-	rm -rf $(VENV) build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis benchmarks/.build benchmarks/out
+	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis benchmarks/.build benchmarks/out
 	find raftkv -name '*.so' -delete
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-lint: $(INSTALLED)
+lint: $(TOOLS)
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 
-types: $(INSTALLED)
-	@$(BIN)/mypy
+types: $(TOOLS)
+	@nice $(BIN)/mypy
 
-unit: $(INSTALLED)
+unit: $(TOOLS)
 	@$(BIN)/python -m pytest tests/unit
-
-# Cluster tests spend much time waiting, so one extra worker runs simulations meanwhile (tests/conftest.py).
-SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient
-
-all-tests: $(INSTALLED)
-	@$(BIN)/python -m pytest $(SPREAD) --timeout 600
 
 # The two installations each use one core and wait for downloads, so they run side by side.
 setup: system-packages ## install everything that the tests need
 	@$(MAKE) --no-print-directory docker-dependencies & docker=$$!; \
-	$(MAKE) --silent --no-print-directory $(INSTALLED) && tests/setup/helm.sh && tests/setup/oracles.sh; \
+	$(MAKE) --silent --no-print-directory $(TOOLS) && tests/setup/helm.sh && tests/setup/oracles.sh; \
 	python=$$?; wait $$docker && exit $$python
 
 # Unless BASE names a base image, this target builds one, which requires root.
@@ -152,6 +197,14 @@ $(INSTALLED): pyproject.toml $(LOCK) $(shell find raftkv persistence -name '*.[c
 	@if [ -e $(BIN)/python ] && [ "$$($(BIN)/python -V)" != "$$($(PYTHON) -V)" ]; then $(PYTHON) -m venv --clear $(VENV); fi
 	@$(PYTHON) -m venv $(VENV)
 	@$(INSTALL) pip setuptools
-	@$(INSTALL) --no-build-isolation --editable '.[all,dev]'
+	@$(INSTALL) --no-build-isolation --editable '.[all]'
 	@$(BIN)/python -m compileall -q raftkv persistence chaos
+	@touch $@
+
+# Installing the extra through raftkv itself would compile the C extensions again.
+$(TOOLS): $(INSTALLED)
+	@echo "installing the development tools into $(VENV)"
+	@$(BIN)/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+	  print(*project["optional-dependencies"]["dev"], sep="\n")' >$(VENV)/tools.txt
+	@$(INSTALL) --requirement $(VENV)/tools.txt
 	@touch $@

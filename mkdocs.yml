@@ -74,6 +74,16 @@ nav:
       - reference/commands.md
       - reference/compatibility.md
       - reference/feature-support.md
+      - reference/limits.md
+      - reference/data-types.md
+      - reference/search.md
+      - reference/scripts-and-extensions.md
+      - reference/eventual.md
+      - reference/sharding.md
+      - reference/interfaces.md
+      - reference/chaos.md
+      - reference/migration.md
+      - reference/versions.md
       - reference/configuration.md
       - reference/metrics.md
       - reference/consensus.md

@@ -1,4 +1,4 @@
-"""Scheduling of tests across pytest-xdist workers."""
+"""Selects the tests of ``make test``, and schedules tests across pytest-xdist workers."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from xdist.scheduler import LoadScopeScheduling
 from tests.ports import WORKER, WORKERS
 from tests.unit.examples import SOAKING
 
+QUICK_FOLDERS = ("tests/unit/", "tests/compatibility/")
+"""``make test`` runs these tests unless they are marked ``extended``, and others only if they are marked ``quick``."""
 CLUSTERS = "tests/integration/"
 """Tests with real processes. Their elections and deadlines need timely CPU, but they spend much time waiting."""
 CONSOLE = "tests/integration/console/"
@@ -67,6 +69,11 @@ def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(YOUNG_OBJECTS)
     if config.getoption("patient") and hasattr(config, "workerinput") and WORKER == WORKERS - 1:
         os.nice(NICENESS)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.nodeid.startswith(QUICK_FOLDERS) and not item.get_closest_marker("extended"):
+        item.add_marker(pytest.mark.quick)
 
 
 def pytest_xdist_make_scheduler(config: Any, log: Any) -> ByCost:

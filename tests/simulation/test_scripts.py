@@ -41,6 +41,7 @@ def switches_of(path: Path) -> list[str]:
     return [name for verb, *names in lines if verb == "off" for name in names]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.name)
 def test_a_script_produces_its_recorded_output(path: Path):
     if os.environ.get("REWRITE_SCRIPTS"):

@@ -51,6 +51,7 @@ def results(runs):
     return directory, json.loads((directory / "results.json").read_text())
 
 
+@pytest.mark.quick
 @pytest.mark.integration
 @pytest.mark.parametrize("load", ["light", in_soak("full")])
 def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(light_chaos, tmp_path, load):

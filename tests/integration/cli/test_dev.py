@@ -112,6 +112,7 @@ def gone(pid: int) -> bool:
     return False
 
 
+@pytest.mark.quick
 def test_ready_means_that_every_address_serves_and_a_second_run_finds_the_data(start: Start):
     dev = start(fresh=True)
     first, second, third = dev.members

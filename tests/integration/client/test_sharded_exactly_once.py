@@ -70,6 +70,7 @@ def refuse_unstored(_exchange, _perform):
     return Outcome([ResponseError("TRYAGAIN too many requests are pending")])
 
 
+@pytest.mark.quick
 def test_a_lost_reply_is_fetched_from_the_shard_that_the_slot_has_left(sharded):
     assert count_after_lost_reply(sharded, sharded.key_in(0, "lost"), refuse_unstored) == (1, 1)
 

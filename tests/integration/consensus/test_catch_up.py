@@ -62,6 +62,7 @@ def read_local(cluster: Cluster, index: int, written: dict[bytes, bytes]) -> Non
             assert connection.request("GET", key) == value, key
 
 
+@pytest.mark.quick
 def test_a_node_that_was_down_catches_up_from_a_snapshot(make_cluster):
     cluster = make_cluster(**TINY)
     leader = cluster.leader()
@@ -217,6 +218,7 @@ def test_everything_survives_a_snapshot(make_cluster):
         assert free.call("EXEC") == ["OK"], "the watch of an unchanged key must survive the snapshot"
 
 
+@pytest.mark.quick
 def test_sessions_survive_when_every_node_restarts_from_its_snapshot(make_cluster):
     cluster = make_cluster(**TINY)
     with cluster.connect(cluster.leader()) as connection:

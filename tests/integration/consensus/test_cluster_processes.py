@@ -18,6 +18,7 @@ def get(cluster, place: int, key: str) -> object:
         return connection.request("GET", key)
 
 
+@pytest.mark.quick
 def test_killed_leader_is_replaced_and_rejoins(cluster):
     old = cluster.leader()
     put(cluster, old, "key", "before")
@@ -72,6 +73,7 @@ def test_stopped_node_exits_with_zero(cluster):
     assert get(cluster, place, "key") == b"1"
 
 
+@pytest.mark.quick
 def test_acknowledged_writes_survive_killing_all_nodes(cluster):
     put(cluster, cluster.leader(), "key", "1")
     cluster.kill(0, 1, 2)

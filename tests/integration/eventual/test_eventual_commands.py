@@ -83,6 +83,7 @@ def test_quick_start_session(shared, monkeypatch):
         assert re.fullmatch(wanted, run.stdout + run.stderr, re.DOTALL), args
 
 
+@pytest.mark.quick
 def test_isolated_nodes_accept_writes_and_converge(shared):
     nodes = clients(shared)
     for node in nodes:

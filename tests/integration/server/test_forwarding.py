@@ -170,6 +170,7 @@ class TestLeaderChanges:
             _check_list(shared_cluster, client)
         shared_cluster.wait_converged()
 
+    @pytest.mark.quick
     def test_a_killed_leader_is_invisible_to_clients(self, shared_cluster):
         cluster = shared_cluster
         leader = cluster.leader()

@@ -26,6 +26,7 @@ POLICIES = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", soak_after(1, range(1 + scaled(3))))
 def test_replicas_agree(seed):
     """To reproduce a failure exactly, set PYTHONHASHSEED."""

@@ -55,6 +55,7 @@ def try_every_argument(checked, command, seed):
         check_replies(encode(checked.call(0, 1, argv), 3))
 
 
+@pytest.mark.extended
 @every_command
 def test_any_argument_is_handled_at_any_position(checked, command):
     try_every_argument(checked, command, 0)
@@ -67,6 +68,7 @@ def test_any_argument_is_handled_at_any_position_soak(checked, command):
         try_every_argument(checked, command, seed)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("each", [1, pytest.param(len(arguments.COSTLY), marks=pytest.mark.soak)])
 def test_allocation_of_a_call_is_bounded_by_its_inputs(checked, each):
     rng = Random(1)

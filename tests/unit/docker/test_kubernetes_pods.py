@@ -150,6 +150,7 @@ def founders(pods) -> list[int]:
     return numbers
 
 
+@pytest.mark.extended
 @pytest.mark.integration
 def test_pods_form_a_cluster_that_survives_a_leader_restart(pods, founders):
     assert [pods.probe(number, "livenessProbe")[0] for number in founders] == [200] * 3

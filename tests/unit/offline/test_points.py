@@ -375,6 +375,7 @@ def wanted_state():
     return state
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", [Killed, *SURVIVALS], ids=str)
 def test_a_crash_at_every_call_of_a_restore(end):
     wanted = wanted_state()

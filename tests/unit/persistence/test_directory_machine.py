@@ -115,6 +115,7 @@ BUGS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bug", BUGS)
 def test_an_injected_bug_is_detected(bug):
     search = settings(COMMON, max_examples=1000, derandomize=True, phases=[Phase.generate], report_multiple_bugs=False)

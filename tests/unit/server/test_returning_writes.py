@@ -4,6 +4,8 @@ import re
 from itertools import chain
 from random import Random
 
+import pytest
+
 from chaos.fuzz import fixtures
 from chaos.fuzz.calls import Generator, data_commands
 from raftkv.server.writes.screening import RETURNING_WRITES
@@ -21,6 +23,7 @@ def has_text(reply):
     return isinstance(reply, bytes) and not NUMBERS.fullmatch(reply)
 
 
+@pytest.mark.extended
 def test_every_write_that_replies_with_stored_data_is_listed():
     generator, found = Generator(Random(1), extended=False), set()
     writes = [command for command in data_commands() if command.write and command.group != "scripting"]
