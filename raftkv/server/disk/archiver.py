@@ -222,7 +222,7 @@ class Archiver(Component):
         """
         at, log = view.added, self._source.log
         if not view.run and self._newest:
-            return "the archive is empty, and was not before: is its file system mounted?"
+            return "the archive has become empty; check that its file system is mounted"
         if not view.run or view.unusable:
             return view.unusable or "nothing is archived yet"
         if at.index > self._source.applied:
@@ -397,7 +397,7 @@ class Archiver(Component):
     def _clear_error(self) -> None:
         """Clear the error state after a successful write, or when there is nothing to write."""
         if self.state.error:
-            self._report.info("archive works again", directory=self._options.directory)
+            self._report.info("archiving has resumed", directory=self._options.directory)
         self.state.error = ""
         self._retry_s = RETRY_S
 

@@ -63,7 +63,9 @@ class Integrity(Component):
 
     def _on_window_mismatch(self, index: int) -> None:
         self._replica.core.count("digest_windows_differed")
-        self._log.error("this replica and the leader diverged; a comparison of all replicas decides", index=index)
+        self._log.error(
+            "this replica and the leader diverged; comparing all replicas to find the majority", index=index
+        )
 
     def _on_digest_failure(self, reason: str) -> None:
         self._replica.core.count("digests_failed")
@@ -82,7 +84,7 @@ class Integrity(Component):
     def _record_bad_values(self, finder: Finder, values: list[BadValue]) -> None:
         for value in values:
             if value not in self._bad[finder]:
-                self._log.error(f"a value cannot be put into a {finder}; delete its key", value=str(value))
+                self._log.error(f"a value cannot be serialized for a {finder}; delete its key", value=str(value))
         self._bad[finder] = values
 
     # ------------------------------------------------------------ status
@@ -128,7 +130,7 @@ class Integrity(Component):
         Raises CommandError if this node is not the leader or is still computing a digest.
         """
         if not self._replica.core.is_leader:
-            raise CommandError("only the leader starts a comparison; nothing was done, ask the leader")
+            raise CommandError("only the leader starts a comparison; nothing was done, send the command to the leader")
         if self._digester.running:
             raise CommandError("a comparison is in progress; nothing was done, try again", code="TRYAGAIN")
         self._replica.verifier.open_round()

@@ -62,7 +62,7 @@ STAGES: Final[dict[Stage, str]] = {
     "present": "a member has caught up with eventual databases",
     "awaited": "a member is absent; expired keys and tombstones are kept for it",
     "excused": "a member is still absent; only expired keys and tombstones that it may have seen are kept for it",
-    "abandoned": "nothing more is kept for an absent member; its writes to deleted counters and expired keys may be lost",
+    "abandoned": "tombstones are no longer kept for an absent member; its writes to deleted counters and expired keys may be lost",
 }
 
 _Result = TypeVar("_Result")
@@ -209,7 +209,7 @@ class EventualDatabases:
         self._deferred = [request for request in self._deferred if request not in late]
         for request in late:
             why = (
-                "waits for a leader to become eventual"
+                "cannot become eventual until the cluster has a leader"
                 if request.database in self
                 else "is not eventual: SELECT it again"
             )
@@ -312,7 +312,7 @@ class EventualDatabases:
         if (refusal := self._fence.refusal()) is not None:
             return refusal.message
         if not self.store.views:
-            return "no database is eventual yet: that needs a leader once"
+            return "no database is eventual yet; converting one requires a leader"
         # Wait to catch up only after startup. Otherwise all nodes would become unready at once when a partition heals.
         if not self._was_ready:
             connected = [name for name, peer in self.replicator.peers.items() if peer.up]
@@ -525,7 +525,7 @@ class EventualDatabases:
         if group.kind == OPEN:
             return ANONYMOUS.hex()
         if group.kind not in (PLAIN, TXN) or group.watches:
-            raise CommandError("WATCH needs the agreement of all nodes, and this database is eventual")
+            raise CommandError("WATCH needs consensus, and this database is eventual; use a linearizable database")
         commands = commands_in(group)
         if group.kind == TXN and (aborted := self.runner.transaction_refusal(commands)) is not None:
             raise aborted

@@ -101,7 +101,7 @@ def test_a_bad_value_is_reported_by_key_and_snapshots_resume_once_it_is_deleted(
     assert call(cluster, 0, "RAFT.STATUS", "bad_values") == [b"bad_values", [named.encode()]]
     assert f"raft_bad_values:{named}" in call(cluster, 0, "INFO", "raft").decode()
     for finder in ("digest", "snapshot"):
-        assert f"a value cannot be put into a {finder}" in cluster.log(0)
+        assert f"a value cannot be serialized for a {finder}" in cluster.log(0)
     assert call(cluster, 0, "DEL", "bad") == 1
     assert metric(cluster, 0, "bad_values") == 0
     wait_until(lambda: call(cluster, 0, "SAVE") == "OK", "a snapshot is written")

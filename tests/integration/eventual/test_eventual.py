@@ -182,7 +182,9 @@ def test_node_without_the_setting_follows_the_cluster(make_cluster):
     cluster.start_all()
     cluster.wait_ready()
     nodes = clients(cluster)
-    cluster_wait(lambda: all("database is eventual" in cluster.log(index, 100) for index in range(3)), "the agreement")
+    cluster_wait(
+        lambda: all("database is eventual" in cluster.log(index, 100) for index in range(3)), "WATCH needs consensus"
+    )
     for number, node in enumerate(nodes):
         assert node.set(f"k{number}", number)
     assert converged_value(cluster, lambda node: node.mget("k0", "k1", "k2")) == ["0", "1", "2"]

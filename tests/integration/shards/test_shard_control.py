@@ -36,8 +36,8 @@ def test_a_cluster_grows_and_shrinks(make_sharded):
     fill(cluster, 200)
     assert info(cluster, 0) == {"sharding_enabled": "0"}
     for words, message in [
-        (("MOVE", 0, 16384, 1), "a slot is a number from 0 to 16383"),
-        (("REMOVE", "x"), "a shard is a number"),
+        (("MOVE", 0, 16384, 1), "the slot must be a number from 0 to 16383"),
+        (("REMOVE", "x"), "the shard must be a number"),
         (("REBALANCE", "NOW"), "syntax error"),
         (("ADD", "c", "n9", "nowhere"), "host:port"),
         (("ADD", "wrong", "s1-n1", f"127.0.0.1:{cluster[1].members[0].peer_port}"), "belongs to node 's1-n1'"),

@@ -331,7 +331,7 @@ def test_an_archive_that_suddenly_becomes_empty_is_a_gap():
     for _ in range(3):
         harness.settle(20)
     (gap,) = harness.reports.reason("GAP")
-    assert "is its file system mounted?" in gap["reason"]
+    assert "check that its file system is mounted" in gap["reason"]
     assert (gap["archived"], harness.state.gaps) == (30, 1)
     assert harness.state.index == 40
 
@@ -404,7 +404,7 @@ def test_a_broken_disk_is_logged_once_and_retried_with_backoff(fault):
     harness.settle(10)
     assert harness.archived() == harness.node.entries()
     assert harness.state.error == ""
-    assert harness.reports.reason("works again")
+    assert harness.reports.reason("has resumed")
 
 
 def test_an_archive_that_never_worked_lags_from_the_start():
