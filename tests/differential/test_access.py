@@ -177,6 +177,7 @@ def test_commands_touch_only_the_keys_that_acl_checks_cover():
     keyspace = Keyspace()
     database = keyspace.databases[0] = RecordingDatabase(keyspace)
     misleading = [(lookup(argv), argv) for argv in (line.encode().split() for line in MISLEADING)]
+    succeeded = set()
     for index, (command, argv) in enumerate(misleading + commands(Random(1), 400)):
         if command.scope != "data" or not (command.keys[0] or command.key_finder) or command.group == "scripting":
             continue
@@ -187,6 +188,8 @@ def test_commands_touch_only_the_keys_that_acl_checks_cover():
             command.function(Context(keyspace, 0, index), argv)
         except CommandError:
             continue
+        succeeded.add(command.full_name)
         uses = zip(keys, key_flags_for_call(command, argv, len(keys)), strict=True)
         assert database.written <= {key for key, use in uses if use[0] != "RO"}, argv
         assert database.accessed <= set(keys) or (command.name.startswith("SORT") and command.reads_any_key(argv)), argv
+    assert len(succeeded) > 100, "most commands fail before they reach their keys"

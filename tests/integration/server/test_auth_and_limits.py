@@ -247,8 +247,7 @@ class TestLimits:
         with _login(port) as wire:
             with contextlib.suppress(OSError):
                 wire.send(b"*10\r\n" + b"".join(b"$%d\r\n%b\r\n" % (len(value), value) for _ in range(4)))
-                wire.half_close()
-            rest = wire.rest()
+            rest = wire.rest()  # the client keeps its side open, so only the limit can end the connection
             assert rest in {b"", b"-ERR Protocol error: query buffer limit exceeded\r\n"}
         _assert_healthy(guarded)
 

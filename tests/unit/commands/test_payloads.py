@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftkv.commands.registry import Context, lookup
@@ -77,6 +77,7 @@ def test_invalid_values_are_rejected(payload: bytes) -> None:
 
 @settings(deadline=None)
 @given(st.integers(0, 25), st.binary(max_size=60))
+@example(1, b"\x02\x01a\x01b")  # a valid list, which random bytes hardly ever are
 def test_random_bytes_with_a_valid_checksum_decode_or_are_rejected(code: int, content: bytes) -> None:
     try:
         value = decode_payload(old_rdb.payload(code, content))

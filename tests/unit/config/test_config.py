@@ -6,7 +6,7 @@ from dataclasses import FrozenInstanceError, fields
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from persistence.records import BODY_BYTES_MAX
@@ -465,7 +465,11 @@ def test_addresses_survive_join_and_split(ip, port):
     assert split_address(join_address(str(ip), port)) == (str(ip), port)
 
 
-@given(st.text(max_size=30))
+@given(st.text(max_size=30) | st.builds("{}:{}".format, st.text("ab.:[]1", max_size=8), st.integers(-1, 70_000)))
+@example("host:1")
+@example("host:0")
+@example("host:65536")
+@example(":1")
 def test_any_text_is_an_address_or_a_value_error(text):
     try:
         host, port = split_address(text)

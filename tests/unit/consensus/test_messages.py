@@ -8,7 +8,7 @@ from typing import get_args
 from unittest import mock
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
@@ -211,20 +211,23 @@ def test_a_fragment_in_fragments_is_refused():
 
 
 @settings(deadline=None)
-@given(any_message, st.data())
-def test_head_and_tail_may_meet_anywhere_in_the_last_payload_and_nowhere_else(message, data):
+@given(any_message)
+@example(AppendEntries(1, 2, 3, 4, 5, [(b"first", 5, 1), (b"last", 6, 1)]))
+@example(SnapshotChunk(1, 2, 3, 4, bytes(messages.SEAL_BYTES), 0, b"data"))
+@example(Application(b"data"))
+def test_head_and_tail_may_meet_anywhere_in_the_last_payload_and_nowhere_else(message):
+    """A message of a fixed size may be cut anywhere."""
     frame = wire(message)[4:]
-    cut = data.draw(st.integers(1, len(frame)))
-    carries = isinstance(message, Application | SnapshotChunk) or (
-        isinstance(message, AppendEntries) and message.entries
-    )
-    if carries and len(frame) - cut <= len(encode(message)[-1]):
-        assert decode(frame[:cut], frame[cut:]) == message
-        return
-    try:
-        assert decode(frame[:cut], frame[cut:]) == message
-    except ProtocolError:
-        return
+    if isinstance(message, AppendEntries):
+        tail_max = len(message.entries[-1][0]) if message.entries else 0
+    else:
+        tail_max = len(message.data) if isinstance(message, SnapshotChunk) else len(frame)
+    for cut in range(1, len(frame) + 1):
+        if len(frame) - cut <= tail_max:
+            assert decode(frame[:cut], frame[cut:]) == message
+        else:
+            with pytest.raises(ProtocolError):
+                decode(frame[:cut], frame[cut:])
 
 
 @pytest.mark.parametrize(
@@ -295,6 +298,7 @@ def test_trailing_bytes_are_refused(message, more):
 
 @settings(deadline=None)
 @given(st.binary(max_size=200))
+@example(wire(Application(b"data"))[4:])  # random bytes are hardly ever a message
 def test_garbage_is_a_message_or_a_protocol_error(frame):
     try:
         message = decode(frame)

@@ -454,11 +454,10 @@ def test_no_python_object_is_reachable(replica: Replica) -> None:
 
 
 def test_bytecode_is_refused(replica: Replica) -> None:
-    assert (
-        replica.run("EVAL", b"\x1bLua", 0).code == "ERR"
-        if isinstance(replica.run("EVAL", b"\x1bLua", 0), CommandError)
-        else False
-    )
+    error = replica.run("EVAL", b"\x1bLua", 0)
+    assert isinstance(error, CommandError)
+    assert error.code == "ERR"
+    assert "bytecode is not accepted" in error.message  # Lua itself would also fail, because the chunk is incomplete
     assert replica.eval("return {loadstring('\\27Lua')}") == []
     assert replica.eval("return select(2, loadstring('\\27Lua'))") == b"bytecode is not accepted"
 

@@ -162,6 +162,8 @@ def test_no_read_sees_an_earlier_time_than_a_barrier_completed_before(barriers, 
     latest = max((now_ms for _, now_ms in barriers), default=0)
     for consistency in (LOCAL, bounded(bound), Consistency("at least", 1)):
         node.read(consistency)
+    assert len(node.got) + len(node.barriers) == 3, "each read is served or waits for a barrier"
+    assert len(node.barriers) <= 1, "only the bounded read may wait"
     assert all(now_ms == latest for _, now_ms, _ in node.got)
 
 
