@@ -7,10 +7,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Final
+from typing import Final, NamedTuple
 
 CHUNK_BYTES: Final = 1500
 """Small, so that compaction and chunked transfer happen with little data."""
+
+
+class ScheduledFault(NamedTuple):
+    """One fault of a run."""
+
+    number: int
+    """Seeds the fault's own choices, such as its victim. In a sharded run, it also selects the shard."""
+    at_s: float
+    """The time since the start of the fault phase."""
+    kind: str
+    waits: bool = False
+    """Whether the fault is deferred until a node is receiving a snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +120,8 @@ class Profile:
     """The time after the last request within which all nodes must converge."""
     steady_leader: bool = False
     """Whether a leader change during the run is a violation."""
+    schedule: tuple[ScheduledFault, ...] | None = None
+    """The faults to inject instead of random ones."""
 
     @property
     def needs_server_layer(self) -> bool:

@@ -27,7 +27,7 @@ from chaos.sim.explore import coverage
 from chaos.sim.faults.apply_failures import buggy_command
 from chaos.sim.faults.basic import InjectedFault
 from chaos.sim.faults.nemesis import FAULTS
-from chaos.sim.profiles import CHUNK_BYTES, PROFILES, Profile
+from chaos.sim.profiles import CHUNK_BYTES, PROFILES, Profile, ScheduledFault
 from chaos.sim.workloads.acl import Administrators
 from chaos.sim.workloads.blocking import blocking_workload
 from chaos.sim.workloads.branches import BranchWorkload
@@ -84,6 +84,8 @@ class Result:
     faults: Counter[str] = field(default_factory=Counter)
     done: dict[int, float] = field(default_factory=dict)
     """Maps each injected fault's number to its time in the fault phase. Faults that were not possible are omitted."""
+    schedule: list[ScheduledFault] = field(default_factory=list)
+    """The faults that were attempted. As a profile's ``schedule``, they repeat the run."""
     coverage: Counter[coverage.Cell] = field(default_factory=Counter)
     guards: Counter[str] = field(default_factory=Counter)
     trace_hash: str = ""
@@ -148,6 +150,7 @@ class Simulation(SimCluster):
         self.coverage: Counter[coverage.Cell] = Counter()
         self.fault_number = 0
         self.done: dict[int, float] = {}
+        self.schedule: list[ScheduledFault] = []
         self._storm_began = 0.0
         self.recovery_s = 0.0
 
@@ -201,7 +204,16 @@ class Simulation(SimCluster):
         """Inject faults from now until :meth:`heal` is called."""
         self.storming = True
         self._storm_began = self.scheduler.now
-        self.scheduler.after(0.0, self._storm)
+        if self.profile.schedule is None:
+            self.scheduler.after(0.0, self._storm)
+            return
+        for fault in self.profile.schedule:
+            if self.owns_fault(fault.number):
+                self.scheduler.after(fault.at_s, self._attempt_fault, fault)
+
+    def owns_fault(self, _number: int, /) -> bool:
+        """Return whether a scheduled fault is meant for this cluster, which may be one shard of several."""
+        return True
 
     def next_fault_number(self) -> int:
         self.fault_number += 1
@@ -221,12 +233,17 @@ class Simulation(SimCluster):
         kind = self.rng.choices(kinds, [self.profile.faults[kind] for kind in kinds])[0]
         gap_s = self.profile.fault_gap_s * self.rng.expovariate(1.0)
         waits = self.profile.ambush > 0 and self.rng.random() < self.profile.ambush
-        if self.only_faults is None or number in self.only_faults:
-            if waits:
-                self._inject_during_transfer(number, kind, self.scheduler.now + AMBUSH_S)
-            else:
-                self._inject_fault(number, kind)
+        self._attempt_fault(ScheduledFault(number, self.scheduler.now - self._storm_began, kind, waits))
         self.scheduler.after(gap_s, self._storm)
+
+    def _attempt_fault(self, fault: ScheduledFault) -> None:
+        if not self.storming or (self.only_faults is not None and fault.number not in self.only_faults):
+            return
+        self.schedule.append(fault)
+        if fault.waits:
+            self._inject_during_transfer(fault.number, fault.kind, self.scheduler.now + AMBUSH_S)
+        else:
+            self._inject_fault(fault.number, fault.kind)
 
     def _inject_during_transfer(self, number: int, kind: str, until: float) -> None:
         """Wait until some node is receiving a snapshot, then inject the fault. Randomly timed faults rarely hit a
@@ -356,6 +373,7 @@ class Simulation(SimCluster):
             recovery_s=self.recovery_s,
             faults=self.faults,
             done=self.done,
+            schedule=self.schedule,
             coverage=self.coverage,
             guards=self.guards,
             trace_hash=self.trace.digest(),

@@ -27,7 +27,6 @@ from chaos.sim.faults.basic import InjectedFault
 from chaos.sim.faults.guards import GuardSwitch
 from chaos.sim.profiles import Profile
 from chaos.sim.simulation import WARM_UP_S, Result, Simulation, run_checked
-from chaos.sim.workloads.clients import resp
 from persistence.directory import DataDirectory
 from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.transport.messages import Message
@@ -36,6 +35,7 @@ from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.points import RestoredState
 from raftkv.offline.restore import INDEX_MIN, restore
+from raftkv.protocol.encoder import encode_command
 
 WRITE_INTERVAL_S: Final = 0.1
 FAULT_WEIGHTS: Final = {
@@ -155,7 +155,7 @@ class MistakeSimulation(Simulation):
                 self._acknowledged.add(key)
                 self.history.acknowledged += 1
 
-        leader.propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", key, b"1"))), done)
+        leader.propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", key, b"1"]))), done)
 
     def _check_copies(self) -> None:
         dropped: dict[bytes, str] = {}
@@ -245,6 +245,7 @@ def simulate_mistakes(
         profile.name,
         profile.summary,
         FAULT_WEIGHTS,
+        schedule=profile.schedule,
         fault_gap_s=0.7,
         election_s=(0.4, 0.42),  # split votes make the logs of two clusters begin in different terms
         storm_s=profile.storm_s,
