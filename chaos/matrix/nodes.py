@@ -14,11 +14,11 @@ from chaos.sim.profiles import Profile
 from chaos.sim.script import prepared
 from chaos.sim.scripted.cluster import ScriptedCluster, ScriptedMember
 from chaos.sim.scripted.verbs import VERBS, Arguments, ScriptError
-from chaos.sim.workloads.clients import resp
 from persistence.errors import CorruptionError, DirectoryError
 from raftkv.consensus.repair.integrity import UnsoundError
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
 
 LIST: Final = b"list"
 VALUE_BYTES: Final = 400
@@ -135,7 +135,7 @@ class NodeScenario:
             if error is None and isinstance(result[0], int):
                 self.acknowledged.append((element, result[0]))
 
-        member.propose(encode_group(Group(PLAIN, 0, 1, resp(b"RPUSH", LIST, element))), done)
+        member.propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"RPUSH", LIST, element]))), done)
         self.stage.settle()
 
     def restart(self) -> None:

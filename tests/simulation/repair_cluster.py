@@ -9,8 +9,8 @@ from chaos.sim.cluster.sim_cluster import SimCluster
 from chaos.sim.profiles import Profile
 from chaos.sim.simulation import pinned
 from chaos.sim.variants.divergence import VerifyingMember
-from chaos.sim.workloads.clients import resp
 from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
 
 
 class Cluster(SimCluster):
@@ -54,7 +54,7 @@ class Cluster(SimCluster):
             outcome.append(error)
 
         self.until(self.leader)
-        self.leader().propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", key, value))), done)
+        self.leader().propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", key, value]))), done)
         return outcome
 
     def write(self, count):

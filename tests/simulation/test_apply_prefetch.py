@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.simulation import pinned
-from chaos.sim.workloads.clients import resp
 from chaos.tier import MemoryEngine
 from raftkv.consensus.stall import COOLDOWN_S
 from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
 from raftkv.server.tier import Prefetcher
 from raftkv.store.cold import ColdStore
 from tests.simulation.repair_cluster import Cluster
@@ -47,7 +47,7 @@ def cluster():
 
 def append(cluster, key):
     outcome = []
-    group = Group(PLAIN, 0, 1, resp(b"APPEND", key, b"!"))
+    group = Group(PLAIN, 0, 1, encode_command([b"APPEND", key, b"!"]))
     cluster.leader().propose(encode_group(group), lambda _result, error: outcome.append(error))
     return outcome
 
@@ -115,6 +115,8 @@ def test_a_member_that_is_behind_fetches_for_many_entries_at_once(cluster):
 
 def test_a_plain_overwrite_does_not_wait(cluster):
     tier = Tier(cluster.leader())
-    cluster.leader().propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", KEYS[0], b"new"))), lambda *_: None)
+    cluster.leader().propose(
+        encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", KEYS[0], b"new"]))), lambda *_: None
+    )
     cluster.settle()
     assert (cluster.get(cluster.leader()), tier.jobs, tier.store.reads) == (b"new", [], 0)

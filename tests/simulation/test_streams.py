@@ -11,10 +11,10 @@ import pytest
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import Simulation, run_checked
-from chaos.sim.workloads.clients import resp
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
 from raftkv.store.stream import id_of
 
 CLIENTS = 6
@@ -59,7 +59,7 @@ class Streamer(SequentialClient):
                 self.check(words, result[0], before)
             self.pause(0.025)
 
-        member.propose(encode_group(Group(PLAIN, 0, 1, resp(*words))), done)
+        member.propose(encode_group(Group(PLAIN, 0, 1, encode_command(words))), done)
 
     def check(self, words: list[bytes], reply: Any, before: bytes) -> None:
         if words[0] == b"XADD":

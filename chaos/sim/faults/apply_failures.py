@@ -21,12 +21,12 @@ from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.sim_cluster import SimCluster
 from chaos.sim.faults.basic import InjectedFault
-from chaos.sim.workloads.clients import resp
 from raftkv.commands.registry import TABLE, Argv, Context
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group
 from raftkv.machine.quarantine import clear_group
 from raftkv.machine.shards.guard import SlotError
+from raftkv.protocol.encoder import encode_command
 from raftkv.protocol.replies import Reply
 
 NAME: Final = b"SIM.BUG"
@@ -84,8 +84,8 @@ class BuggyRequest:
 
     def send(self, leader: SimMember) -> None:
         args = (self.when, self.how, str(self.attempts), *self.victims)
-        bug = resp(NAME, self.key, *(word.encode() for word in args))
-        data = resp(b"INCR", self.key + b":first") + bug + resp(b"INCR", self.key + b":last")
+        bug = encode_command([NAME, self.key, *(word.encode() for word in args)])
+        data = encode_command([b"INCR", self.key + b":first"]) + bug + encode_command([b"INCR", self.key + b":last"])
         group = encode_group(Group(TXN if self.atomic else PLAIN, 0, 3, data))
         leader.propose(group, lambda result, error: self.outcome.append(error or result))
 

@@ -27,13 +27,13 @@ from chaos.sim.cluster.network import not_admitted
 from chaos.sim.cluster.node import Node
 from chaos.sim.cluster.scheduler import START_S
 from chaos.sim.profiles import Profile
-from chaos.sim.workloads.clients import resp
 from raftkv.consensus.core import Timing
 from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration
 from raftkv.consensus.snapshots import sender
 from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Message, SnapshotAck, SnapshotChunk
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, Group, SessionRequest, encode_group, groups
+from raftkv.protocol.encoder import encode_command
 from raftkv.replicator import MembershipChange
 
 INSTANT_S: Final = 0.0005
@@ -422,7 +422,7 @@ class ScriptedCluster:
             reply = format_reply(result[0]) if error is None else outcome(error)
             self._replies.append(f"{node_id} replies to {' '.join(words)}: {reply}")
 
-        data = resp(*(word.encode() for word in words))
+        data = encode_command([word.encode() for word in words])
         self.members[node_id].propose(encode_group(Group(PLAIN, 0, 1, data, run=run)), done)
         self.settle()
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from chaos.sim.checkers.invariants import Violation
-from chaos.sim.workloads.clients import resp
 from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
 
 DATABASES: Final = (0, 2)
 DEADLINE_MS: Final = 4_000_000_000_000
@@ -34,8 +34,8 @@ def ballast_entry(count: int) -> bytes:
     groups = []
     for number, database, key, deadline in _keys(count):
         name, *args = TYPES[number % len(TYPES)][0]
-        expiry = resp(b"PEXPIREAT", key, b"%d" % deadline) if deadline > 0 else b""
-        data = resp(b"DEL", key) + resp(name, key, *args) + expiry
+        expiry = encode_command([b"PEXPIREAT", key, b"%d" % deadline]) if deadline > 0 else b""
+        data = encode_command([b"DEL", key]) + encode_command([name, key, *args]) + expiry
         groups.append(encode_group(Group(PLAIN, database, 2 + bool(expiry), data)))
     return b"".join(groups)
 

@@ -35,11 +35,11 @@ from chaos.sim.faults.membership import CHANGES
 from chaos.sim.faults.tier import TIER_FAULTS
 from chaos.sim.profiles import Profile
 from chaos.sim.simulation import Result, Simulation, run_checked
-from chaos.sim.workloads.clients import resp
 from raftkv.consensus.transport.messages import Message
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
+from raftkv.protocol.encoder import encode_command
 from raftkv.server.client_state import LINEARIZABLE, Consistency
 
 WRITE_BACK_S: Final = 1.0
@@ -249,7 +249,7 @@ class StockMember(SimMember):
 
     def read(self, command: list[bytes], done: Done, _consistency: Consistency = LINEARIZABLE) -> None:
         """Read through the log, which satisfies every consistency mode."""
-        group = encode_group(Group(PLAIN, 0, 1, resp(*command)))
+        group = encode_group(Group(PLAIN, 0, 1, encode_command(command)))
         self._order(group, lambda result, error: done(None if error is not None else result[0][0], error))
 
     def _order(self, group: bytes, done: Done) -> None:

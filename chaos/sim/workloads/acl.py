@@ -15,7 +15,6 @@ from chaos.sim.checkers.history import KeyBounds
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.sim_cluster import SimCluster
-from chaos.sim.workloads.clients import resp
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.access.permissions import Rights
 from raftkv.access.rules import apply_rules
@@ -24,6 +23,7 @@ from raftkv.access.users import User
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.machine.users import UserTable, change_group
+from raftkv.protocol.encoder import encode_command
 
 USER: Final = "app"
 SCRIPT: Final = b"return {redis.pcall('INCR', ARGV[1]), redis.pcall('INCR', ARGV[2])}"
@@ -143,4 +143,4 @@ class Administrator(SequentialClient):
             if [isinstance(reply, int) for reply in replies[0]] != [True, False]:
                 raise Violation("wrong rights", f"{self.name}: a granted and a revoked key gave {replies[0]}")
 
-        self._propose(leader, Group(PLAIN, 0, 1, resp(*argv)), applied)
+        self._propose(leader, Group(PLAIN, 0, 1, encode_command(argv)), applied)

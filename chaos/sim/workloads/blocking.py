@@ -25,10 +25,11 @@ from typing import Any, Final
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.sim_cluster import SimCluster
-from chaos.sim.workloads.clients import SESSION_TTL_MS, resp
+from chaos.sim.workloads.clients import SESSION_TTL_MS
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, Group, SessionRequest, encode_group
+from raftkv.protocol.encoder import encode_command
 from raftkv.server.blocking import BlockedRequest, EncodedReply
 
 KEY: Final = b"jobs"
@@ -159,7 +160,9 @@ class Producer(SequentialClient):
                 self.world.history.last_acknowledged_s = self.world.scheduler.now
             self.pause(self.world.profile.think_s)
 
-        leader.propose(encode_group(Group(PLAIN, 0, 1, resp(*self.rng.choice(PUSHES), KEY, element))), on_reply)
+        leader.propose(
+            encode_group(Group(PLAIN, 0, 1, encode_command([*self.rng.choice(PUSHES), KEY, element]))), on_reply
+        )
 
     def _try_again(self, element: bytes) -> None:
         if not self.world.draining:

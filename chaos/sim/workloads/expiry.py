@@ -16,10 +16,10 @@ from typing import Any, Final
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.sim_cluster import SimCluster
-from chaos.sim.workloads.clients import resp
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_commands
 
 TTLS_MS: Final = (30, 100, 300)
 PROLONGED_MS: Final = 200
@@ -263,9 +263,7 @@ class ExpiryWriter(SequentialClient):
                 self.key = self.expiring.add()
                 self.pause(0.02)
 
-        member.propose(
-            encode_group(Group(PLAIN, 0, len(commands), b"".join(resp(*argv) for argv in commands))), on_reply
-        )
+        member.propose(encode_group(Group(PLAIN, 0, len(commands), encode_commands(commands))), on_reply)
 
     def _try_again(self, commands: list[list[bytes]], done: Callable[[Any, int], None]) -> None:
         if not self.world.draining:

@@ -18,11 +18,11 @@ from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.server_layer import ServerLayer
 from chaos.sim.cluster.sim_cluster import SimCluster
-from chaos.sim.workloads.clients import resp
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode_command
 from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client, SubscriptionType
 
 NAME: Final = b"news"
@@ -129,7 +129,7 @@ class Publisher(SequentialClient):
         leader = self.world.leader()
         if leader is not None and self.rng.random() < 0.1:
             done = partial(self._ran, leader.id, self.channels.audience(CHANNEL), self.world.scheduler.now)
-            leader.propose(encode_group(Group(PLAIN, 0, 1, resp(b"EVAL", SCRIPT, b"0"))), done)
+            leader.propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"EVAL", SCRIPT, b"0"]))), done)
         self.publish()
         self.pause(0.05)
 

@@ -21,12 +21,12 @@ from chaos.sim.cluster.member import Environment, SimMember
 from chaos.sim.cluster.network import Endpoint
 from chaos.sim.cluster.node import Done
 from chaos.sim.cluster.sim_cluster import SimCluster
-from chaos.sim.workloads.clients import resp
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.consensus.transport.links import PeerInfo
 from raftkv.errors import CommandError, NoLeaderError, RaftKVError
 from raftkv.machine.batch import PLAIN, Group, commands_in, encode_group, groups, header
 from raftkv.machine.results import PerRequestResults
+from raftkv.protocol.encoder import encode_command
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.writes import ClusterVersion, Proposer, tick_group
@@ -178,7 +178,7 @@ class EarlyAdopter(SequentialClient):
             self.pause(0.01)
             return
         version = self.rng.choice(sorted(COMMANDS))
-        group = encode_group(Group(PLAIN, 0, 1, resp(*COMMANDS[version])))
+        group = encode_group(Group(PLAIN, 0, 1, encode_command(COMMANDS[version])))
         leader.propose(group, partial(self._on_reply, leader, leader.replica.core.term, version, self._reached))
         self.pause(0.03)
 

@@ -13,7 +13,6 @@ import pytest
 from chaos.sim.script import Block, play
 from chaos.sim.scripted.verbs import Script
 from chaos.sim.simulation import pinned
-from chaos.sim.workloads.clients import resp
 from persistence.errors import LogFailedError
 from raftkv.consensus import isolation as isolation_module
 from raftkv.consensus import replica as replica_module
@@ -21,6 +20,7 @@ from raftkv.consensus import syncing as syncing_module
 from raftkv.consensus.outcomes import Cause, table
 from raftkv.consensus.reads import read_index as reads_module
 from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "consensus.md"
@@ -44,7 +44,9 @@ class Trio:
         self.errors.append(error)
 
     def write(self, node_id="n1"):
-        self.member(node_id).propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", b"x", b"1"))), self.answered)
+        self.member(node_id).propose(
+            encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", b"x", b"1"]))), self.answered
+        )
         self.script.stage.settle()
 
     def read(self, node_id="n1", consistency=LINEARIZABLE):
@@ -180,7 +182,7 @@ def read_paused(trio, patch):
 
 def syncs_full(trio, patch):
     patch.setattr(syncing_module, "WAITING_MAX", 0)
-    trio.member().propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", b"x", b"1"))), lambda *_: None)
+    trio.member().propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", b"x", b"1"]))), lambda *_: None)
     trio.member().replica.syncing.wait(0, lambda error: trio.answered(None, error))
 
 

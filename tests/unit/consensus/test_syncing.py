@@ -9,9 +9,9 @@ import pytest
 from chaos.sim.script import Block, play
 from chaos.sim.scripted.verbs import Script
 from chaos.sim.simulation import pinned
-from chaos.sim.workloads.clients import resp
 from raftkv.errors import NodeStoppedError
 from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
 
 
 class Trio:
@@ -29,7 +29,7 @@ class Trio:
     def write(self):
         """Propose a write and return its log index."""
         member = self.member("n1")
-        member.propose(encode_group(Group(PLAIN, 0, 1, resp(b"SET", b"x", b"1"))), lambda *_: None)
+        member.propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", b"x", b"1"]))), lambda *_: None)
         return member.log.last_index
 
     def wait(self, node_id, index):
