@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from chaos.cluster import Cluster
+from chaos.patches import Patch, inject
 from raftkv.admin.connection import Connection, as_fields
 from raftkv.admin.topology import free_layout
 from raftkv.commands.registry import command
@@ -43,7 +44,7 @@ def instrument() -> None:
         return call
 
     for owner, name in ((Accounting, "_sample"), (Sampler, "step")):
-        setattr(owner, name, timed(getattr(owner, name)))
+        inject(owner, name, timed(getattr(owner, name)))
     declare = command("SPENT", arity=1, flags="", group="server", since="", summary="", scope="server")
     declare(lambda *_: {b"counting": spent, b"process": time.process_time_ns()})
 
@@ -66,7 +67,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         cluster = Cluster(free_layout(1, Path(folder)), fsync="no")
         try:
-            cluster.start_patched(0, "from benchmarks.analytics import instrument\ninstrument()")
+            cluster.start_patched(0, Patch.of(instrument))
             cluster.wait_ready()
             for test, clients, pipeline in CASES:
                 command_line = f"redis-benchmark -p {cluster.ports[0]} -t {test} -c {clients} -P {pipeline} -d 64 -r 100000 -n 2000000000"

@@ -14,21 +14,24 @@ from typing import Any, Final
 
 import redis
 
+import raftkv.commands  # noqa: F401 -- fills the table
 from benchmarks.digests import metric
 from benchmarks.expiry import VALUE, pipelines
 from chaos.cluster import Cluster, wait_until
+from chaos.patches import Patch, inject
 from raftkv.admin.topology import free_layout
-
-WITHIN_S: Final = 300.0
-BUG: Final = """
-import raftkv.commands
 from raftkv.commands.registry import TABLE
 
-def broken(context, argv):
-    raise MemoryError if argv[1] == b"memory" else ValueError
+WITHIN_S: Final = 300.0
 
-object.__setattr__(TABLE[b"INCRBYFLOAT"], "function", broken)
-"""
+
+def break_incrbyfloat() -> None:
+    """Make INCRBYFLOAT raise. Runs inside each node before it starts."""
+
+    def broken(_context: object, argv: list[bytes]) -> None:
+        raise MemoryError if argv[1] == b"memory" else ValueError
+
+    inject(TABLE[b"INCRBYFLOAT"], "function", broken)
 
 
 def measure(cluster: Cluster, client: Any, key: str, label: str) -> None:
@@ -57,7 +60,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         cluster = Cluster(free_layout(3, Path(name)), request_timeout_ms=60_000)
-        cluster.patches = dict.fromkeys(range(3), BUG)
+        cluster.patches = dict.fromkeys(range(3), Patch.of(break_incrbyfloat))
         try:
             cluster.start_all()
             cluster.wait_ready()

@@ -68,11 +68,6 @@ def spawn_program(
         )
 
 
-def _run_source(source: str) -> None:
-    """Run a patch that a benchmark or the resource fuzzer still gives as Python source."""
-    exec(source, {"__name__": "patch"})  # noqa: S102 -- the source is the project's own
-
-
 class Cluster:
     """A cluster of local processes. ``settings`` are server settings that apply to every node."""
 
@@ -93,7 +88,7 @@ class Cluster:
         """Additional command-line arguments per node, used at every later start."""
         self.extra_env: dict[int, dict[str, str]] = {}
         """Additional environment variables per node, used at every later start."""
-        self.patches: dict[int, Patch | str] = {}
+        self.patches: dict[int, Patch] = {}
         """The patch per node, applied at every later start."""
         self.programs: dict[int, Sequence[str]] = {}
         """The command per node that replaces ``raftkv``, for example to use another interpreter. A patch overrides it."""
@@ -140,7 +135,6 @@ class Cluster:
         args = self.extra_args.get(node, [])
         founders = [] if "--join" in args else self.founders
         if patch := self.patches.get(node):
-            patch = Patch.of(_run_source, patch) if isinstance(patch, str) else patch
             self.processes[node] = spawn_patched(self.members[node], founders, args, self.environment(node), patch)
         elif program := self.programs.get(node):
             self.processes[node] = spawn_program(self.members[node], founders, args, self.environment(node), program)
@@ -154,7 +148,7 @@ class Cluster:
         self.absent.discard(node)
         self.start(node)
 
-    def start_patched(self, node: int, patch: Patch | str) -> None:
+    def start_patched(self, node: int, patch: Patch) -> None:
         """Start a node that is down, with a patch that later starts do not use."""
         usual = self.patches.pop(node, NO_PATCH)
         self.patches[node] = patch

@@ -5,7 +5,7 @@ the file is removed), ``slow-sync 0.5`` (each sync takes that many extra seconds
 the data directory would exceed that size). The patch replaces functions of the ``os`` module, so the node's own file
 code runs unchanged.
 
-Nodes of other versions run these patches too, so this module imports nothing from the product.
+Nodes of other versions run these patches too, so this module loads without the product.
 """
 
 from __future__ import annotations
@@ -141,3 +141,10 @@ def _control_clock(skew_file: str) -> None:
 
     inject(time, "time_ns", time_ns)
     inject(time, "time", lambda: time_ns() / 1e9)
+
+
+def limit_memory(available: int) -> None:
+    """Make this process, a node, size its limits as if the machine had ``available`` bytes of RAM."""
+    from raftkv.util import system_memory
+
+    inject(system_memory, "memory_available", lambda _root=None: available)

@@ -142,7 +142,6 @@ class ForkServerPool:
 
     def spawn_patched(self, member, members, extra, env, patch):
         """Like :func:`chaos.cluster.spawn_patched`, but forks unless the patch includes :data:`NEW_INTERPRETER`."""
-        assert all(name != "_run_source" for _, name, _ in patch.calls), "patch a node with a function, not with source"
         forked = Patch(tuple(call for call in patch.calls if call not in NEW_INTERPRETER.calls))
         start = self._fork_node if forked == patch and only_settings(env) else spawn_patched
         return start(member, members, extra, env, forked)

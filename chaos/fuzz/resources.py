@@ -18,6 +18,8 @@ from typing import Final, TypeAlias
 
 from chaos.cluster import Cluster
 from chaos.fuzz.checks import CheckError, check_equal
+from chaos.patches import Patch
+from chaos.trouble import limit_memory
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import free_layout
 from raftkv.protocol.encoder import encode_commands
@@ -31,7 +33,7 @@ RAM: Final = 2 * MAXMEMORY + 128 * MIB
 CPU_S_MAX: Final = 10.0
 """Several times what reading and rewriting all the data takes."""
 SETTINGS: Final = {"maxmemory": MAXMEMORY, "maxmemory_policy": "tier", "fsync": "no", "request_timeout_ms": 120_000}
-AS_IF_CAPPED: Final = f"import raftkv.util.system_memory as system\nsystem.memory_available = lambda: {RAM}"
+AS_IF_CAPPED: Final = Patch.of(limit_memory, RAM)
 """A patch with which a node sizes its limits as under a memory cap, which only root can set."""
 _DIMENSIONS: Final = 12_000
 _KEYS: Final = 10 * MAXMEMORY // (4 * _DIMENSIONS) // 2

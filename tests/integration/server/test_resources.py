@@ -15,10 +15,9 @@ from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from tests.forks import NEW_INTERPRETER
 from tests.injected import memory_bugs
-from tests.injected.machine import limit_memory
 from tests.repetition import scaled
 
-AS_IF_CAPPED = NEW_INTERPRETER + Patch.of(limit_memory, resources.RAM)
+AS_IF_CAPPED = NEW_INTERPRETER + resources.AS_IF_CAPPED
 BUGS = {
     memory_bugs.build_indexes_beyond_maxmemory: ["index"],
     memory_bugs.record_baselines_beyond_maxmemory: ["history"],

@@ -21,7 +21,6 @@ from raftkv.admin.children import PYTHON
 INJECTED = Path(__file__).parents[2] / "injected"
 ARGUMENTS = {
     "ahead_ms": 1,
-    "available": 1 << 30,
     "divisor": 2,
     "fails": True,
     "folder": "folder",
