@@ -22,13 +22,19 @@ from raftkv.consensus.outcomes import Cause
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import Group, encode_group
 from raftkv.server.catalog import CatalogControl
+from raftkv.server.connections.redirector import Redirector
 from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl
+from raftkv.server.telemetry import Metrics
 
 STEP_S: Final = 0.1
 RETRY_S: Final = 0.02
 """The delay before an order that no leader accepted is submitted again."""
 UNCONFIRMED_SHARE: Final = 0.08
 """The share of orders that fail with an unknown outcome as soon as they are sent, as when a connection breaks."""
+
+
+def client_address(node_id: str) -> str:
+    return f"{node_id}:6379"
 
 
 class Surroundings(Protocol):
@@ -68,14 +74,19 @@ class ShardNode(SimMember):
         self.connection_ids = count(1)
         self.control: ShardControl
         self.catalog: CatalogControl
+        self.redirector: Redirector
 
     @property
     def is_serving(self) -> bool:
         return self.up and not self.replica.core.halted and self.is_member
 
-    def owner(self, slot: int) -> int | None:
-        """Return the shard to which this node would redirect a client, or None if its group is not a shard yet."""
-        return None if self.machine.shards.number is None else self.control.view.owner(slot)
+    def owner(self, slot: int) -> int:
+        """Return the shard to which this node would redirect a client."""
+        return self.control.view.owner(slot)
+
+    def client_address(self, shard: int) -> str:
+        """Return the client address of a shard's leader, or else of another member. It is empty if none is known."""
+        return next((member.client_address for member in self.control.view.members(shard)), "")
 
     def _boot(self) -> None:
         super()._boot()
@@ -92,6 +103,9 @@ class ShardNode(SimMember):
             )
         )
         self.catalog = CatalogControl(self.control, lambda done: done(None, None))  # no node has connections to close
+        call_soon = partial(self.later, 0.0)
+        self.redirector = Redirector(self.machine, self, self.read_barrier, self.monotonic, call_soon, Metrics())
+        self.redirector._request_s = self.timing.request_s
         others = self.replica.on_leader_change
 
         def on_leader_change(*args: Any) -> None:
@@ -107,6 +121,7 @@ class ShardNode(SimMember):
         if not self.replica.core.halted:
             self.control.step()
             self.catalog.step()
+            self.redirector.step()
 
     def serve(self, data: bytes, reply: Callable[[bytes], None]) -> None:
         """Handle a request from another shard."""
@@ -119,7 +134,7 @@ class ShardNode(SimMember):
             MemberView(
                 peer.node_id,
                 peer.address,
-                f"{peer.node_id}:6379",
+                client_address(peer.node_id),
                 peer.voter,
                 peer.node_id == self.id or reaches(self.id, peer.node_id),
             )
@@ -213,6 +228,9 @@ class ShardGroup(Simulation):
     def next_fault_number(self) -> int:
         """Interleave the numbers of the groups, so that each names one fault of the run."""
         return (super().next_fault_number() - 1) * self._surroundings.size + self._position + 1
+
+    def owns_fault(self, number: int, /) -> bool:
+        return (number - 1) % self._surroundings.size == self._position
 
     def inject(self, kind: str, rng: Random) -> InjectedFault | None:
         return self._surroundings.inject(self, kind, rng)

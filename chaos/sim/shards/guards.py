@@ -7,8 +7,9 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from chaos.sim.faults.guards import GuardSwitch
-from chaos.sim.shards.group import ShardGroup
-from chaos.sim.shards.router import Request, Router
+from raftkv.client.requests import Request
+from raftkv.client.router import Router
+from raftkv.client.topology import Shard
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
 from raftkv.machine.batch import Group, SessionRequest
@@ -27,7 +28,6 @@ _abort = ShardState._abort
 _stage = ShardState._stage
 _give = ShardState._give
 _take = ShardState._take
-_retry_in_doubt = Router.retry_in_doubt
 _apply_run = StateMachine._apply_run
 _store_reply = Sessions.store_reply
 _add_scripts = Catalog._add_scripts
@@ -70,11 +70,11 @@ def _take_at_own_time(self: ShardState, context: Context, order: orders.Take) ->
 
 
 # -- sessions
-def _retry_at_owner(self: Router, request: Request, group: ShardGroup, run: SessionRequest) -> None:
-    if request.bound_to or self._owner(request) is group:
-        _retry_in_doubt(self, request, group, run)
-    else:
-        self.send(request)
+def _retry_at_owner(self: Router, request: Request) -> Shard:
+    shard = self.owner(request)
+    if request.session is not None and request.session.shard != shard.number:
+        request.leave_session()
+    return shard
 
 
 def _check_slot_first(
@@ -131,7 +131,7 @@ SHARD_GUARDS: Final[dict[str, GuardSwitch]] = {
     ),
     "session-shard": GuardSwitch(
         "a client retries a write in doubt at the slot's new owner, which applies it again",
-        ((Router, "retry_in_doubt", _retry_at_owner),),
+        ((Router, "_destination", _retry_at_owner),),
     ),
     "session-first": GuardSwitch(
         "the retry of an applied write is redirected, and applied again",

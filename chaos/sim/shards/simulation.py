@@ -52,7 +52,7 @@ BALLAST_KEYS: Final = 60
 BATCH_KEYS: Final = 8
 PART_KEYS: Final = 3
 """Scaled down, so that a plan has several moves, and a move has several parts."""
-SUMMED: Final = ("messages", "elections", "snapshots", "installed", "faults", "coverage", "guards")
+SUMMED: Final = ("messages", "elections", "snapshots", "installed", "faults", "schedule", "coverage", "guards")
 """The fields of a result that are added up over the shards."""
 
 
@@ -93,11 +93,6 @@ class ShardedSimulation:
             tag = next((tag for tag in tags if self._holder(tag) in group.nodes), None)
             return None if tag is None else bad_command(group, rng, tag, partial(self._holder, tag))
         return SHARD_FAULTS[kind](group, self.groups, rng) if kind in SHARD_FAULTS else FAULTS[kind](group, rng)
-
-    def group_of(self, number: int) -> ShardGroup:
-        """Return the group that is, or is about to become, the shard ``number``."""
-        shard = self.ownership.directory.shard(number)
-        return self._group("g0" if shard is None else shard.cluster_id)
 
     def _group(self, cluster_id: str | None) -> ShardGroup:
         return next((group for group in self.groups if group.cluster_id == cluster_id), self.groups[0])

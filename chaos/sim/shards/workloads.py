@@ -18,10 +18,13 @@ from chaos.sim.checkers.history import History
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.profiles import Profile
 from chaos.sim.shards.checkers import Ownership
+from chaos.sim.shards.client import Cluster, SimClient
 from chaos.sim.shards.group import ShardGroup
-from chaos.sim.shards.router import REFUSED, UNKNOWN, Cluster, Kind, Request, Router
 from chaos.sim.workloads.blocking import Delivery, JobQueueChecker
-from raftkv.machine.batch import WatchedKey
+from raftkv.client.block_timeouts import blocking_timeout_s
+from raftkv.client.errors import ConnectionLostError, WatchError
+from raftkv.client.requests import Request, RequestKind
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.store.slots import key_slot
 
 MODELS: Final[dict[bytes, Model]] = {
@@ -39,6 +42,11 @@ TTL_STEPS_MS: Final = (10, 30)
 QUEUE: Final = b"jobs"
 FLUSHED_TAG: Final = b"{flushed}"
 FLUSHED_DATABASE: Final = 1
+PIPELINED: Final = (b"{register}n", b"{counter}n", b"{list}n")
+UNKNOWN: Final = object()
+"""The reply to a write whose outcome is unknown."""
+REFUSED: Final = object()
+"""The reply to a request that is bound to a shard or a connection, and that definitely did not run there."""
 HOT_SLOTS: Final = tuple(key_slot(key) for key in (*MODELS, EXPIRING[0], QUEUE, FLUSHED_TAG))
 
 
@@ -57,11 +65,12 @@ class World(Cluster, Protocol):
 class ShardClient:
     """Base class of clients that run one operation at a time, with random pauses between."""
 
-    def __init__(self, world: World, name: str, *, has_sessions: bool = True) -> None:
+    def __init__(self, world: World, name: str, *, has_sessions: bool = True, database: int = 0) -> None:
         self.world = world
         self.name = name
         self.rng = Random(f"{world.label}/{name}")  # noqa: S311 -- seeded on purpose
-        self.router = Router(world, self.rng, has_sessions=has_sessions)
+        self.client = SimClient(world, self.rng, database)
+        self._write_kind = RequestKind.WRITE if has_sessions else RequestKind.OTHER
         self.busy = False
 
     def next(self) -> None:
@@ -78,22 +87,44 @@ class ShardClient:
             self.busy = True
             self.next()
 
-    def send(
-        self, kind: Kind, key: bytes, commands: Sequence[list[bytes]], done: Callable[[Any], None], **options: Any
+    def read(self, argv: list[bytes], done: Callable[[Any], None]) -> None:
+        self._send(self.client.run, Request([argv], RequestKind.READ), done)
+
+    def write(self, commands: Sequence[list[bytes]], done: Callable[[Any], None]) -> None:
+        """Send a command, or several as a transaction. Without sessions, the reply may be UNKNOWN."""
+        request = Request(commands, self._write_kind, len(commands) > 1, blocking_timeout_s(commands[0]))
+        self._send(self.client.run, request, done, () if request.kind is RequestKind.WRITE else (UnknownOutcomeError,))
+
+    def watch(self, key: bytes, done: Callable[[Any], None]) -> None:
+        self._send(self.client.watch, Request([[b"WATCH", key]], RequestKind.READ), done)
+
+    def commit(self, commands: Sequence[list[bytes]], done: Callable[[Any], None]) -> None:
+        """Send the transaction that follows :meth:`watch`. The reply may be REFUSED or UNKNOWN."""
+        errors = (WatchError, NoLeaderError, ConnectionLostError, UnknownOutcomeError)
+        self._send(self.client.commit, Request(commands, RequestKind.WRITE, atomic=True), done, errors)
+
+    def _send(
+        self,
+        operation: Callable[[Sequence[Request], Callable[[], None]], None],
+        request: Request,
+        done: Callable[[Any], None],
+        errors: tuple[type[RaftKVError], ...] = (),
     ) -> None:
-        """Send a request for the slot of ``key``, and count its outcome."""
+        operation([request], lambda: done(self._outcome(request, errors)))
 
-        def count(reply: Any) -> None:
-            history = self.world.history
-            if kind is Kind.READ:
-                history.reads += 1
-            elif reply is UNKNOWN:
-                history.unknown += 1
-            elif reply is not REFUSED:
-                history.acknowledged += 1
-            done(reply)
-
-        self.router.send(Request(key, kind, commands, count, **options))
+    def _outcome(self, request: Request, errors: tuple[type[RaftKVError], ...]) -> Any:
+        """Count a request and return its reply. One of ``errors`` becomes REFUSED or UNKNOWN; others are violations."""
+        history, reply = self.world.history, request.reply
+        if isinstance(reply, errors):
+            history.unknown += not reply.definite
+            return REFUSED if reply.definite else UNKNOWN
+        if any(isinstance(item, RaftKVError) for item in (reply if isinstance(reply, list) else [reply])):
+            raise Violation("reply", f"{request.commands[0]} at {self.client.node.id} was answered {reply!r}")
+        if request.kind is RequestKind.READ:
+            history.reads += 1
+        else:
+            history.acknowledged += 1
+        return reply
 
 
 # -- registers, counters, lists and transactions
@@ -127,36 +158,34 @@ class RecordedClient(ShardClient):
         self._invoked = self.world.scheduler.now
         value, choice = f"{self.name}-{self._count}", self.rng.random()
         if choice < 0.3:
-            self.send(Kind.READ, key, [_read_command(key)], self._on_read)
+            self.read(_read_command(key), self._on_read)
         elif MODELS[key] == "counter":
-            self.send(Kind.LOGGED, key, [[b"INCR", key]], partial(self._record, "add", 1))
+            self.write([[b"INCR", key]], partial(self._record, "add", 1))
         elif key == b"list":
-            self.send(Kind.LOGGED, key, [[b"RPUSH", key, value.encode()]], partial(self._record, "append", value))
+            self.write([[b"RPUSH", key, value.encode()]], partial(self._record, "append", value))
         elif key == b"register" and choice < 0.55:
-            self.send(Kind.LOGGED, key, [[b"DEL", key]], partial(self._record, "write", None))
+            self.write([[b"DEL", key]], partial(self._record, "write", None))
         elif key == b"register":
-            self.send(Kind.LOGGED, key, [[b"SET", key, value.encode()]], partial(self._record, "write", value))
+            self.write([[b"SET", key, value.encode()]], partial(self._record, "write", value))
         elif choice < 0.65:
-            self.send(Kind.TRANSACTION, key, _set_pair(value), partial(self._record, "write", value))
+            self.write(_set_pair(value), partial(self._record, "write", value))
         else:
-            self.send(Kind.WATCH, key, [[PAIR[0]]], partial(self._on_watched, value))
+            self.watch(PAIR[0], partial(self._on_watched, value))
 
     def _on_read(self, reply: Any) -> None:
         self._record("read", None, _value_read(self._key, reply))
 
-    def _on_watched(self, new: str, index: int) -> None:
+    def _on_watched(self, new: str, _reply: bytes) -> None:
         """Continue a compare-and-set: read, then EXEC."""
-        key, group = self._key, self.router.node.group
-        watches = (WatchedKey(0, PAIR[0], index),)
+        key = self._key
 
         def on_read(reply: Any) -> None:
-            done = partial(on_exec, _value_read(key, reply))
-            self.send(Kind.TRANSACTION, key, _set_pair(new), done, watches=watches, bound_to=group)
+            self.commit(_set_pair(new), partial(on_exec, _value_read(key, reply)))
 
         def on_exec(old: str | None, reply: Any) -> None:
             self._record("change", [old, new], UNKNOWN if reply is UNKNOWN else isinstance(reply, list))
 
-        self.send(Kind.READ, key, [_read_command(key)], on_read)
+        self.read(_read_command(key), on_read)
 
     def _record(self, action: Action, argument: Any, reply: Any) -> None:
         outcome: Outcome = "info" if reply is UNKNOWN else "ok"
@@ -188,17 +217,12 @@ class PatientWatcher(ShardClient):
     """Watches a key, writes it once its slot has left the shard, and sends EXEC once it is back. EXEC must fail."""
 
     def next(self) -> None:
-        self.send(Kind.WATCH, WATCHED, [[WATCHED]], self._on_watched)
+        self.watch(WATCHED, self._on_watched)
 
-    def _on_watched(self, index: int) -> None:
-        group, commands = self.router.node.group, [[b"INCR", WATCHED]]
-        watches = (WatchedKey(0, WATCHED, index),)
-        execute = partial(
-            self.send, Kind.TRANSACTION, WATCHED, commands, self._on_exec, watches=watches, bound_to=group
-        )
-        write = partial(
-            self.send, Kind.LOGGED, WATCHED, commands, lambda _count: self._await(group, execute, owns=True)
-        )
+    def _on_watched(self, _reply: bytes) -> None:
+        group, commands = self.client.node.group, [[b"INCR", WATCHED]]
+        execute = partial(self.commit, commands, self._on_exec)
+        write = partial(self.write, commands, lambda _count: self._await(group, execute, owns=True))
         self._await(group, write, owns=False)
 
     def _await(self, group: ShardGroup, then: Callable[[], None], *, owns: bool) -> None:
@@ -209,7 +233,31 @@ class PatientWatcher(ShardClient):
 
     def _on_exec(self, reply: Any) -> None:
         if isinstance(reply, list):
-            raise Violation("missed write", f"EXEC ran on {self.router.node.id}, although its watched key had changed")
+            raise Violation("missed write", f"EXEC ran on {self.client.node.id}, although its watched key had changed")
+        self.pause(0.1)
+
+
+class PipelineClient(ShardClient):
+    """Sends pipelines of INCR to counters of its own in several slots. Each counter's replies must be its next values.
+
+    They may be in any order, because a command that is retried runs after the later ones that succeeded.
+    """
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world, "pipeliner")
+        self._counts = dict.fromkeys(PIPELINED, 0)
+
+    def next(self) -> None:
+        requests = [Request([[b"INCR", key]], RequestKind.WRITE) for key in self.rng.choices(PIPELINED, k=4)]
+        self.client.run(requests, partial(self._check, requests))
+
+    def _check(self, requests: list[Request]) -> None:
+        for key, count in self._counts.items():
+            replies = [self._outcome(request, (BusyError,)) for request in requests if request.commands[0][1] == key]
+            values = sorted(reply for reply in replies if reply is not REFUSED)
+            if values != [*range(count + 1, count + 1 + len(values))]:
+                raise Violation("applied twice or lost", f"{key.decode()} went from {count} to {values}")
+            self._counts[key] += len(values)
         self.pause(0.1)
 
 
@@ -223,16 +271,16 @@ class ExpiryClient(ShardClient):
 
     def next(self) -> None:
         if self._alive:
-            self.send(Kind.READ, EXPIRING[0], [[b"EXISTS", *EXPIRING]], self._on_count)
+            self.read([b"EXISTS", *EXPIRING], self._on_count)
             return
         self._alive, step_ms = len(EXPIRING), self.rng.choice(TTL_STEPS_MS)
         commands = [[b"SET", key, b"1", b"PX", b"%d" % (step_ms * rank)] for rank, key in enumerate(EXPIRING, 1)]
-        self.send(Kind.TRANSACTION, EXPIRING[0], commands, lambda _replies: self.pause(0.01))
+        self.write(commands, lambda _replies: self.pause(0.01))
 
     def _on_count(self, count: int) -> None:
         if count > self._alive:
             raise Violation(
-                "came back", f"{self.router.node.id} has {count} expiring keys, after {self._alive} were seen"
+                "came back", f"{self.client.node.id} has {count} expiring keys, after {self._alive} were seen"
             )
         self._alive = count
         self.pause(0.015)
@@ -252,7 +300,7 @@ class FlushClient(ShardClient):
     """
 
     def __init__(self, world: World) -> None:
-        super().__init__(world, "flusher")
+        super().__init__(world, "flusher", database=FLUSHED_DATABASE)
         self._count = 0
         self._present: list[bytes] = []
 
@@ -262,19 +310,16 @@ class FlushClient(ShardClient):
 
         def on_written(_reply: int) -> None:
             self._present.append(field)
-            group: ShardGroup = self.router.node.group
-            self._send([b"FLUSHDB"], on_flushed, bound_to=group)
+            flush = Request([[b"FLUSHDB"]], RequestKind.WRITE)
+            self._send(self.client.run_on_last_shard, flush, on_flushed, (BusyError,))
 
         def on_flushed(reply: Any) -> None:
             allowed = [self._present] if reply is REFUSED else [[]]
             if self._owner_changes() != changes:
                 allowed.append(self._present)
-            self._send([b"LRANGE", FLUSHED_TAG, b"0", b"-1"], partial(self._on_read, allowed))
+            self.write([[b"LRANGE", FLUSHED_TAG, b"0", b"-1"]], partial(self._on_read, allowed))
 
-        self._send([b"RPUSH", FLUSHED_TAG, field], on_written)
-
-    def _send(self, argv: list[bytes], done: Callable[[Any], None], **options: Any) -> None:
-        self.send(Kind.LOGGED, FLUSHED_TAG, [argv], done, database=FLUSHED_DATABASE, **options)
+        self.write([[b"RPUSH", FLUSHED_TAG, field]], on_written)
 
     def _owner_changes(self) -> int:
         return self.world.ownership.handovers[key_slot(FLUSHED_TAG)]
@@ -302,7 +347,7 @@ class Producer(ShardClient):
     def next(self) -> None:
         element = b"job-%d" % len(self._jobs.pushed)
         self._jobs.pushed[element] = True  # the session retries until the push is acknowledged
-        self.send(Kind.LOGGED, QUEUE, [[b"RPUSH", QUEUE, element]], lambda _length: self.pause(0.1))
+        self.write([[b"RPUSH", QUEUE, element]], lambda _length: self.pause(0.1))
 
 
 class Consumer(ShardClient):
@@ -313,11 +358,11 @@ class Consumer(ShardClient):
         self._jobs = jobs
 
     def next(self) -> None:
-        self.send(Kind.BLOCKING, QUEUE, [[b"BLPOP", QUEUE, self.rng.choice((b"0.05", b"0.5"))]], self._on_reply)
+        self.write([[b"BLPOP", QUEUE, self.rng.choice((b"0.05", b"0.5"))]], self._on_reply)
 
-    def _on_reply(self, reply: list[bytes] | None) -> None:
-        if reply is not None:
-            node = self.router.node
+    def _on_reply(self, reply: Any) -> None:
+        if isinstance(reply, list):
+            node = self.client.node
             is_connected = all(node.group.network.reaches(node.id, peer) for peer in node.group.ids if peer != node.id)
             self._jobs.record_delivery(reply[1], Delivery(self.name, node, node.incarnation, is_connected))
         self.pause(0.03)
@@ -333,7 +378,7 @@ class Workloads:
         self._expiry, self._flushes = ExpiryClient(world), FlushClient(world)
         self.clients: list[ShardClient] = [self._expiry, self._flushes]
         self.clients += [RecordedClient(world, number, self._operations) for number in range(world.profile.clients)]
-        self.clients.append(PatientWatcher(world, "watcher"))
+        self.clients += [PatientWatcher(world, "watcher"), PipelineClient(world)]
         if has_queue:
             self.clients += [Consumer(world, self._jobs, has_sessions=choice) for choice in (True, False)]
             self.clients.append(Producer(world, self._jobs))
