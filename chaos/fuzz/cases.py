@@ -30,7 +30,7 @@ _ORIGIN: Final = b"n1"
 _BLOCKING_SEQUENCE: Final = 1 << 32
 """Blocking commands take their session sequence numbers from here on, apart from those of other commands."""
 _DATABASES_WITH_BRANCHES: Final = (*[0] * 10, 1, *[15] * 6, 14, 14)
-_KIND_NAMES: Final = {
+KIND_NAMES: Final = {
     getattr(batch, name): name.lower() for name in ("PLAIN", "TXN", "OPEN", "WATCH", "ALARM", "WAITING", "ORDER")
 }
 
@@ -322,6 +322,6 @@ def describe(steps: Sequence[Step]) -> Iterator[str]:
         yield f"entry {step.position}, version {step.version}, at {step.timestamp_ms - arguments.START_MS} ms{notes}"
         for group in step.groups:
             session = "" if group.run is None else f", session request {group.run.sequence}"
-            yield f"  {_KIND_NAMES[group.kind]}, database {group.database}{session}"
+            yield f"  {KIND_NAMES[group.kind]}, database {group.database}{session}"
             yield from (f"    {format_command(argv)}" for argv in commands_in(group))
         yield from (f"  read: {format_command(argv)}" for argv in step.reads)

@@ -12,7 +12,8 @@ from random import Random
 from typing import NamedTuple
 
 from chaos.sim.variants.eventual import BEGAN_MS, DATABASE, EventualSimulation, plain
-from tests.simulation.eventual_single_writer import SCRIPT, drain, removed_member_writes
+from tests.simulation.eventual_single_writer import NAMES, SCRIPT, drain, removed_member_writes
+from tests.simulation.stored import line
 
 KINDS = {
     "INCRBY": "string",
@@ -212,11 +213,31 @@ def _sync(world, a, b):
     raise AssertionError(f"{a} and {b} do not converge")
 
 
-def check_against_model(seed, steps=60):
-    """Run a random history. Raise AssertionError, with the seed and the history, at the first difference."""
-    random, clock, unique = Random(seed), count(1), count(1000, 1000)
-    world = EventualSimulation(seed, drain_threshold=random.choice((2, 10_000)), drain_delay_s=0.005)
+def model_history(seed, steps=60):
+    """Generate the writes, exchanges and faults of a history."""
+    random, unique = Random(seed), count(1000, 1000)
+    lines = [line("cluster", seed=seed, drain_threshold=random.choice((2, 10_000)))]
     kinds = random.sample(("string", "hash", "set", "zset", "list"), random.choice((1, 1, 1, 2)))
+    for step in range(steps, -1, -1):
+        chance, (a, b) = random.random(), random.sample(NAMES, 2)
+        if chance < 0.08 or not step:
+            lines.append(line("sync_all", random.choice((0, 0.7))))  # long enough for tombstones to be collected
+        elif chance < 0.1:
+            lines.append(line("replace", a, b, fence_seed=seed + step))
+        elif chance < 0.25:
+            lines.append(line("sync", a, b))
+        elif chance < 0.29:
+            lines.append(line("restart", a))
+        else:
+            lines.append(line("write", a, *_commands(random, kinds, unique), scripted=step % 3 == 0))
+    return lines
+
+
+def check_against_model(lines):
+    """Run a history. Raise AssertionError, with the seed and the history, at the first difference."""
+    (_, _, cluster), *steps = lines
+    seed, clock = cluster["seed"], count(1)
+    world = EventualSimulation(seed, drain_threshold=cluster["drain_threshold"], drain_delay_s=0.005)
     models, history = {name: Key(clock) for name in world.names}, []
 
     def merge(*names):
@@ -227,30 +248,26 @@ def check_against_model(seed, steps=60):
             world.sever(*link)
 
     merge()
-    for step in range(steps, -1, -1):
-        chance, (a, b) = random.random(), random.sample(world.names, 2)
-        if chance < 0.08 or not step:
-            history.append("sync all")
+    for step in steps:
+        history.append(str(step))
+        if step.name == "sync_all":
             drain(world)
-            world.settle(random.choice((0, 0.7)))  # long enough for tombstones to be collected
+            world.settle(*step.args)
             merge(*world.names)
-        elif chance < 0.25:
-            history.append(f"sync {a} {b}")
+        elif step.name in {"sync", "replace"}:
+            a, b = step.args
             _sync(world, a, b)
             merge(a, b)
-            if chance < 0.1:
-                history.append(f"replace {a}")
+            if step.name == "replace":
                 world.replace(a)
                 models[a] = Key(clock)
-                if removed_member_writes(Random(seed + step)):
+                if removed_member_writes(Random(step.options["fence_seed"])):
                     models[b].run(b"removed", "SET", -1)  # acknowledged, so the members must have it
-        elif chance < 0.29:
-            history.append(f"restart {a}")
-            world.crash(a, lost=(0,))
+        elif step.name == "restart":
+            world.crash(*step.args, lost=(0,))
         else:
-            commands = _commands(random, kinds, unique)
-            history.append(f"{a} {commands}")
-            _send(world.members[a], commands, scripted=step % 3 == 0)
+            a, *commands = step.args
+            _send(world.members[a], commands, **step.options)
             for args in commands:
                 models[a].run(world.members[a].store.clock.replica, *args)
         world.step()
@@ -258,4 +275,6 @@ def check_against_model(seed, steps=60):
             view = member.store.views[DATABASE]
             got = view.raw(b"k") and (plain(view.raw(b"k")), view.expiries.get(b"k"))
             wanted = models[name].shown()
-            assert got == wanted, f"seed {seed}, {name}: {got} != {wanted} after\n" + "\n".join(history)
+            assert got == wanted, f"a value differs: seed {seed}, {name}: {got} != {wanted} after\n" + "\n".join(
+                history
+            )

@@ -11,6 +11,7 @@ from raftkv.eventual.disk_format import dump, load
 from raftkv.machine.runner import Runner
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace
+from tests.simulation.stored import line
 from tests.unit.server.test_eventual_fence import Raft
 
 TEMPLATES = {
@@ -70,6 +71,7 @@ PLACEHOLDERS = {
     "T": ("20", "150", "5000", "900000"),
     "RESTORING": ("return redis.call('RESTORE', KEYS[2], ARGV[1], redis.call('DUMP', KEYS[1]) or '', 'REPLACE')",),
 }
+NAMES = ("n1", "n2", "n3")
 SCRIPT = """
 local replies, at = {}, 1
 while at <= #ARGV do
@@ -85,10 +87,11 @@ def _swarm(random):
     kinds = random.sample(("string", "hash", "set", "zset", "list"), random.choice((1, 1, 2)))
     templates = [item for kind in kinds for item in random.sample(COMMANDS[kind], len(COMMANDS[kind]) * 2 // 3)]
     templates += random.sample(COMMANDS["key"], 6) + random.sample(COMMANDS["database"], random.random() < 0.2)
-    return templates, PLACEHOLDERS | {
-        "V": PLACEHOLDERS["V"][: random.choice((2, 3, 5))],
-        "K": PLACEHOLDERS["K"][: random.choice((1, 4))],
-    }
+    return templates, random.choice((2, 3, 5)), random.choice((1, 4))
+
+
+def _choices(values, keys):
+    return PLACEHOLDERS | {"V": PLACEHOLDERS["V"][:values], "K": PLACEHOLDERS["K"][:keys]}
 
 
 def _command(random, templates, choices):
@@ -104,13 +107,13 @@ def _request(random, swarm):
     mode = random.choice(("pipeline", "transaction", "script"))
     if any(argv[0] == b"SPOP" for argv in commands):  # its reply is in no particular order
         return "transaction", commands
-    if mode == "script":
-        words = [word for argv in commands for word in (b"%d" % len(argv), *argv)]
-        commands = [[b"EVAL", (SCRIPT % random.choice(("call", "pcall"))).encode(), b"0", *words]]
-    return mode, commands
+    return (random.choice(("call", "pcall")) if mode == "script" else mode), commands
 
 
 def _execute(keyspace, runner, mode, commands):
+    if mode in {"call", "pcall"}:
+        words = [word for argv in commands for word in (b"%d" % len(argv), *argv)]
+        commands = [[b"EVAL", (SCRIPT % mode).encode(), b"0", *words]]
     context = Context(keyspace, DATABASE, 1, Random(1), runner if keyspace.local else None)
     if mode == "pipeline":
         return runner.run_encoded(context, encode_commands(commands), len(commands), 3, 1 << 20).replies
@@ -134,7 +137,7 @@ def _assert_reads(node, keyspace, choices, seed):
         argv = _command(random, [template.split()], choices)
         (wanted,) = Runner().run(Context(keyspace, DATABASE, 1, Random(1)), [argv])
         got = node.run(*argv)
-        assert _unordered(got) == _unordered(wanted), f"seed {seed}, {argv}: {got} != {wanted}"
+        assert _unordered(got) == _unordered(wanted), f"a read differs: seed {seed}, {argv}: {got} != {wanted}"
 
 
 def removed_member_writes(random):
@@ -149,29 +152,18 @@ def removed_member_writes(random):
         return fence.refusal() is None
 
 
-def _inject_fault(world, writer):
-    """Inject a random fault occasionally. Return the writer, and whether a member was replaced.
-
-    The writer changes only when every node has all its writes.
-    """
-    random = world.random
-    chance, (a, b) = random.random(), random.sample(world.names, 2)
+def _faults(random):
+    """Draw the fault that follows a request, if any."""
+    chance, (a, b) = random.random(), random.sample(NAMES, 2)
     if chance < 0.05:
-        world.sever(a, b)
-    elif chance < 0.1:
-        world.heal(a, b)
-    elif chance < 0.13:
-        world.crash(a, lost=(0,))
-    elif chance < 0.14:
-        if a == writer:
-            drain(world)  # a member that leaves hands over what it has
-            writer = b
-        world.replace(a)
-        return writer, True
-    elif chance < 0.16:
-        drain(world)
-        writer = a
-    return writer, False
+        return [line("sever", a, b)]
+    if chance < 0.1:
+        return [line("heal", a, b)]
+    if chance < 0.13:
+        return [line("restart", a)]
+    if chance < 0.14:
+        return [line("replace", a, b, fence_seed=random.randrange(1000))]
+    return [line("write_at", a)] if chance < 0.16 else []
 
 
 def drain(world):
@@ -187,11 +179,27 @@ def drain(world):
     raise AssertionError("the members do not converge")
 
 
-def check_single_writer(seed, form, requests=120):
-    """Run a random history. Raise AssertionError, with the seed and the last requests, at the first difference."""
-    random = Random(seed)
-    world = EventualSimulation(seed, form=form, drain_threshold=random.choice((3, 10_000)), drain_delay_s=0.01)
-    swarm = _swarm(random)
+def single_writer_history(seed, form, requests=120):
+    """Generate the requests and faults of a history."""
+    random, fault_random = Random(seed), Random(f"{seed}/faults")
+    threshold = random.choice((3, 10_000))
+    templates, values, keys = _swarm(random)
+    lines = [line("cluster", seed=seed, form=form, drain_threshold=threshold, values=values, keys=keys)]
+    for _ in range(requests):
+        mode, commands = _request(random, (templates, _choices(values, keys)))
+        lines.append(line(mode, *commands, pause_s=random.choice((0.005, 0.005, 0.05))))
+        lines += _faults(fault_random)
+    return lines
+
+
+def check_single_writer(lines):
+    """Run a history. Raise AssertionError, with the seed and the last requests, at the first difference.
+
+    The writer changes only when every node has all its writes.
+    """
+    (_, _, cluster), *steps = lines
+    seed, form = cluster["seed"], cluster["form"]
+    world = EventualSimulation(seed, form=form, drain_threshold=cluster["drain_threshold"], drain_delay_s=0.01)
     keyspace, runner, writer, history = Keyspace(), Runner(), "n1", []
 
     def assert_shows(node):
@@ -202,26 +210,45 @@ def check_single_writer(seed, form, requests=120):
                 repr((database.get(key) is not None and plain(database.get(key)), database.expire_at(key)))
                 for database in (node.store.views[DATABASE], database)
             )
-            assert got == wanted, f"seed {seed}, format {form}, key {key}: {got} != {wanted} after {history[-4:]}"
+            assert got == wanted, (
+                f"a value differs: seed {seed}, format {form}, key {key}: {got} != {wanted} after {history[-4:]}"
+            )
 
-    for _ in range(requests):
+    def send(mode, commands):
         node = world.members[writer]
-        mode, commands = _request(random, swarm)
         history.append((mode, [b" ".join(argv)[-150:] for argv in commands]))
         keyspace.now_ms = node.store.keyspace.now_ms = node.store.clock.now_ms
         got = _execute(node.store.keyspace, node.runner, mode, commands)
         node.runner.finish(DATABASE)
         wanted = _execute(keyspace, runner, mode, commands)
-        assert got == wanted, f"seed {seed}, format {form}: {got} != {wanted} after {history[-4:]}"
-        world.step(random.choice((0.005, 0.005, 0.05)))
-        writer, replaced = _inject_fault(world, writer)
-        if replaced and removed_member_writes(Random(len(history) + seed)):
-            _execute(keyspace, runner, "transaction", [[b"SET", b"a", b"written at a removed member"]])
+        assert got == wanted, f"a reply differs: seed {seed}, format {form}: {got} != {wanted} after {history[-4:]}"
+
+    for action, args, options in steps:
+        if action == "sever":
+            world.sever(*args)
+        elif action == "heal":
+            world.heal(*args)
+        elif action == "restart":
+            world.crash(*args, lost=(0,))
+        elif action == "write_at":
+            drain(world)
+            (writer,) = args
+        elif action == "replace":
+            leaving, heir = args
+            if leaving == writer:
+                drain(world)  # a member that leaves hands over what it has
+                writer = heir
+            world.replace(leaving)
+            if removed_member_writes(Random(options["fence_seed"])):
+                _execute(keyspace, runner, "transaction", [[b"SET", b"a", b"written at a removed member"]])
+        else:
+            send(action, [list(argv) for argv in args])
+            world.step(options["pause_s"])
         assert_shows(world.members[writer])
     drain(world)
     for name in world.names:
         assert_shows(world.members[name])
-        _assert_reads(world.members[name], keyspace, swarm[1], seed)
+        _assert_reads(world.members[name], keyspace, _choices(cluster["values"], cluster["keys"]), seed)
         restored = Node(world.wall)
         load(restored.store, dump(world.members[name].store))
         assert_shows(restored)

@@ -13,20 +13,21 @@ from typing import Any
 import pytest
 
 from chaos.sim.checkers.invariants import Violation
-from chaos.sim.profiles import PROFILES
-from chaos.sim.simulation import Result, Simulation, run_checked, simulate
-from chaos.sim.workloads.clients import resp
+from chaos.sim.profiles import PROFILES, Profile
+from chaos.sim.simulation import Result, Simulation, run_checked
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.commands.scripts import runtime
 from raftkv.commands.scripts.runtime import ScriptRuntime
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.machine.blocked_clients import BlockedClients
+from raftkv.protocol.encoder import encode_command
 from raftkv.scripting import SEED
 from raftkv.server.blocking import BlockedClients as Waiters
 from raftkv.server.client_state import LOCAL
 from raftkv.server.pubsub import PeerSubscriptions, PubSub
 from tests.repetition import scaled
+from tests.simulation.engines import Simulator
 
 BANK = b"""#!lua name=bank
 redis.register_function('move', function()
@@ -55,7 +56,7 @@ class Banker(SequentialClient):
         self.busy = True
         words = (b"FCALL", b"move", b"0") if self.answers else (b"FUNCTION", b"LOAD", b"REPLACE", BANK)
         member.read([b"HVALS", b"accounts"], self.add_up, LOCAL)
-        leader.propose(encode_group(Group(PLAIN, 0, 1, resp(*words))), self.done)
+        leader.propose(encode_group(Group(PLAIN, 0, 1, encode_command(words))), self.done)
 
     def done(self, result: Any, error: RaftKVError | None) -> None:
         if error is None:
@@ -69,17 +70,19 @@ class Banker(SequentialClient):
             raise Violation("half a script", f"the accounts have {values}")
 
 
+BANK_PROFILE = replace(
+    PROFILES["scripts"], storm_s=4.0, calm_s=0.5, clients=1, think_s=0.2, retain_bytes=0, scripts=False
+)
+
+
 class Bank(Simulation):
-    def __init__(self, seed: int, nodes: int, storm_s: float) -> None:
-        weather = replace(
-            PROFILES["scripts"], storm_s=storm_s, calm_s=0.5, clients=1, think_s=0.2, retain_bytes=0, scripts=False
-        )
-        super().__init__(seed, weather, nodes)
+    def __init__(self, seed: int, profile: Profile, nodes: int) -> None:
+        super().__init__(seed, profile, nodes)
         self.clients.append(Banker(self, "banker"))
 
 
-def bank(seed: int, nodes: int = 3, storm_s: float = 4.0) -> Result:
-    return run_checked(partial(Bank, seed, nodes, storm_s), 0)
+def bank(seed: int, profile: Profile = BANK_PROFILE, nodes: int = 3) -> Result:
+    return run_checked(partial(Bank, seed, profile, nodes), 0)
 
 
 def test_functions_are_atomic_and_deterministic_across_replicas():
@@ -93,14 +96,14 @@ def test_functions_are_atomic_and_deterministic_across_replicas():
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_functions_with_many_seeds(nodes):
     for seed in range(1, 1 + scaled(2)):
-        assert not bank(seed, nodes, 10.0).violation, seed
+        assert not bank(seed, replace(BANK_PROFILE, storm_s=10.0), nodes).violation, seed
 
 
 @pytest.mark.parametrize("call", [b"TIME", SEED], ids=["time", "chance"])
-def test_a_script_that_uses_node_local_time_or_randomness_is_detected(monkeypatch, call):
+def test_a_script_that_uses_node_local_time_or_randomness_is_detected(finds, monkeypatch, call):
     own = count()
     monkeypatch.setitem(runtime._SPECIAL, call, lambda *_: next(own) if call == SEED else [0, next(own)])
-    assert bank(1).kind in {"digest", "halt"}
+    finds(Simulator(BANK_PROFILE, range(1, 2), simulate=bank), {"digest", "halt"})
 
 
 # ---------------------------------------------------------------- bugs; each gets the method that it replaces
@@ -163,17 +166,16 @@ BUGS = (
     ("bank", ScriptRuntime, "_call", no_debit, "half a script"),
 )
 """(profile, owner, patched attribute, bug, expected violation)."""
-FIRST_SEEDS = {"not given": 2, "forgotten": 3, "late timeout": 3}
-"""Where seed 1 does not find the violation, the search starts at a seed that does."""
 
 
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: f"{case[2]}-{case[4]}")
-def test_an_injected_bug_is_found(monkeypatch, case):
+def test_an_injected_bug_is_found(finds, monkeypatch, case):
     profile, owner, name, bug, kind = case
     method = getattr(owner, name)
     if owner is ScriptRuntime:  # commands that run in C would bypass the bug
         monkeypatch.setattr(owner, "_open_database", lambda _self: None)
     monkeypatch.setattr(owner, name, lambda *args, **named: bug(method, *args, **named))
-    run = bank if profile == "bank" else partial(simulate, profile=replace(PROFILES[profile], storm_s=3.0, calm_s=0.5))
-    first = FIRST_SEEDS.get(kind, 1)
-    assert any(run(seed).kind == kind for seed in range(first, first + 30))
+    if profile == "bank":
+        finds(Simulator(BANK_PROFILE, simulate=bank), kind)
+    else:
+        finds(Simulator(replace(PROFILES[profile], storm_s=3.0, calm_s=0.5)), kind)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from chaos.sim.profiles import PROFILES
-from chaos.sim.simulation import simulate
 from raftkv.machine import blocked_clients
 from raftkv.versions import LATEST
+from tests.simulation.engines import Simulator
 
 SHORT = replace(PROFILES["retries"], storm_s=3.0, calm_s=0.5)
 
 
-def test_the_rules_of_version_4_deliver_an_element_twice(monkeypatch):
+def test_the_rules_of_version_4_deliver_an_element_twice(finds, monkeypatch):
     monkeypatch.setattr(blocked_clients, "V5", LATEST + 1)
-    assert any(simulate(seed, SHORT).kind == "given twice" for seed in range(2, 7))
+    finds(Simulator(SHORT, range(1, 7)), "given twice")

@@ -10,13 +10,13 @@ from dataclasses import replace
 import pytest
 
 from chaos.sim.profiles import PROFILES
-from chaos.sim.simulation import simulate
 from raftkv.access.permissions import Rights
 from raftkv.commands.json import queries
 from raftkv.indexes.definitions import Index
 from raftkv.machine.users import Users
 from raftkv.store.loader import _FrameLoader
 from raftkv.vectors.vector_set import VectorSet
+from tests.simulation.engines import Simulator
 
 
 def indexes_only_new_documents(note, index, key, box):
@@ -63,9 +63,9 @@ BUGS = (
 
 
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: case[3].__name__)
-def test_an_injected_bug_is_found(monkeypatch, case):
+def test_an_injected_bug_is_found(finds, monkeypatch, case):
     profile, owner, name, bug, kind = case
     method = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args: bug(method, *args))
     short = replace(PROFILES[profile], storm_s=3.0, calm_s=0.5)
-    assert any(simulate(seed, short).kind == kind for seed in range(1, 31))
+    finds(Simulator(short), kind)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from chaos.sim.variants.eventual import DATABASE, EventualSimulation
@@ -15,8 +17,9 @@ from raftkv.eventual.retention import EXPIRED_PER_STEP
 from raftkv.server.eventual.fence import WriteFence
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 from tests.repetition import in_soak, scaled
-from tests.simulation.eventual_model import check_against_model
-from tests.simulation.eventual_single_writer import COMMANDS, READS, check_single_writer
+from tests.simulation.engines import Oracle
+from tests.simulation.eventual_model import check_against_model, model_history
+from tests.simulation.eventual_single_writer import COMMANDS, READS, check_single_writer, single_writer_history
 
 FORMATS = pytest.mark.parametrize("form", [1, 3])
 
@@ -25,13 +28,13 @@ FORMATS = pytest.mark.parametrize("form", [1, 3])
 @pytest.mark.parametrize("seeds", [range(3), in_soak(range(3, 3 + scaled(20)))], ids=str)
 def test_one_writer_sees_a_linearizable_database(seeds, form):
     for seed in seeds:
-        check_single_writer(2 * seed + form, form)
+        check_single_writer(single_writer_history(2 * seed + form, form))
 
 
 @pytest.mark.parametrize("seeds", [range(6), in_soak(range(6, 6 + scaled(60)))], ids=str)
 def test_several_writers_follow_the_documented_rules(seeds):
     for seed in seeds:
-        check_against_model(seed)
+        check_against_model(model_history(seed))
 
 
 def test_the_single_writer_sends_every_supported_write():
@@ -120,23 +123,23 @@ def the_fence_is_lifted_by_a_restart(monkeypatch):
     monkeypatch.setattr(WriteFence, "_fence", lambda self: setattr(self, "_fenced", True))
 
 
-@pytest.mark.parametrize(
-    ("bug", "check", "first_seed"),
-    [
-        (lrem_forgets_earlier_pushes, lambda seed: check_single_writer(seed, 2), 52),
-        (a_ttl_goes_with_an_overwritten_element, check_against_model, 1),
-        (a_cut_counter_takes_no_ttl, check_against_model, 36),
-        (a_new_container_inherits_a_concurrent_ttl, check_against_model, 1),
-        (an_edit_drops_the_ttl, lambda seed: check_single_writer(seed, 2), 3),
-        (the_fence_is_lifted_by_time, lambda seed: check_single_writer(seed, 2), 1),
-        (the_fence_is_lifted_by_a_restart, check_against_model, 5),
-    ],
-)
-def test_an_injected_bug_is_found(monkeypatch, bug, check, first_seed):
-    """The search starts at a seed that is known to find the bug, to save time."""
+SINGLE_WRITER = Oracle(partial(single_writer_history, form=2), check_single_writer)
+MODEL = Oracle(model_history, check_against_model)
+BUGS = {
+    lrem_forgets_earlier_pushes: SINGLE_WRITER,
+    a_ttl_goes_with_an_overwritten_element: MODEL,
+    a_cut_counter_takes_no_ttl: MODEL,
+    a_new_container_inherits_a_concurrent_ttl: MODEL,
+    an_edit_drops_the_ttl: SINGLE_WRITER,
+    the_fence_is_lifted_by_time: SINGLE_WRITER,
+    the_fence_is_lifted_by_a_restart: MODEL,
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_an_injected_bug_is_found(finds, monkeypatch, bug):
     bug(monkeypatch)
-    with pytest.raises(AssertionError, match="seed"):
-        [check(seed) for seed in range(first_seed, first_seed + 200)]
+    finds(BUGS[bug], {"a reply differs", "a value differs", "a read differs"})
 
 
 # ------------------------------------------------------------------ known cases

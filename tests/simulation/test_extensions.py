@@ -1,7 +1,6 @@
 """The fuzzer and the simulator find bugs that are injected into the extensions.
 
-test_fuzz.py and test_simulation.py show that the mode and the profile `extensions` pass without them. Each row begins
-with a seed that finds its bug.
+test_fuzz.py and test_simulation.py show that the mode and the profile `extensions` pass without them.
 """
 
 from __future__ import annotations
@@ -13,9 +12,7 @@ import pytest
 
 from chaos.fuzz import extensions, lua
 from chaos.fuzz.cases import Step, group_of
-from chaos.fuzz.modes import Case
 from chaos.sim.profiles import PROFILES
-from chaos.sim.simulation import simulate
 from raftkv.branches import merge
 from raftkv.branches.table import Branches
 from raftkv.history.rule import Rule
@@ -25,9 +22,9 @@ from raftkv.machine.batch import PLAIN
 from raftkv.store.database.sharing import SharingTables
 from raftkv.store.keyspace import Keyspace
 from raftkv.versions import LATEST
+from tests.simulation.engines import Fuzzer, Simulator
 
 SHORT = replace(PROFILES["extensions"], storm_s=3.0, calm_s=0.5, clients=1)
-SEEDS_MAX = 30
 
 
 # ------------------------------------------------------------------ history
@@ -86,22 +83,22 @@ def leaves_hooked_keys_on_the_fast_path(filter_keys, keyspace, owner, *args):
 
 
 FUZZER_BUGS = [
-    (1, "extensions", History, "_key_changed", misses_deletions, "the history differs from a past read"),
-    (4, "extensions", Rule, "check", refuses_the_oldest_point, "the history refuses a retained point"),
-    (3, "replicated", Rule, "all_versions", loses_the_newest_versions_in_snapshots, "snapshot round trip differs"),
-    (1, "extensions", SharingTables, "_own_value", edits_shared_containers, "a write changed another database"),
-    (2, "extensions", merge, "_copy_of", merges_no_deadline, "a merge wrote what the branch does not hold"),
-    (1, "extensions", gate, "dry_run", checks_no_command_of_a_script, "a value bypassed a CHECK hook"),
-    (7, "extensions", gate.HookGate, "check_writes", checks_no_merge_or_revert, "a value bypassed a schema"),
-    (4, "extensions", gate.HookGate, "_react", reacts_twice, "a hook did not run once for a record"),
+    ("extensions", History, "_key_changed", misses_deletions, "the history differs from a past read"),
+    ("extensions", Rule, "check", refuses_the_oldest_point, "the history refuses a retained point"),
+    ("replicated", Rule, "all_versions", loses_the_newest_versions_in_snapshots, "snapshot round trip differs"),
+    ("extensions", SharingTables, "_own_value", edits_shared_containers, "a write changed another database"),
+    ("extensions", merge, "_copy_of", merges_no_deadline, "a merge wrote what the branch does not hold"),
+    ("extensions", gate, "dry_run", checks_no_command_of_a_script, "a value bypassed a CHECK hook"),
+    ("extensions", gate.HookGate, "check_writes", checks_no_merge_or_revert, "a value bypassed a schema"),
+    ("extensions", gate.HookGate, "_react", reacts_twice, "a hook did not run once for a record"),
 ]
 SIMULATOR_BUGS = [
-    (1, History, "loaded", records_nothing_after_a_snapshot, "wrong history"),
-    (1, History, "_key_changed", misses_writes_of_scripts, "wrong history"),
-    (1, SharingTables, "_own_value", edits_shared_containers, "wrong branch"),
-    (1, Branches, "records", forgets_the_written_keys_in_snapshots, "wrong branch"),
-    (1, gate, "dry_run", checks_no_command_of_a_script, "wrong hook results"),
-    (1, Keyspace, "filter_keys", leaves_hooked_keys_on_the_fast_path, "wrong hook results"),
+    (History, "loaded", records_nothing_after_a_snapshot, "wrong history"),
+    (History, "_key_changed", misses_writes_of_scripts, "wrong history"),
+    (SharingTables, "_own_value", edits_shared_containers, "wrong branch"),
+    (Branches, "records", forgets_the_written_keys_in_snapshots, "wrong branch"),
+    (gate, "dry_run", checks_no_command_of_a_script, "wrong hook results"),
+    (Keyspace, "filter_keys", leaves_hooked_keys_on_the_fast_path, "wrong hook results"),
 ]
 
 
@@ -110,23 +107,18 @@ def inject(monkeypatch, owner, name, bug):
     monkeypatch.setattr(owner, name, lambda *args: bug(function, *args))
 
 
-def fuzzer_finds(case):
-    failure = case.failure(case.steps())
-    return failure and failure.kind
-
-
 @pytest.mark.parametrize("row", FUZZER_BUGS, ids=lambda row: row[-2].__name__)
-def test_the_fuzzer_finds_an_injected_bug(monkeypatch, row):
-    first, mode, *bug, kind = row
+def test_the_fuzzer_finds_an_injected_bug(finds, monkeypatch, row):
+    mode, *bug, kind = row
     inject(monkeypatch, *bug)
-    assert any(fuzzer_finds(Case(mode, seed, 500)) == kind for seed in range(first, first + SEEDS_MAX))
+    finds(Fuzzer(mode), kind)
 
 
 @pytest.mark.parametrize("row", SIMULATOR_BUGS, ids=lambda row: row[-2].__name__)
-def test_the_simulator_finds_an_injected_bug(monkeypatch, row):
-    first, *bug, kind = row
+def test_the_simulator_finds_an_injected_bug(finds, monkeypatch, row):
+    *bug, kind = row
     inject(monkeypatch, *bug)
-    assert any(simulate(seed, SHORT).kind == kind for seed in range(first, first + SEEDS_MAX))
+    finds(Simulator(SHORT), kind)
 
 
 def test_the_fuzzer_does_not_blame_a_merge_for_the_writes_of_a_hook():

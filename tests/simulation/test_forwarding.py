@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest import mock
 
 import pytest
 
 from chaos.sim.profiles import PROFILES
-from chaos.sim.simulation import simulate
 from raftkv.errors import UnknownOutcomeError
 from raftkv.machine.origins import ForwardingSessions, Skipped
 from raftkv.server.client_state import SharedBatch
 from raftkv.server.writes.forward_session import ForwardSession
+from tests.simulation.engines import Simulator
 
 SHORT = replace(PROFILES["forwarding"], storm_s=4.0, calm_s=0.5)
 _admit = ForwardingSessions.admit
@@ -39,16 +38,10 @@ BUGS = {
     "a new leader overtakes its session": (ForwardSession, "has_unapplied", False, {"reply", "order"}),
     "no resend": (ForwardSession, "link_broke", gives_up, {"failover noticed"}),
 }
-FIRST_SEEDS = {"a new leader overtakes its session": 5}
-"""Where seed 1 does not find the bug, the search starts at a seed that does."""
 
 
 @pytest.mark.parametrize("bug", BUGS)
-def test_an_injected_bug_is_caught(bug):
+def test_an_injected_bug_is_caught(finds, monkeypatch, bug):
     owner, name, replacement, kinds = BUGS[bug]
-    first = FIRST_SEEDS.get(bug, 1)
-    with mock.patch.object(owner, name, replacement):
-        results = (simulate(seed, SHORT) for seed in range(first, first + 20))
-        found = next((result for result in results if result.violation), None)
-    assert found is not None
-    assert found.kind in kinds, found.violation
+    monkeypatch.setattr(owner, name, replacement)
+    finds(Simulator(SHORT, range(1, 25)), kinds)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import sys
@@ -37,6 +38,7 @@ from raftkv.store.value_types.streams import STREAM
 from raftkv.versions import LATEST
 from tests.integration.releases import BEFORE_TIERING, PREVIOUS, SECOND, SUPPORTS, Releases
 from tests.repetition import scaled, soak_after
+from tests.simulation.engines import Fuzzer
 
 needs_c = pytest.mark.skipif(fast.FORM == "python", reason="the bug is in code that only the C path reaches")
 
@@ -186,11 +188,18 @@ def test_undamaged_payloads_and_fixed_scripts_are_valid():
 
 
 # ------------------------------------------------------------------ injected bugs
-def first_failure(mode, release=None, *, first_seed=1):
-    for seed in range(first_seed, first_seed + 60):
-        if seed % EXTENDED_EVERY == 0:  # such a case is slower, and these bugs need no extension
-            continue
-        case = Case(mode, seed, 500, release)
+def fuzzer(mode, release=None):
+    """Skip the seeds that use the extensions: such a case is slower, and these bugs need none."""
+    return Fuzzer(mode, [seed for seed in range(1, 116) if seed % EXTENDED_EVERY], release=release)
+
+
+DIFFERENCE = re.compile(r"^[^:]*differ")
+
+
+def first_failure(mode):
+    """Search for a bug that nearly every case finds, in the tests of the generator and of the report."""
+    for seed in fuzzer(mode).seeds:
+        case = Case(mode, seed, 500)
         if (failure := case.failure(case.steps())) is not None:
             return case, failure
     pytest.fail("the injected bug was not found")
@@ -237,44 +246,44 @@ COMMAND_BUGS = [
 
 
 @pytest.mark.parametrize(("mode", "name", "bug", "kind"), COMMAND_BUGS, ids=[row[2].__name__ for row in COMMAND_BUGS])
-def test_a_bug_in_a_command_is_found(monkeypatch, mode, name, bug, kind):
+def test_a_bug_in_a_command_is_found(finds, monkeypatch, mode, name, bug, kind):
     inject(monkeypatch, name, bug)
-    assert first_failure(mode)[1].kind == kind
+    finds(fuzzer(mode), kind)
 
 
-def test_a_change_without_a_version_gate_is_found(monkeypatch, releases):
+def test_a_change_without_a_version_gate_is_found(finds, monkeypatch, releases):
     inject(monkeypatch, b"RPUSH", differs_from_the_fast_path)
-    assert first_failure("release", releases.tree(SECOND))[1].kind == "the other process replies differently"
+    finds(fuzzer("release", releases.tree(SECOND)), "the other process replies differently")
 
 
 @needs_c
-def test_a_transaction_that_replies_differently_on_the_fast_path_is_found(monkeypatch):
+def test_a_transaction_that_replies_differently_on_the_fast_path_is_found(finds, monkeypatch):
     decode = runner.decode_scalars
     monkeypatch.setattr(runner, "decode_scalars", lambda replies: [value or None for value in decode(replies)])
-    assert first_failure("replicated")[1].kind == "the leader replies differently"
+    finds(fuzzer("replicated"), "the leader replies differently")
 
 
 @needs_c
-def test_a_shared_batch_that_loses_the_end_of_a_row_is_found(monkeypatch):
+def test_a_shared_batch_that_loses_the_end_of_a_row_is_found(finds, monkeypatch):
     monkeypatch.setattr(
         runner.Runner, "_finish_row", lambda _self, _context, _batch, rows: rows.append(rows.pop()[0]) or 0
     )
-    assert first_failure("replicated")[1].kind == "a row has another row's replies"
+    finds(fuzzer("replicated"), "a row has another row's replies")
 
 
-def test_a_query_that_sees_a_partial_index_is_found(monkeypatch):
+def test_a_query_that_sees_a_partial_index_is_found(finds, monkeypatch):
     for module in ("json.queries", "search.lookup"):
         monkeypatch.setattr(f"raftkv.commands.{module}.require_complete", lambda _ctx, _collection: None)
-    assert "differently" in first_failure("replicated")[1].kind
+    finds(fuzzer("replicated"), re.compile(r"^[^:]*differently"))
 
 
-def test_an_index_build_that_skips_a_key_is_found(monkeypatch):
+def test_an_index_build_that_skips_a_key_is_found(finds, monkeypatch):
     fill = index_builds._documents
     monkeypatch.setattr(index_builds, "_documents", lambda database, index, keys: fill(database, index, keys[1:]))
-    assert "differ" in first_failure("replicated", first_seed=46)[1].kind
+    finds(fuzzer("replicated"), DIFFERENCE)
 
 
-def test_a_snapshot_that_loses_a_field_is_found(monkeypatch):
+def test_a_snapshot_that_loses_a_field_is_found(finds, monkeypatch):
     unpack = Group.unpack
 
     def without_read_count(raw):
@@ -284,21 +293,21 @@ def test_a_snapshot_that_loses_a_field_is_found(monkeypatch):
 
     monkeypatch.setattr(Group, "unpack", without_read_count)
     monkeypatch.setattr(STREAM, "spill_length_max", -1)  # or the disk tier would notice first
-    assert first_failure("replicated")[1].kind == "snapshot round trip differs"
+    finds(fuzzer("replicated"), "snapshot round trip differs")
 
 
-def test_an_rdb_file_that_loses_an_element_is_found(monkeypatch):
+def test_an_rdb_file_that_loses_an_element_is_found(finds, monkeypatch):
     write_rdb = LIST.write_rdb
     monkeypatch.setattr(LIST, "write_rdb", lambda value: write_rdb(list(value)[:3]))
-    assert first_failure("single")[1].kind == "RDB round trip differs"
+    finds(fuzzer("single"), "RDB round trip differs")
 
 
-def test_a_change_that_is_not_reported_is_found(monkeypatch):
+def test_a_change_that_is_not_reported_is_found(finds, monkeypatch):
     monkeypatch.setattr(Database, "touch", lambda _self, _key: None)
-    assert first_failure("single")[1].kind == "a command changed a key without reporting it"
+    finds(fuzzer("single"), "a command changed a key without reporting it")
 
 
-def test_an_operation_that_a_member_drops_is_found(monkeypatch):
+def test_an_operation_that_a_member_drops_is_found(finds, monkeypatch):
     receive = Store.receive
 
     def without_sets(store, operation):
@@ -308,22 +317,22 @@ def test_an_operation_that_a_member_drops_is_found(monkeypatch):
 
     monkeypatch.setattr(Store, "receive", without_sets)
     # Anti-entropy may have repaired the difference before the end; that is a failure too.
-    assert first_failure("eventual")[1].kind in {"members do not converge", "a stripe had to be repaired"}
+    finds(fuzzer("eventual"), {"members do not converge", "a stripe had to be repaired"})
 
 
-def test_a_move_that_loses_deadlines_is_found(monkeypatch):
+def test_a_move_that_loses_deadlines_is_found(finds, monkeypatch):
     values = transfer._values
     monkeypatch.setattr(transfer, "_values", lambda table: table.deadlines.clear() or values(table))
-    assert first_failure("sharded")[1].kind in {"a move changed a reply", "a move changed the data"}
+    finds(fuzzer("sharded"), {"a move changed a reply", "a move changed the data"})
 
 
-def test_an_eviction_from_a_frozen_slot_is_found(monkeypatch):
+def test_an_eviction_from_a_frozen_slot_is_found(finds, monkeypatch):
     monkeypatch.setattr(memory, "key_slot", lambda _key: -1)
-    assert first_failure("sharded")[1].kind == "a frozen slot has changed"
+    finds(fuzzer("sharded"), "a frozen slot has changed")
 
 
 @needs_c
-def test_a_script_that_leaves_its_slot_only_in_c_is_found(monkeypatch):
+def test_a_script_that_leaves_its_slot_only_in_c_is_found(finds, monkeypatch):
     begin = ScriptSlot.begin
 
     def serve_every_slot(slot, keys, **options):
@@ -331,7 +340,7 @@ def test_a_script_that_leaves_its_slot_only_in_c_is_found(monkeypatch):
         slot.states[:] = bytes(len(slot.states))
 
     monkeypatch.setattr(ScriptSlot, "begin", serve_every_slot)
-    assert "differ" in first_failure("sharded", first_seed=55)[1].kind
+    finds(fuzzer("sharded"), DIFFERENCE)
 
 
 # ------------------------------------------------------------------ injected bugs of the disk tier
@@ -391,11 +400,11 @@ TIER_BUGS = [
 ]
 
 
-@pytest.mark.parametrize("row", soak_after(6, TIER_BUGS), ids=lambda row: row[0].__name__)
-def test_a_bug_with_cold_values_is_found(monkeypatch, row):
+@pytest.mark.parametrize("row", TIER_BUGS, ids=lambda row: row[0].__name__)
+def test_a_bug_with_cold_values_is_found(finds, monkeypatch, row):
     inject_bug, kinds = row
     inject_bug(monkeypatch)
-    assert first_failure("tiered")[1].kind in kinds
+    finds(fuzzer("tiered"), kinds)
 
 
 # ------------------------------------------------------------------ reports

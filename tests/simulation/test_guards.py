@@ -11,13 +11,14 @@ import pytest
 from chaos.sim.faults.guards import GUARDS, switched_off
 from chaos.sim.profiles import PROFILES, Profile
 from chaos.sim.simulation import simulate
+from tests.simulation.engines import Simulator, switch_off
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "consensus.md"
 
 
 @dataclass(frozen=True)
 class Case:
-    """``seeds`` are tried until one shows a violation of one of ``kinds``. Slow searches start at a seed that does."""
+    """``seeds`` are tried until one shows a violation of one of ``kinds``."""
 
     guard: str
     profile: str | Profile
@@ -28,56 +29,40 @@ class Case:
 
 SHORT_CHURN = replace(PROFILES["churn"], storm_s=2.0, calm_s=0.5, clients=1, think_s=0.1)
 """Only the last fault of a run can leave a node behind, so many short runs find more than a few long ones."""
-QUICK = (
-    Case("term-notice", SHORT_CHURN, range(61, 160), ("left behind", "no progress"), nodes=5),
+CASES = (
+    Case("term-notice", SHORT_CHURN, range(1, 160), ("left behind", "no progress"), nodes=5),
     Case("fsync", "blackout", range(1, 4), ("acknowledged too early", "vote too early", "term lost")),
     Case("follower-durability", "blackout", range(1, 4), ("acknowledged too early",)),
     Case("vote-sync", "blackout", range(1, 4), ("vote too early", "vote doubled", "term lost")),
-    Case("truncation", "bursts", range(2, 6), ("acknowledged entries lost", "commit lost", "halt")),
-    Case("commit-clip", "churn", range(2, 10), ("commit", "commit lost", "state machine safety", "halt")),
+    Case("truncation", "bursts", range(1, 6), ("acknowledged entries lost", "commit lost", "halt")),
+    Case("commit-clip", "churn", range(1, 10), ("commit", "commit lost", "state machine safety", "halt")),
     Case("lanes", "bulk", range(1, 4), ("deposed",)),
     Case("pre-vote", "rejoin", range(1, 6), ("deposed",)),
     Case("pulse", "toil", range(1, 4), ("deposed",)),
     Case("stickiness", "deaf", range(1, 6), ("deposed",)),
-    Case("snapshot-newer", "stale_snapshots", range(42, 91), ("acknowledged entries lost", "commit lost", "halt")),
-    Case("read-own-entry", "elections", range(3, 10), ("stale read",)),
+    Case("snapshot-newer", "stale_snapshots", range(1, 91), ("acknowledged entries lost", "commit lost", "halt")),
+    Case("read-own-entry", "elections", range(1, 10), ("stale read",)),
     Case("sessions", "crashes", range(1, 16), ("reply", "applied twice", "applied twice or lost", "stale read")),
     Case("read-bound", "relaxed", range(1, 6), ("stale read",)),
-    Case("read-token", "relaxed", range(2, 6), ("stale read",)),
+    Case("read-token", "relaxed", range(1, 6), ("stale read",)),
     Case("member-vote", "members", range(1, 4), ("commit without a majority", "leader without a vote", "two leaders")),
-    Case("repair-disk", "rot", range(2, 5), ("term lost", "acknowledged entries lost", "vote doubled")),
+    Case("repair-disk", "rot", range(1, 5), ("term lost", "acknowledged entries lost", "vote doubled")),
     Case("lost-log", "rot", range(1, 11), ("term lost", "acknowledged entries lost", "vote doubled")),
     Case("expiry-log", "expiry", range(1, 4), ("came back", "early")),
-    Case("expiry-time", "expiry", range(15, 45), ("early", "late")),
-    Case("lease-margin", "lease", range(10, 30), ("stale read",)),
-    Case("lease-transfer", "lease", range(9, 21), ("stale read",)),
-    Case("lease-restart", "lease", range(11, 35), ("stale read",)),
-)
-SLOW = (
+    Case("expiry-time", "expiry", range(1, 45), ("early", "late")),
+    Case("lease-margin", "lease", range(1, 30), ("stale read",)),
+    Case("lease-transfer", "lease", range(1, 21), ("stale read",)),
+    Case("lease-restart", "lease", range(1, 35), ("stale read",)),
     Case("acknowledged-term", "minority", range(1, 81), ("commit without a majority", "lost write"), nodes=5),
     Case("read-majority", "crowd", range(1, 61), ("stale read",)),
 )
 
 
-def assert_violation_found(case: Case) -> None:
-    for seed in case.seeds:
-        with switched_off([case.guard]):
-            result = simulate(seed, case.profile, case.nodes)
-        if result.violation:
-            assert result.violation.split(":")[0] in case.kinds, result.violation
-            return
-    pytest.fail(f"{case.guard} is off and {len(case.seeds)} seeds of {case.profile} found nothing")
-
-
-@pytest.mark.parametrize("case", QUICK, ids=lambda case: case.guard)
-def test_disabling_a_guard_causes_a_violation(case):
-    assert_violation_found(case)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("case", SLOW, ids=lambda case: case.guard)
-def test_disabling_a_guard_causes_a_violation_in_rarer_schedules(case):
-    assert_violation_found(case)
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.guard)
+def test_disabling_a_guard_causes_a_violation(finds, monkeypatch, case):
+    switch_off(monkeypatch, case.guard)
+    profile = PROFILES[case.profile] if isinstance(case.profile, str) else case.profile
+    finds(Simulator(profile, case.seeds, case.nodes), case.kinds)
 
 
 def scripts() -> dict[str, str]:
@@ -101,7 +86,7 @@ def guard_table() -> str:
 
 def test_every_guard_is_covered_by_a_seed_or_a_script():
     assert {"stale-replies", "vote-count"} <= set(scripts())
-    assert {case.guard for case in (*QUICK, *SLOW)} | set(scripts()) == set(GUARDS)
+    assert {case.guard for case in CASES} | set(scripts()) == set(GUARDS)
 
 
 def test_the_document_has_the_table_of_the_guards():

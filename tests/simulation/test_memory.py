@@ -10,7 +10,6 @@ from dataclasses import replace
 import pytest
 
 from chaos.sim.profiles import PROFILES
-from chaos.sim.simulation import simulate
 from chaos.sim.workloads.memory import POLICIES
 from raftkv.machine import forced_eviction
 from raftkv.machine.expiry import Expiry
@@ -18,6 +17,7 @@ from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.memory import MemoryState
 from raftkv.machine.runner import Runner
 from raftkv.server.memory.budget import MemoryBudget
+from tests.simulation.engines import Simulator
 
 SHORT = replace(PROFILES["memory"], storm_s=2.0, calm_s=0.5)
 
@@ -72,8 +72,8 @@ BUGS = (
 
 
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: f"{case[2]}-{case[4]}")
-def test_an_injected_bug_is_found(monkeypatch, case):
+def test_an_injected_bug_is_found(finds, monkeypatch, case):
     policy, owner, name, bug, kind = case
     original = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args: bug(original, *args))
-    assert any(simulate(seed, SHORT).kind == kind for seed in seeds_of(policy))
+    finds(Simulator(SHORT, seeds_of(policy)), kind)

@@ -6,7 +6,10 @@ import pytest
 
 from chaos.sim.explore.plan import MISTAKES, Plan, PlanSet
 from chaos.sim.explore.search import run
+from chaos.sim.profiles import PROFILES
+from chaos.sim.variants.mistakes import simulate_mistakes
 from raftkv.errors import ConfigError
+from tests.simulation.engines import Simulator, switch_off
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
@@ -23,9 +26,9 @@ def test_the_last_copy_survives(nodes, seeds):
     assert injected >= {"wipe_disks", "reuse_addresses", "restore_beside"}
 
 
-def test_without_the_guard_the_last_copy_is_overwritten():
-    plans = PlanSet(range(6, 200), ("storm",), off=("incarnation",), engine=MISTAKES).plans("storm")
-    assert any(run(plan).kind == "last copy overwritten" for plan in plans)
+def test_without_the_guard_the_last_copy_is_overwritten(finds, monkeypatch):
+    switch_off(monkeypatch, "incarnation")
+    finds(Simulator(PROFILES["storm"], range(1, 200), simulate=simulate_mistakes), "last copy overwritten")
 
 
 def test_the_switch_needs_its_engine():

@@ -9,12 +9,9 @@ import pytest
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
 from raftkv.server.writes import ClusterVersion, cluster_version
+from tests.simulation.engines import Simulator
 
 SHORT = replace(PROFILES["upgrades"], storm_s=6.0, calm_s=0.5, clients=1)
-
-
-def first_violation(first_seed):
-    return next((kind for seed in range(first_seed, first_seed + 20) if (kind := simulate(seed, SHORT).kind)), "")
 
 
 def test_commands_are_refused_until_the_version_has_risen():
@@ -24,15 +21,14 @@ def test_commands_are_refused_until_the_version_has_risen():
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "bug", "kinds", "first_seed"),
+    ("owner", "name", "bug", "kinds"),
     [
-        (ClusterVersion, "_agreed", lambda self: self._members()[0].limit, {"version too high"}, 1),
-        (ClusterVersion, "is_settled", True, {"version lost", "version forgotten"}, 40),
-        (cluster_version.MemberVersion, "accepted", 1, {"left behind"}, 1),
+        (ClusterVersion, "_agreed", lambda self: self._members()[0].limit, {"version too high"}),
+        (ClusterVersion, "is_settled", True, {"version lost", "version forgotten"}),
+        (cluster_version.MemberVersion, "accepted", 1, {"left behind"}),
     ],
     ids=["ignores the others", "does not wait for the log", "never rises"],
 )
-def test_an_injected_bug_is_found(monkeypatch, owner, name, bug, kinds, first_seed):
-    """The search starts at a seed that is known to find the bug, to save time."""
+def test_an_injected_bug_is_found(finds, monkeypatch, owner, name, bug, kinds):
     monkeypatch.setattr(owner, name, bug)
-    assert first_violation(first_seed) in kinds
+    finds(Simulator(SHORT, range(1, 60)), kinds)

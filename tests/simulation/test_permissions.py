@@ -1,29 +1,30 @@
-"""The fuzzer finds faults in permissions. Each injected bug removes one protection, and the first seed finds it."""
+"""The fuzzer finds faults in permissions. Each injected bug removes one protection."""
 
 from __future__ import annotations
 
+import re
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import patch
 
 import pytest
 
 from chaos.fuzz import permissions
-from chaos.fuzz.checks import CheckError
 from raftkv.access import permissions as rights
 from raftkv.access.scripts import unwrap_script
 from raftkv.hooks import commands, lua
 from raftkv.server.connections import once
 from raftkv.server.telemetry import containment, logs
 from tests.repetition import scaled
+from tests.simulation.engines import Fuzzer
 
 SEEDS_MAX = 10
 
 
 @pytest.fixture(autouse=True)
-def _keep_process_state(monkeypatch):
+def _keep_process_state():
     """A node enables containment and configures logging for the whole process."""
-    monkeypatch.setattr(containment, "enable", Mock())
-    monkeypatch.setattr(logs, "configure", Mock())
+    with patch.object(containment, "enable"), patch.object(logs, "configure"):
+        yield
 
 
 def fuzz(seeds, length=300):
@@ -65,11 +66,11 @@ def history_needs_only_read_access(monkeypatch):
         (hooks_see_all_arguments, "saw a hidden value"),
         (history_needs_only_read_access, "discarded history"),
     ],
+    ids=["missing rights", "hook arguments", "history"],
 )
-def test_an_injected_bug_is_found(monkeypatch, inject, report):
+def test_an_injected_bug_is_found(finds, monkeypatch, inject, report):
     inject(monkeypatch)
-    with pytest.raises(CheckError, match=report):
-        fuzz(range(SEEDS_MAX))
+    finds(Fuzzer("permissions", range(SEEDS_MAX), 300), re.compile(report, re.DOTALL))
 
 
 def test_a_route_that_drops_the_rights_gains_nothing(monkeypatch):

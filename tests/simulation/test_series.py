@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 
 from chaos.sim.profiles import PROFILES
-from chaos.sim.simulation import simulate
 from raftkv.store.keyspace import Database
 from raftkv.store.loader import _FrameLoader
 from raftkv.store.timeseries.series import TimeSeries
+from tests.simulation.engines import Simulator
 
 
 def loads_series_without_labels(load_keys, loader, body):
@@ -39,9 +39,9 @@ BUGS = (
 
 
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: case[2].__name__)
-def test_an_injected_bug_is_found(monkeypatch, case):
+def test_an_injected_bug_is_found(finds, monkeypatch, case):
     owner, name, bug, kind = case
     method = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args: bug(method, *args))
     short = replace(PROFILES["series"], storm_s=3.0, calm_s=0.5)
-    assert any(simulate(seed, short).kind == kind for seed in range(1, 31))
+    finds(Simulator(short), kind)

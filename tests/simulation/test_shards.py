@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,29 +16,37 @@ from chaos.sim.explore.search import run
 from chaos.sim.explore.shrink import Shrinker
 from chaos.sim.profiles import PROFILES
 from chaos.sim.shards.guards import SHARD_GUARDS
+from chaos.sim.shards.simulation import simulate_shards
 from chaos.sim.simulation import Result
+from raftkv.client.policy import Policy
+from raftkv.client.router import Router
 from tests.repetition import scaled
+from tests.simulation.engines import Simulator, switch_off
 
 ROOT = Path(__file__).resolve().parents[2]
 STORM_S = 4.0
-TWICE = ("not linearizable", "given twice", "flush", "came back")
+TWICE = ("not linearizable", "given twice", "flush", "came back", "applied twice or lost")
 """The ways in which a write that is applied twice shows."""
 BUGS = {
-    "abort-after-give": (5, ("two owners", "lost key", *TWICE)),
-    "old-stage": (1, ("leftover", "rebalance stuck")),
-    "give-name": (13, ("given too early",)),
-    "take-name": (5, ("two owners",)),
-    "take-stamp": (4, ("came back",)),
-    "give-watches": (33, ("missed write",)),
-    "session-shard": (3, TWICE),
-    "session-first": (3, TWICE),
-    "session-refusal": (2, TWICE),
-    "catalog-order": (1, ("catalog",)),
-    "catalog-flush": (4, ("catalog",)),
-    "catalog-publish": (1, ("catalog",)),
-    "catalog-move": (1, ("catalog",)),
+    "abort-after-give": ("two owners", "lost key", *TWICE),
+    "old-stage": ("leftover", "rebalance stuck"),
+    "give-name": ("given too early",),
+    "take-name": ("two owners",),
+    "take-stamp": ("came back",),
+    "give-watches": ("missed write",),
+    "session-shard": TWICE,
+    "session-first": TWICE,
+    "session-refusal": TWICE,
+    "catalog-order": ("catalog",),
+    "catalog-flush": ("catalog",),
+    "catalog-publish": ("catalog",),
+    "catalog-move": ("catalog",),
 }
-"""For each guard: a seed that is known to find its bug, and the kinds of violation that it may cause."""
+"""For each guard, the kinds of violation that its bug may cause."""
+
+
+def two_shards(profile: str = "calm") -> Simulator:
+    return Simulator(replace(PROFILES[profile], storm_s=STORM_S), range(1, 134), 1, partial(simulate_shards, shards=2))
 
 
 def passing(plan: Plan) -> Result:
@@ -46,9 +55,8 @@ def passing(plan: Plan) -> Result:
     return result
 
 
-def first_failure(guard: str, profile: str = "calm") -> tuple[Plan, Result]:
-    first = BUGS[guard][0] if profile == "calm" else 1
-    for seed in range(first, first + 100):
+def first_failure(guard: str, profile: str) -> tuple[Plan, Result]:
+    for seed in range(1, 101):
         plan = Plan(seed, profile, 1, (guard,), storm_s=STORM_S, shards=2)
         if (result := run(plan)).violation:
             return plan, result
@@ -65,20 +73,41 @@ def test_slots_migrate_amid_faults(profile, nodes, shards):
 
 
 @pytest.mark.parametrize("guard", SHARD_GUARDS)
-def test_an_injected_bug_is_detected(guard):
-    _, result = first_failure(guard)
-    assert result.kind in BUGS[guard][1], result.violation
+def test_an_injected_bug_is_detected(finds, monkeypatch, guard):
+    switch_off(monkeypatch, guard)
+    finds(two_shards(), BUGS[guard])
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("guard", SHARD_GUARDS)
-def test_the_run_that_detects_a_bug_passes_without_it(guard):
-    plan, _ = first_failure(guard)
-    passing(replace(plan, off=()))
+def a_lost_reply_leaves_no_doubt(monkeypatch):
+    handle = Policy._handle_lost_reply
+
+    def without_doubt(policy, request, error):
+        handle(policy, request, error)
+        request.in_doubt = False
+
+    monkeypatch.setattr(Policy, "_handle_lost_reply", without_doubt)
+
+
+def every_attempt_is_a_new_request(monkeypatch):
+    send = Router._send
+
+    def anew(router, shard, waiting):
+        for request in waiting:
+            request.leave_session()
+        return send(router, shard, waiting)
+
+    monkeypatch.setattr(Router, "_send", anew)
+
+
+@pytest.mark.parametrize("bug", [a_lost_reply_leaves_no_doubt, every_attempt_is_a_new_request])
+def test_a_bug_in_the_shipped_client_is_detected(finds, monkeypatch, bug):
+    """The guard ``session-shard`` is a third such bug."""
+    bug(monkeypatch)
+    finds(two_shards(), TWICE)
 
 
 def test_a_failing_run_is_shrunk_and_replayed_by_its_command_in_another_process():
-    plan, found = first_failure("old-stage", "crashes")
+    plan, found = first_failure("catalog-order", "crashes")
     shrinker = Shrinker(plan, found, 2, run)
     shrinker.shrink()
     assert shrinker.result.kind == found.kind

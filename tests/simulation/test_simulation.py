@@ -6,6 +6,7 @@ import gc
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,6 +23,7 @@ from chaos.sim.simulation import Result, Simulation, simulate
 from chaos.sim.workloads.clients import Client
 from raftkv.consensus.replica import Replica
 from tests.repetition import in_soak, scaled, soak_after
+from tests.simulation.engines import Simulator
 
 SEEDS = range(1, 21)
 RARE_FAULT_SEEDS = {"decay": (7,), "replacements": (12,)}
@@ -93,7 +95,7 @@ def test_every_kind_of_fault_belongs_to_a_profile():
     assert {fault for profile in PROFILES.values() for fault in profile.faults} == set(FAULTS)
 
 
-def test_compacting_the_log_without_a_snapshot_is_detected(monkeypatch):
+def test_compacting_the_log_without_a_snapshot_is_detected(finds, monkeypatch):
     def cut_to_what_is_applied(self):
         core = self.core
         if core.applied - 1 > core.log.first_index:
@@ -102,12 +104,12 @@ def test_compacting_the_log_without_a_snapshot_is_detected(monkeypatch):
             core.log.request_sync()
 
     monkeypatch.setattr(Replica, "compact_log", cut_to_what_is_applied)
-    assert any(simulate(seed, "compactions", 3).violation for seed in range(1, 21))
+    finds(Simulator(PROFILES["compactions"], range(1, 21)), "left behind")
 
 
-def test_a_proposal_that_never_gets_a_reply_is_detected(monkeypatch):
+def test_a_proposal_that_never_gets_a_reply_is_detected(finds, monkeypatch):
     monkeypatch.setattr(Replica, "_fail", lambda _self, _proposal, _cause: None)
-    assert any("no answer" in simulate(seed, "partitions", 3).violation for seed in range(1, 6))
+    finds(Simulator(PROFILES["partitions"], range(1, 6)), "no answer")
 
 
 def test_paused_time_does_not_count_against_the_reply_deadline():
@@ -160,6 +162,14 @@ def test_evictions_do_not_depend_on_key_hashes(seed):
     environments = (os.environ | {"PYTHONHASHSEED": number, "PYTHONPATH": str(root)} for number in "12")
     first, second = (subprocess.check_output([sys.executable, "-c", code], cwd=root, env=env) for env in environments)
     assert first == second
+
+
+def test_the_schedule_of_a_run_repeats_it_whatever_the_fault_mix():
+    profile = replace(PROFILES["storm"], storm_s=2.0, calm_s=0.2, clients=1)
+    drawn = simulate(1, profile)
+    assert len(drawn.done) > 1
+    repeated = simulate(1, replace(profile, faults={"kill": 1}, schedule=tuple(drawn.schedule)))
+    assert repeated.trace_hash == drawn.trace_hash
 
 
 def test_a_run_leaves_nothing_behind():

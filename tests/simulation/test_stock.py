@@ -11,22 +11,32 @@ import pytest
 
 from chaos.sim.explore.plan import STOCK, Plan
 from chaos.sim.explore.search import run
+from chaos.sim.profiles import PROFILES
+from chaos.sim.variants.stock import simulate_stock
 from tests.repetition import soak_after
+from tests.simulation.engines import Simulator
 
 SAFETY = {"state machine safety", "two leaders", "lost write", "applied twice", "applied twice or lost", "digest"}
 
 
+class Stock(Simulator):
+    """The bug is the engine itself, so the run without it uses raftkv's."""
+
+    def failure_without_bug(self, lines):
+        return Simulator(self.profile).failure(lines)
+
+
 @pytest.mark.parametrize(
-    ("profile", "seeds"),
+    "profile",
     [
-        ("blackout", range(1, 6)),  # power cuts: nothing is synced
-        ("crashes", range(1, 9)),
-        ("snapshots", range(1, 7)),
-        ("crowd", range(1, 9)),  # partitions alone: a partial snapshot advances the commit index
+        "blackout",  # power cuts: nothing is synced
+        "crashes",
+        "snapshots",
+        "crowd",  # partitions alone: a partial snapshot advances the commit index
     ],
 )
-def test_safety_is_lost(profile, seeds):
-    assert any(run(Plan(seed, profile, engine=STOCK)).kind in SAFETY for seed in seeds)
+def test_safety_is_lost(finds, profile):
+    finds(Stock(PROFILES[profile], range(1, 9), simulate=simulate_stock), SAFETY)
 
 
 @pytest.mark.parametrize("seed", soak_after(1, [1, 2, 3]))

@@ -16,6 +16,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.store.cold import ColdStore
 from raftkv.store.keyspace import Database
 from tests.repetition import scaled
+from tests.simulation.engines import Simulator
 
 SHORT = replace(PROFILES["tiering"], storm_s=3.0, calm_s=0.3)
 WRONG_DATA = {"stale read", "lost write", "digest", "halt", "reply", "invented"}
@@ -66,11 +67,11 @@ BUGS = (
 
 
 @pytest.mark.parametrize("case", BUGS, ids=lambda case: case[2].__name__)
-def test_an_injected_bug_is_found(monkeypatch, case):
+def test_an_injected_bug_is_found(finds, monkeypatch, case):
     owner, name, make_bug, fault, kinds = case
     original, bug = getattr(owner, name), make_bug()
     monkeypatch.setattr(owner, name, lambda *args: bug(original, *args))
-    assert any(simulate(seed, replace(SHORT, faults={fault: 1})).kind in kinds for seed in range(1, 11))
+    finds(Simulator(replace(SHORT, faults={fault: 1}), range(1, 11)), kinds)
 
 
 @pytest.mark.soak

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.sim.script import played
 from chaos.sim.scripted.walk import walk
 from tests.repetition import scaled
+from tests.simulation.engines import Walks
 
 STEPS = 1200
 
@@ -48,18 +48,15 @@ def test_many_schedules_violate_no_invariant():
         assert not walked.violations, f"seed {seed}, disks: {walked.violations}\n{explain(walked.commands)}"
 
 
-@pytest.mark.parametrize(
-    ("guard", "disks", "first_seed"),
-    [
-        ("truncation", False, 1),
-        ("leader-durability", False, 0),
-        ("alone-first-entry", False, 13),
-        ("member-disk", True, 16),
-    ],
-)
-def test_a_failing_walk_replays_as_a_script(guard, disks, first_seed):
-    """The search starts at a seed that is known to fail, to save time."""
-    walks = (walk(seed, STEPS, guard, disks=disks) for seed in range(first_seed, 120 if disks else 40))
-    found = next((walk for walk in walks if walk.violations), None)
-    assert found is not None
-    assert found.violations[0] in played(explain(found.commands))
+VIOLATIONS = {
+    "truncation": "acknowledged entries lost",
+    "leader-durability": "commit without a majority",
+    "alone-first-entry": "commit without a majority",
+    "member-disk": "leader completeness",
+}
+
+
+@pytest.mark.parametrize("guard", VIOLATIONS)
+def test_a_failing_walk_replays_as_a_script(finds, guard):
+    disks = guard == "member-disk"
+    finds(Walks(guard, STEPS, range(120 if disks else 40), disks), VIOLATIONS[guard])

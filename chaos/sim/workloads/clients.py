@@ -25,6 +25,7 @@ from chaos.sim.cluster.sim_cluster import SimCluster
 from raftkv.errors import RaftKVError
 from raftkv.machine.alarms import NoSpaceError
 from raftkv.machine.batch import OPEN, PLAIN, Group, SessionRequest, encode_group
+from raftkv.protocol.encoder import encode_command
 from raftkv.server.client_state import LINEARIZABLE, LOCAL, Consistency
 
 SESSION_TTL_MS: Final = 100_000_000_000
@@ -46,11 +47,6 @@ replicas.
 """
 REPLY_SLACK_S: Final = 2.0
 """How far a reply may exceed the request timeout before that is a violation."""
-
-
-def resp(*argv: bytes) -> bytes:
-    """Encode a command in RESP."""
-    return b"*%d\r\n" % len(argv) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in argv)
 
 
 @dataclass(slots=True)
@@ -223,7 +219,7 @@ class Client:
         argv = operation.argv
         if self.world.profile.scripts:
             argv = [b"EVAL", SCRIPT, b"1", operation.key, *argv]
-        return encode_group(Group(PLAIN, 0, 1, resp(*argv), run=run))
+        return encode_group(Group(PLAIN, 0, 1, encode_command(argv), run=run))
 
     def _check_deadline(
         self, operation: Operation, sent_in: tuple[int, int], member: SimMember, paused_s: float
