@@ -77,7 +77,6 @@ docs: $(TOOLS) ## build the manual into build/site; a broken link or anchor fail
 	@$(BIN)/mkdocs build --strict --site-dir build/site
 
 dist: $(TOOLS) ## build the last commit's source archive, manylinux wheel and client wheel into dist/
-	@rm -rf dist
 	@$(BIN)/python -m release.distributions dist
 
 VERSION = $(shell $(PYTHON) -Bc 'import raftkv; print(raftkv.__version__)')

@@ -1,4 +1,5 @@
-# The raftkv CLI and server, running as a non-root user: see docs/operations/docker.md. Build from the repository root:
+# The raftkv CLI and server, running as a non-root user: see docs/operations/docker.md. `make image` builds
+# the last commit and tags it with the version. To build the working tree, run this in the repository root:
 #
 #   docker build -f docker/Dockerfile -t raftkv .
 #

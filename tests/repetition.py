@@ -1,4 +1,4 @@
-"""Splits repetition between ``make test``, which runs the first seeds or examples, and ``make soak``."""
+"""Splits repetition between CI, which runs the first seeds or examples, and ``make soak``."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def in_soak(value: object) -> Any:
 
 
 def soak_after(count: int, values: Iterable[object]) -> list[Any]:
-    """Return test parameters of which ``make test`` runs the first ``count``."""
+    """Return test parameters of which CI runs the first ``count``."""
     return [value if place < count else in_soak(value) for place, value in enumerate(values)]
 
 
 def for_all(
     *strategies: SearchStrategy[Any], examples: int, soak: int
 ) -> Callable[[Callable[..., None]], Callable[[int], None]]:
-    """Like ``given`` without a deadline, with one number of examples for ``make test`` and one for ``make soak``."""
+    """Like ``given`` without a deadline, with one number of examples for CI and one for ``make soak``."""
 
     def decorate(check: Callable[..., None]) -> Callable[[int], None]:
         @pytest.mark.parametrize("count", [examples, in_soak(soak)])

@@ -20,7 +20,7 @@ from tests.differential.resp import Connection
 from tests.repetition import scaled
 
 SEEDS = {2: range(3), 3: range(3, 6)}
-"""By protocol: the seeds for ``make test``."""
+"""By protocol: the seeds for CI."""
 TIERED_SEEDS = range(3, 4)
 """Those that also run with every value spilled after every command, as all seeds of ``make soak`` do."""
 SOAK_SEEDS = range(scaled(15))

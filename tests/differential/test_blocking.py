@@ -29,7 +29,7 @@ from tests.differential.resp import WireReply, read
 from tests.repetition import scaled
 
 SEEDS = {2: range(12), 3: range(12, 24)}
-"""By protocol: the seeds for ``make test``."""
+"""By protocol: the seeds for CI."""
 SOAK_SEEDS = range(scaled(60))
 SNAPSHOTS_EVERY = 16
 ORIGIN = b"n1/a"

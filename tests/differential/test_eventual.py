@@ -17,7 +17,7 @@ from tests.ports import free_layout
 from tests.repetition import scaled
 
 SEEDS = {2: range(1), 3: range(1, 3)}
-"""By protocol: the seeds for ``make test``."""
+"""By protocol: the seeds for CI."""
 SOAK_SEEDS = range(scaled(6))
 COMMANDS = 400
 UNSUPPORTED = frozenset(

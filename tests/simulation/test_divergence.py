@@ -15,7 +15,7 @@ from tests.simulation.repair_cluster import Cluster
 
 RARELY = 1_000_000
 FIVE_NODE_PROFILES = ("storm",)
-"""The profiles that ``make test`` runs on five nodes as well as three. ``make soak`` runs all on both."""
+"""The profiles that CI runs on five nodes as well as three. ``make soak`` runs all on both."""
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.repetition import in_soak, scaled, soak_after
 
 NAMES = ("n1", "n2", "n3")
 CONVERGENCE_SEEDS = (2, 3)
-"""The seeds that ``make test`` runs. They must be enough to detect the injected bugs."""
+"""The seeds that CI runs. They must be enough to detect the injected bugs."""
 
 
 def inject_fault(world, crashes):

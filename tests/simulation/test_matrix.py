@@ -60,7 +60,7 @@ def once_per_phase(candidates: Iterable[Cell]) -> list[Cell]:
 
 
 def cells_to_run(name: str, points: list[Failpoint], *, full: bool = False) -> list[Cell]:
-    """Return the cells that ``make test`` runs, or with ``full`` the whole matrix."""
+    """Return the cells that CI runs, or with ``full`` the whole matrix."""
     found = cells(name, points, FAULTS, full=full)
     return once_per_phase(found) if name in LONG and not full else list(found)
 

@@ -1,4 +1,4 @@
-"""Splits the examples of Hypothesis tests between ``make test`` and ``make soak``, which both run every such test."""
+"""Splits the examples of Hypothesis tests between CI and ``make soak``, which both run every such test."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ EXAMPLES_MIN = 20
 
 
 def examples(count: int) -> int:
-    """Return ``max_examples`` for a test that tries ``count`` examples in ``make soak``, and a third in ``make test``."""
+    """Return ``max_examples`` for a test that tries ``count`` examples in ``make soak``, and a third in CI."""
     return scaled(count) if SOAKING else min(count, max(EXAMPLES_MIN, count // 3))

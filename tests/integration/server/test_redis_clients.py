@@ -97,7 +97,7 @@ def client(request, library, shared_cluster):
 
 
 def each_version_with(name, first, second, *, indirect=False):
-    """Combine both versions with both values of a parameter. ``make test`` runs each version and each value once."""
+    """Combine both versions with both values of a parameter. CI runs each version and each value once."""
     return pytest.mark.parametrize(
         ("library", name),
         [

@@ -228,7 +228,7 @@ FIRST_COMBINATIONS = {
     ("eventual", "admin"),
     ("follower", "readwrite"),
 }
-"""``make test`` runs every role, and a role that is refused some commands on every path."""
+"""CI runs every role, and a role that is refused some commands on every path."""
 
 
 @pytest.mark.parametrize(
