@@ -84,6 +84,8 @@ class SimClient:
                 if isinstance(error := budget.last_error, ResponseError) and is_stored_refusal(error):
                     request.finish(BusyError(error.message))
                     return
+                if policy.topology.sharded:
+                    yield from policy._router(budget).refresh()
 
         self._drive(flow(), done)
 
