@@ -23,10 +23,9 @@ from raftkv.machine.batch import OPEN, PLAIN, TXN, WATCH, Group, SessionRequest,
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.blocking import BlockedRequest, EncodedReply
-from raftkv.server.client_state.refusals import slot_of_reply
+from raftkv.server.client_state import slot_of_reply
 from raftkv.server.commands.slots import raft_slots
-from raftkv.server.connections.redirector import Verdicts
-from raftkv.server.connections.routing import moved_to
+from raftkv.server.connections import MovedError
 from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import Where
 
@@ -203,7 +202,7 @@ class Connection:
                 retry = (
                     BusyError("a disk is full")
                     if run is None
-                    else moved_to(slot_of(commands) or 0, client_address(self.node.id))
+                    else MovedError(f"{slot_of(commands) or 0} {client_address(self.node.id)}")
                 )
                 return reply(encode(retry, 2))
             if (slot := slot_of_reply(encoded)) is None:
@@ -211,7 +210,7 @@ class Connection:
             redirector.resolve(self, [slot], deadline, partial(decided, slot))
             return True
 
-        def decided(slot: int, verdicts: Verdicts) -> None:
+        def decided(slot: int, verdicts: dict[int, RaftKVError | None]) -> None:
             verdict = verdicts[slot] if run is None else redirector.for_session(self, slot, verdicts[slot])
             if verdict is not None:
                 reply(encode(verdict, 2))

@@ -22,7 +22,7 @@ from raftkv.consensus.outcomes import Cause
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import Group, encode_group
 from raftkv.server.catalog import CatalogControl
-from raftkv.server.connections.redirector import Redirector
+from raftkv.server.connections import Redirector
 from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl
 from raftkv.server.telemetry import Metrics
 
