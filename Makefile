@@ -165,7 +165,7 @@ lint: $(TOOLS)
 	@$(BIN)/ruff format --check .
 
 types: $(TOOLS)
-	@nice $(BIN)/mypy
+	@$(BIN)/mypy
 
 unit: $(TOOLS)
 	@$(BIN)/python -m pytest tests/unit

@@ -156,7 +156,7 @@ def _dev(
         ),
     ] = None,
     grpc_port: Annotated[int, typer.Option("--grpc-port", help="First port of the gRPC API; 0: off.")] = 0,
-    data: Annotated[Path, typer.Option("--data", help="Directory; node i keeps its files in DATA/node<i>.")] = Path(
+    data: Annotated[Path, typer.Option("--data", help="Directory; node i's data is in DATA/node<i>/data.")] = Path(
         "data"
     ),
     config: Annotated[Path | None, typer.Option("--config", help="TOML file with settings for every node.")] = None,

@@ -76,7 +76,9 @@ def enough_happened(name: str, results: list[Result]) -> bool:
     )
 
 
-@pytest.mark.parametrize("name", PROFILES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.quick) if name == "storm" else name for name in PROFILES]
+)
 def test_three_nodes_violate_no_invariant(name):
     results = []
     for seed in (*RARE_FAULT_SEEDS.get(name, ()), *SEEDS):
