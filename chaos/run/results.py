@@ -7,12 +7,10 @@ from __future__ import annotations
 import itertools
 import platform
 import statistics
-import subprocess
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from importlib.metadata import version
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from chaos.checkers.availability import acknowledgements, longest_gap_between
@@ -20,6 +18,8 @@ from chaos.checkers.linearizability import Violation
 from chaos.checkers.models import CheckResult
 from chaos.history import NEVER, Operation
 from chaos.workloads import FINAL_READS
+from raftkv import __version__
+from raftkv.revision import COMMIT
 
 FORMAT: Final = 1
 CONTEXT_MAX: Final = 40
@@ -150,12 +150,6 @@ def counts_of(operations: Iterable[Operation]) -> dict[str, int]:
 
 
 def versions() -> dict[str, str]:
-    """Return the versions of raftkv, Python and redis-py, and the git commit if there is one."""
-    found = {"raftkv": version("raftkv"), "python": platform.python_version(), "redis-py": version("redis")}
-    source = Path(__file__).resolve().parents[2]
-    if (source / ".git").exists():
-        args = ["git", "-C", str(source), "describe", "--always", "--dirty"]
-        done = subprocess.run(args, capture_output=True, text=True, check=False)
-        if not done.returncode:
-            found["commit"] = done.stdout.strip()
-    return found
+    """Return the versions of raftkv, Python and redis-py, and the git commit if it is known."""
+    found = {"raftkv": __version__, "python": platform.python_version(), "redis-py": version("redis")}
+    return found | {"commit": COMMIT} if COMMIT else found
