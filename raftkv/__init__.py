@@ -14,6 +14,10 @@ else:
     def __getattr__(name: str) -> object:
         if name != "embedded":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from raftkv.local.api import embedded
-
+        try:
+            from raftkv.local.api import embedded
+        except ModuleNotFoundError as error:
+            if error.name != "raftkv.local":
+                raise
+            raise AttributeError("raftkv.embedded needs the server: install raftkv instead of raftkv-client") from None
         return embedded

@@ -28,4 +28,7 @@ class RootGroup(TyperGroup):
                     parameter.metavar = ""
             if args == [*words, "-h"]:
                 args = [*words, "--help"]
+            elif args[: len(words) + 1] == [*words, "-h"] and isinstance(command, TyperGroup):
+                # Help would exit with 0, so a health check with a misplaced host would always pass.
+                ctx.fail("put -h HOST after the subcommand, or use -h alone for help")
         return super().parse_args(ctx, args)

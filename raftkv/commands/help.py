@@ -5,6 +5,7 @@ from __future__ import annotations
 from raftkv.commands.logged_help import LOGGED_HELP
 from raftkv.commands.registry import TABLE, Context
 from raftkv.protocol.replies import Reply
+from raftkv.versions import V10
 
 
 def generated_help(parent: str) -> Reply:
@@ -21,4 +22,7 @@ def data_help(ctx: Context, parent: str) -> Reply:
     """Return the help of a data command. A log entry gets a fixed text, so that editing a summary cannot change what
     an old log replays to.
     """
-    return generated_help(parent) if ctx.keyspace.local else list(LOGGED_HELP[parent])
+    if ctx.keyspace.local:
+        return generated_help(parent)
+    # From version 10, the fixed text is only the syntax of each subcommand.
+    return [line for line in LOGGED_HELP[parent] if ctx.version < V10 or not line.startswith(" ")]

@@ -1,8 +1,8 @@
 """The replies of HELP subcommands inside a log entry.
 
 A script or a session can store such a reply, so these texts are replicated state and must never change. Everywhere else,
-:mod:`raftkv.commands.help` generates the reply. Some sentences for FUNCTION and SCRIPT come from Valkey and Redis 7.0
-(BSD 3-Clause licence).
+:mod:`raftkv.commands.help` generates the reply. Only entries before cluster version 10 get the indented descriptions, of
+which some for FUNCTION and SCRIPT come from Valkey and Redis 7.0 (BSD 3-Clause licence).
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ _HEAD: Final = """\
 # Commands
 
 Generated from the command table by `python -m raftkv.server.commands.docs`; a test checks that it is up to date.
-*since* is the Redis version that introduced a command, or the raftkv version for raftkv's own commands.
+*since* is the Redis version that introduced a command, or raftkv for its own commands.
 Writes go through the Raft log and are on a majority of disks before they are acknowledged. Reads are linearizable on
 every node. Connection, Server, Cluster, Sentinel and Raft commands refer to the node that receives them.
 
@@ -87,7 +87,8 @@ def _rows(declared: Command) -> list[str]:
 
 def _row(declared: Command) -> str:
     synopsis = _cell(f"{declared.full_name} {declared.syntax}".rstrip())
-    return f"| {synopsis} | {_cell(declared.summary)} | {_cell(declared.complexity)} | {declared.since} |"
+    since = "raftkv" if declared.since.removeprefix("raftkv ") == "0.1.0" else declared.since  # any early release
+    return f"| {synopsis} | {_cell(declared.summary)} | {_cell(declared.complexity)} | {since} |"
 
 
 def render(commands: Iterable[Command]) -> str:

@@ -70,6 +70,8 @@ def test_the_wheel_has_every_module_that_it_imports_and_no_server(wheel, python)
     nodes = [node for source in sources.values() for node in ast.walk(ast.parse(source))]
     imported = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module.startswith("raftkv")}
     assert imported - modules == {"raftkv.local.api"}, "only raftkv.embedded needs the server"
+    embed = [python, "-I", "-c", "import raftkv; raftkv.embedded"]
+    assert "install raftkv instead" in subprocess.run(embed, capture_output=True, text=True, check=False).stderr
 
 
 @pytest.mark.parametrize("prelude", ["", WITHOUT_POSIX], ids=["posix", "without posix"])

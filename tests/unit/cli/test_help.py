@@ -35,6 +35,12 @@ def test_h_with_a_value_is_still_the_host(words):
     assert (done.exit_code, "Invalid value for --host" in done.output) == (2, True)
 
 
+@pytest.mark.parametrize("line", ["-h 127.0.0.1 cluster status", "cluster -h 127.0.0.1 status"])
+def test_a_host_before_the_subcommand_is_an_error(line):
+    done = CliRunner().invoke(app, line.split())
+    assert (done.exit_code, "put -h HOST after the subcommand" in done.output) == (2, True)
+
+
 @pytest.fixture
 def script(tmp_path, monkeypatch):
     """The running ``raftkv``, installed in a virtual environment and started by a relative path."""

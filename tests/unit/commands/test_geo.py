@@ -5,7 +5,6 @@ map.
 from __future__ import annotations
 
 import math
-import shutil
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -20,6 +19,7 @@ from raftkv.store.geohash import EXACT, FAST, LATITUDES, LONGITUDES, Shape, Sphe
 from raftkv.store.keyspace import Keyspace
 from tests.differential.harness import Subject, redis_server
 from tests.differential.resp import Connection
+from tests.programs import needs
 
 MEMBERS = 400
 SEARCHES = 400
@@ -46,7 +46,7 @@ def searches(rng: Random) -> list[list[bytes]]:
     return found
 
 
-@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@needs("redis-server")
 @pytest.mark.parametrize("proto", [2, 3])
 def test_search_results_and_order_match_redis(tmp_path: Path, proto: int) -> None:
     rng, ours = Random(proto), Subject(proto)

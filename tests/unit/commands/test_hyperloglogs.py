@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -17,6 +16,7 @@ from raftkv.store.hyperloglog import REGISTERS, Sketch
 from raftkv.store.keyspace import Keyspace
 from tests.differential.harness import redis_server
 from tests.differential.resp import Connection
+from tests.programs import needs
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_pfcount_and_repeated_pfadd_change_nothing(ctx: Context) -> None:
     assert run(ctx, "GET", "k") == before
 
 
-@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@needs("redis-server")
 def test_sketches_are_interchangeable_with_redis(ctx: Context, tmp_path: Path) -> None:
     """The bytes match Redis at every step, including the switch to dense, while each side continues from the other's
     string.

@@ -29,7 +29,7 @@ from raftkv.protocol.replies import NilArray, Reply, SetReply
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.sets import IndexedSet
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
 SEQUENCES: Final = 40
 COMMANDS_EACH: Final = 400

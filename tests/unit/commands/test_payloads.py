@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import struct
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ from raftkv.store.value_types.base import PayloadError
 from tests.differential import old_rdb
 from tests.differential.harness import redis_server
 from tests.differential.resp import Connection
+from tests.programs import needs
 from tests.unit.store.test_dump import populated_keyspace
 
 
@@ -28,7 +28,7 @@ def run(ctx: Context, *words: bytes | str | int) -> Any:
     return lookup(argv).function(ctx, argv)
 
 
-@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@needs("redis-server")
 def test_every_value_round_trips_through_redis(tmp_path: Path) -> None:
     values = [(key, value) for database in populated_keyspace(3, keys=300).databases for key, value in database.items()]
     with redis_server(tmp_path) as port:

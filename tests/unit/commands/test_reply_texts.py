@@ -32,11 +32,12 @@ def test_help_is_generated_from_the_declarations(parent):
     }
 
 
-@pytest.mark.parametrize("version", [V9, LATEST])
 @pytest.mark.parametrize(("parent", "digest"), RELEASED_HELP.items())
-def test_help_in_a_log_entry_never_changes(parent, digest, version):
-    (lines,) = Node().apply(f"{parent} HELP", version=version)
+def test_help_in_a_log_entry_never_changes(parent, digest):
+    (lines,) = Node().apply(f"{parent} HELP", version=V9)
     assert sha256("\n".join(lines).encode()).hexdigest().startswith(digest)
+    syntax = [line for line in lines if not line.startswith(" ")]
+    assert Node().apply(f"{parent} HELP", version=LATEST) == [syntax]
 
 
 @pytest.mark.parametrize(

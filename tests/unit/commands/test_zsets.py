@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shutil
 from collections.abc import Iterator
 from random import Random
 
@@ -20,6 +19,7 @@ from raftkv.store.zset import ZSet
 from raftkv.versions import V7
 from tests.differential.harness import compare, redis_server
 from tests.differential.resp import Connection, WireReply
+from tests.programs import needs
 from tests.unit.examples import examples
 
 KEYSPACE = Keyspace()
@@ -307,7 +307,7 @@ def test_scan_of_a_large_set_is_complete() -> None:
 # -------------------------------------------------------------------- against redis-server
 GROUPS = ("hash", "sorted-set")
 LARGE = 1_500
-needs_redis = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+needs_redis = needs("redis-server")
 
 
 @pytest.fixture(scope="module")

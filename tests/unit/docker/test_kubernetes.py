@@ -27,6 +27,8 @@ KINDS: Final = {
 }
 """The Kubernetes API models for each kind, from the latest version."""
 
+pytestmark = pytest.mark.extended  # needs Helm
+
 
 def documents(text: str) -> list[dict[str, Any]]:
     return [item for item in yaml.safe_load_all(text) if item]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from collections.abc import Iterator
 from itertools import combinations
@@ -16,6 +15,7 @@ import pytest
 import yaml
 
 from raftkv.server.monitoring.metrics import METRICS
+from tests.programs import needs
 
 FOLDER: Final = Path(__file__).parents[3] / "docker" / "monitoring"
 PROMETHEUS: Final = FOLDER / "prometheus"
@@ -99,7 +99,7 @@ def test_every_alert_fires_in_some_test():
     assert {rule["alert"] for rule in RULES} == set(re.findall(r'{alertname="(\w+)"[^}]*}\', value: 1}', played))
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool (Debian: prometheus) is not installed")
+@needs("promtool")
 def test_alerts_fire_for_failures_and_for_nothing_else():
     done = subprocess.run(
         ["promtool", "test", "rules", "alerts.test.yaml"], cwd=PROMETHEUS, capture_output=True, text=True, check=False

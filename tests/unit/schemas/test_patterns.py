@@ -1,7 +1,6 @@
 """Patterns mean what they do in JavaScript."""
 
 import json
-import shutil
 import subprocess
 from random import Random
 
@@ -11,6 +10,7 @@ from raftkv.documents.document import Document
 from raftkv.errors import CommandError
 from raftkv.schemas.dialects import Dialect
 from raftkv.schemas.validator import SchemaValidator
+from tests.programs import needs
 
 MEMBERS = r"""a b z é 😀 - - && ~~ ^ . \d \D \w \W \s \S \b \n \r \v \0 \cJ \x41 \u00e9 \u{1F600} \ud83d\ude00 \udc00 \ue000
     \p{Lu} \P{L} \p{Script=Greek} \. \] \\ \/"""
@@ -42,7 +42,7 @@ def random_pattern(rng):
     return "".join(part() for part in rng.choices(parts, [4, 3, 3, 1], k=rng.randrange(1, 5)))
 
 
-@pytest.mark.skipif(shutil.which("node") is None, reason="Node.js is not installed")
+@needs("node")
 def test_random_patterns_match_as_in_node():
     rng, letters = Random(1), "abzA1_éλ😀-&~^[].\\/ \n\r\v\0\b\x85\xa0\u2003\u2028\u3000\ufeff\u0661"
     texts = ["", "aéa", *letters, *("".join(rng.choices(letters, k=rng.randrange(2, 5))) for _ in range(60))]

@@ -23,6 +23,7 @@ from raftkv.server.commands.introspection import info_entry, is_container, with_
 
 pytestmark = [
     pytest.mark.integration,
+    pytest.mark.extended,
     pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed"),
 ]
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 
 import pytest
 from redis import Redis
 from redis.sentinel import MasterNotFoundError, Sentinel
+
+from tests.programs import needs
 
 
 @pytest.fixture(params=[2, 3], ids=["RESP2", "RESP3"])
@@ -62,7 +63,7 @@ class TestRedisPy:
             sentinel.discover_master("raftkv")
 
 
-@pytest.mark.skipif(shutil.which("redis-cli") is None, reason="redis-cli is not installed")
+@needs("redis-cli")
 class TestRedisCli:
     def call(self, port, *args, stdin=None):
         done = subprocess.run(
