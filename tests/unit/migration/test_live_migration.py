@@ -73,12 +73,15 @@ class Unreliable(Target):
 @example([([(0, "INCR a"), (0, "PEXPIREAT a 1500")], ""), ([(0, "PERSIST a")], "late")], {0: 1})
 @example([([(0, "INCR a")], ""), ([(0, "INCR a")], "unanswered"), ([(0, "INCR a")], "lost")], {0: 1})
 @example([([(0, "INCR a"), (0, "DEL a ours"), (1, "INCR a"), (1, "COPY a a DB 0 REPLACE")], "")], {0: 1})
+@example([([(0, "INCR a"), (1, "COPY a a DB 0 REPLACE")], "")], {0: 0, 1: 1})
 def test_after_each_batch_the_cluster_has_the_redis_keys_and_its_own(batches, databases):
     theirs, mirror, target = AofLoader(1000), Mirror(databases, 1000), Unreliable()
     target.keyspace[1].set(b"ours", b"kept")
     for lines, target.fate in batches:
         batch = MirrorBatch(soon_ms=1100)
         for database, line in lines:
+            if line.startswith("COPY") and b"a" not in theirs.keyspace[database]:
+                continue  # Redis replicates only a COPY that took effect, and the mirror relies on that
             try:
                 theirs.run(database, line.encode().split(), 1000)
             except CommandError:
