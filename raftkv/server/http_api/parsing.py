@@ -119,7 +119,7 @@ async def read_body(request: web.BaseRequest, shape: type | None, limit: int) ->
     text = _decoded(data, (request.charset or "utf-8").lower())
     try:
         check_array_limits(text, shape)
-        return msgspec.json.decode(text or "{}", type=shape)
+        return _decode_json(text or "{}", shape)
     except msgspec.ValidationError as error:
         raise ProblemError("INVALID", f"body: {error}") from None
     except msgspec.DecodeError as error:
@@ -127,6 +127,16 @@ async def read_body(request: web.BaseRequest, shape: type | None, limit: int) ->
         raise ProblemError("INVALID", f"body: {error}; {hint}") from None
     except RecursionError:
         raise ProblemError("INVALID", "body: JSON is nested too deeply") from None
+
+
+def _decode_json(text: str, shape: type) -> Any:
+    """Decode strictly, except that 5.0 is an integer, as in JSON Schema. PowerShell writes doubles that way."""
+    try:
+        return msgspec.json.decode(text, type=shape)
+    except msgspec.ValidationError as error:
+        if not re.match(r"Expected `int[^`]*`, got `float`", str(error)):
+            raise
+    return msgspec.json.decode(text, type=shape, strict=False)
 
 
 async def _read(request: web.BaseRequest, limit: int) -> bytes:

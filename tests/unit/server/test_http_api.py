@@ -15,9 +15,10 @@ from raftkv.config import Settings, change
 from raftkv.errors import ConfigError
 from raftkv.server.http_api import Api
 from raftkv.server.http_api.connection import PUSHES_MAX, LocalConnection
-from raftkv.server.http_api.problems import STATUSES
+from raftkv.server.http_api.parsing import read_body
+from raftkv.server.http_api.problems import STATUSES, ProblemError
 from raftkv.server.http_api.routes import ROUTES
-from raftkv.server.http_api.routes.browse import _LogProgress
+from raftkv.server.http_api.routes.browse import Cursor, Search, _LogProgress
 from raftkv.server.monitoring import HttpServer
 from tests.integration.web import ApiClient
 from tests.ports import free_ports
@@ -100,3 +101,16 @@ def test_docs_list_every_route_and_error_code():
     assert [(method, path) for path in ROUTES for method in ROUTES[path] if f"| `{method} {path}` |" not in page] == []
     for code, status in STATUSES.items():
         assert any(row.startswith(f"| {status} |") and f"`{code}`" in row for row in page.splitlines()), code
+
+
+def test_an_integer_in_a_body_may_be_written_as_a_whole_float():
+    def read(text):
+        content = Mock(readany=AsyncMock(side_effect=[text.encode(), b""]))
+        request = Mock(headers={}, content_length=len(text), version=(1, 0), charset=None, content=content)
+        return asyncio.run(read_body(request, Search, 100))
+
+    found = read('{"match": "null", "count": 5.0, "cursor": {"slot": 1e2}}')
+    assert repr(found) == repr(Search("null", count=5, cursor=Cursor(100)))
+    for count in ("5.5", "0.0", '"5"'):
+        with pytest.raises(ProblemError, match="count"):
+            read(f'{{"count": {count}}}')
