@@ -15,6 +15,10 @@ def command_tree(command: Any, *words: str) -> Iterator[tuple[list[str], Any]]:
         yield from command_tree(subcommand, *words, name)
 
 
+def _is_group_without_host(command: Any) -> bool:
+    return isinstance(command, TyperGroup) and not any("-h" in parameter.opts for parameter in command.params)
+
+
 class RootGroup(TyperGroup):
     """The ``raftkv`` command. It shows switches without a type, and answers ``SUBCOMMAND -h`` with help.
 
@@ -28,7 +32,7 @@ class RootGroup(TyperGroup):
                     parameter.metavar = ""
             if args == [*words, "-h"]:
                 args = [*words, "--help"]
-            elif args[: len(words) + 1] == [*words, "-h"] and isinstance(command, TyperGroup):
+            elif args[: len(words) + 1] == [*words, "-h"] and _is_group_without_host(command):
                 # Help would exit with 0, so a health check with a misplaced host would always pass.
                 ctx.fail("put -h HOST after the subcommand, or use -h alone for help")
         return super().parse_args(ctx, args)
