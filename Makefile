@@ -64,11 +64,13 @@ extended-tests: $(TOOLS)
 collect: $(TOOLS)
 	@$(BIN)/python -m pytest --collect-only >$(VENV)/collected.txt || { cat $(VENV)/collected.txt; exit 1; }
 
+TEST_BASE = BASE="$(or $(BASE),raftkv-base:12)"
+
 test-docker: $(TOOLS) docker-dependencies ## test the image and docker/compose.yaml if Docker is available; BASE=IMAGE sets the base image
 	@if ! docker version >/dev/null 2>&1; then \
 	  echo 'NO DOCKER ENGINE ANSWERS: the image and docker/compose.yaml are NOT TESTED' >&2; \
 	else \
-	  BASE="$(or $(BASE),raftkv-base:12)" $(BIN)/python -m pytest tests/docker/compose.py; \
+	  $(TEST_BASE) $(BIN)/python -m pytest tests/docker/compose.py; \
 	fi
 
 check: $(TOOLS) lint types unit ## run lint, type checks and unit tests
@@ -103,7 +105,7 @@ soak: $(SOAK_PARTS:%=soak-%) ## run every part of the long tests; with -k, also 
 
 soak-%: setup ## run one part: sanitize, unit, simulator, shards, models, chaos, consensus, server, frameworks, python-unit or python-processes; SCALE=1 multiplies the seeds
 	$(if $(SOAK_$*),,$(error the soak has no part "$*", but these: $(SOAK_PARTS)))
-	@SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest --numprocesses $(WORKERS) -m soak $(SOAK_$*) $(ARGS)
+	@$(TEST_BASE) SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest --numprocesses $(WORKERS) -m soak $(SOAK_$*) $(ARGS)
 
 soak-sanitize: sanitize ;
 

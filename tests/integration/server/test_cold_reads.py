@@ -55,6 +55,9 @@ def connect(cluster, flags):
     """Connects to a node, counted from the leader. The test must not cause an election."""
     leader = cluster.leader()
     term = cluster.status(leader)["term"]
+    for port in cluster.ports:  # a follower may still be loading values for an earlier test's log entry
+        with Wire(port) as wire:
+            assert wire.do("GET", "hot") == ("bulk", b"v")
     with ExitStack() as stack:
         yield lambda place=0: stack.enter_context(Wire(cluster.ports[(leader + place) % 3]))
     for flag in flags.iterdir():
