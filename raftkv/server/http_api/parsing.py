@@ -14,6 +14,7 @@ import msgspec
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
+from raftkv.serialization import encode_json
 from raftkv.server.http_api.array_limits import check_array_limits
 from raftkv.server.http_api.problems import ProblemError
 from raftkv.server.http_api.routing import KEY, ROUTES
@@ -136,7 +137,15 @@ def _decode_json(text: str, shape: type) -> Any:
     except msgspec.ValidationError as error:
         if not re.match(r"Expected `int[^`]*`, got `float`", str(error)):
             raise
+    # Lax decoding would also take "5", so check the body strictly first, with whole floats written as integers.
+    plain = msgspec.json.Decoder(float_hook=_integer_if_whole).decode(text)
+    msgspec.json.decode(encode_json(plain), type=shape)
     return msgspec.json.decode(text, type=shape, strict=False)
+
+
+def _integer_if_whole(text: str) -> int | float:
+    number = float(text)
+    return int(number) if number.is_integer() and abs(number) < 2**53 else number
 
 
 async def _read(request: web.BaseRequest, limit: int) -> bytes:

@@ -36,8 +36,6 @@ Texts: TypeAlias = Annotated[list[Text], Meta(min_length=1, max_length=BATCH_MAX
 Seconds: TypeAlias = Annotated[float, Meta(gt=0, le=TTL_S_MAX, description="Seconds until the key expires.")]
 Int64: TypeAlias = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 Count: TypeAlias = Annotated[int, Meta(ge=1, le=BATCH_MAX)]
-_WHOLE: Final = Meta(multiple_of=1)
-"""Accepts whole floats. JSON Schema treats 5.0 as an integer, and PowerShell writes doubles that way."""
 JsonPath: TypeAlias = Annotated[str, Meta(pattern=r"^\$", description="A JSONPath.", examples=["$.name"])]
 
 
@@ -148,7 +146,7 @@ class Patch(Strict):
 class Increment(WithTtl):
     """An amount to add. The time to live applies only if the counter is new."""
 
-    by: Int64 | Annotated[float, _WHOLE, Meta(gt=-(2**53), lt=2**53)] = 1
+    by: Int64 = 1
 
 
 class NewTtl(Strict):
@@ -167,7 +165,7 @@ class Push(Strict):
 class Pop(Strict):
     """The maximum number of elements to pop, and the end to pop them from."""
 
-    count: Count | Annotated[float, _WHOLE, Meta(ge=1, le=BATCH_MAX)] = 1
+    count: Count = 1
     side: Literal["left", "right"] = "left"
 
 

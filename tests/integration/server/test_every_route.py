@@ -16,8 +16,8 @@ import pytest
 from chaos.cluster import Cluster
 from chaos.fuzz.calls import Generator, data_commands
 from chaos.shards import ShardedCluster
-from raftkv.access.permissions import ALWAYS_ALLOWED
-from raftkv.access.scripts import AS, NEED_RIGHTS
+from raftkv.access.permissions import ALWAYS_ALLOWED, NEED_RIGHTS
+from raftkv.access.scripts import AS
 from raftkv.commands.traits import Growth
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.http_api.batches import UNAVAILABLE

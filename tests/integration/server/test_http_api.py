@@ -225,7 +225,7 @@ def test_powershell(web):
         ("POST /kv/k?ttl=5", {"value": "v"}, "ttl"),
         ("POST /kv/k", {"value": "v", "ttl": 0}, "> 0"),
         ("POST /kv/k", {"value": 5}, "str"),
-        ("POST /counters/k", {"by": 1.5}, "multiple of 1"),
+        ("POST /counters/k", {"by": 1.5}, "Expected `int`, got `float` - at `$.by`"),
         ("POST /kv/k", None, "value"),
         ("POST /kv/k", b"{value:v}", "quotes"),
         ("POST /kv/k", b'{"value": "\xe9"}', "charset=utf-8"),

@@ -114,3 +114,5 @@ def test_an_integer_in_a_body_may_be_written_as_a_whole_float():
     for count in ("5.5", "0.0", '"5"'):
         with pytest.raises(ProblemError, match="count"):
             read(f'{{"count": {count}}}')
+    with pytest.raises(ProblemError, match="slot"):
+        read('{"count": 5.0, "cursor": {"slot": "7"}}')
