@@ -214,3 +214,17 @@ def test_a_million_keys(console):
     expect(page.get_by_text("% searched")).to_be_visible()
     expect(page.get_by_text("1 key", exact=True)).to_be_visible()
     expect(rows(page)).to_have_text(["user:999999"])
+
+
+def test_one_slow_live_update_does_not_delay_the_next(console):
+    ask(console.cluster, "SET", "k", "first")
+    page, held = console.open("data?key=k"), []
+    expect(pane(page)).to_contain_text("first")
+    page.route(re.compile("/preview"), lambda route: held.append(route), times=1)  # noqa: PLW0108 -- Playwright needs a function
+    with page.expect_request(re.compile("/preview")):
+        ask(console.cluster, "SET", "k", "second")
+    page.wait_for_timeout(1500)  # as long as a failover
+    held[0].continue_()
+    expect(pane(page)).to_contain_text("second")
+    ask(console.cluster, "SET", "k", "third")
+    expect(pane(page)).to_contain_text("third")

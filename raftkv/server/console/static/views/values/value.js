@@ -11,7 +11,8 @@ import { viewerOf } from "./viewer.js";
 
 /** @typedef {import("./requests.js").Command} Command */
 
-/** After a live update, the next one waits this many times as long as it took. That bounds the load on the node. */
+/** After a live update, the next one waits this many times as long as it took. That bounds the load on the node.
+ *  The faster of the last two updates counts, because a single one may have waited for a failover. */
 const PAUSE_FACTOR = 20;
 const PAUSE_MS_MAX = 30_000;
 
@@ -27,6 +28,7 @@ export class Value {
   #loading = Promise.resolve();
   #scheduled = false;
   #pausedUntil = 0;
+  #tookMs = 0;
 
   /** @param {import("./index.js").ValueType} type */
   constructor(type, { db, key, readOnly, signal }) {
@@ -132,7 +134,8 @@ export class Value {
       const began = performance.now();
       this.#loading = this.reload().then(() => {
         const now = performance.now();
-        this.#pausedUntil = now + Math.min(PAUSE_MS_MAX, PAUSE_FACTOR * (now - began));
+        this.#pausedUntil = now + Math.min(PAUSE_MS_MAX, PAUSE_FACTOR * Math.min(now - began, this.#tookMs));
+        this.#tookMs = now - began;
       });
     };
     update();
