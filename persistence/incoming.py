@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
 from collections.abc import Callable, Iterator
 from typing import Protocol
 
@@ -50,6 +51,9 @@ class IncomingSnapshot:
 
     ``offset`` is the file offset at which the next write must start. It can move backwards, because corrupt data is
     truncated.
+
+    One other thread may call :meth:`write`, :meth:`rewrite_resumed` and :meth:`sync`. :meth:`advance` may run meanwhile,
+    but only once :attr:`is_rewritten` is true.
     """
 
     def __init__(self, store: SnapshotDirectory, name: str, total_bytes: int, seal: bytes) -> None:
@@ -74,6 +78,8 @@ class IncomingSnapshot:
         self.resumed_bytes = self.offset
         """The number of bytes received before this transfer resumed. They are verified again before use."""
         self._rewritten_bytes = 0
+        self._appending = threading.Lock()
+        """Held while the end of the file moves."""
         self._reset_reader()
 
     def _require_space(self) -> None:
@@ -105,26 +111,32 @@ class IncomingSnapshot:
         """Whether the whole snapshot has been received and verified."""
         return self._info is not None
 
+    @property
+    def is_rewritten(self) -> bool:
+        """Whether :meth:`rewrite_resumed` has nothing left to do."""
+        return self._rewritten_bytes >= self.resumed_bytes
+
     def write(self, offset: int, data: Buffer) -> None:
         """Write ``data`` at ``offset``. Raises SnapshotError, changing nothing, unless ``offset == self.offset``.
 
         If the disk is full, release the disk space held in reserve (:mod:`persistence.reserve`) and retry. Raises
         OSError.
         """
-        if self._file is None or offset != self.offset or offset + len(data) > self.total_bytes:
-            raise SnapshotError(
-                f"a chunk of {len(data)} bytes at offset {offset} does not fit snapshot {self.name}: {self.offset} of "
-                f"{self.total_bytes} bytes received so far"
-            )
-        written = False
-        while not written:
-            try:
-                self._file.pwrite([data], offset)
-                written = True
-            except OSError as error:
-                if not self._store.reserve.release_if_full(error, "a snapshot from the leader"):
-                    raise
-        self.offset += len(data)
+        with self._appending:
+            if self._file is None or offset != self.offset or offset + len(data) > self.total_bytes:
+                raise SnapshotError(
+                    f"a chunk of {len(data)} bytes at offset {offset} does not fit snapshot {self.name}: "
+                    f"{self.offset} of {self.total_bytes} bytes received so far"
+                )
+            written = False
+            while not written:
+                try:
+                    self._file.pwrite([data], offset)
+                    written = True
+                except OSError as error:
+                    if not self._store.reserve.release_if_full(error, "a snapshot from the leader"):
+                        raise
+            self.offset += len(data)
 
     def advance(self, sink: Callable[[bytes], object], limit: int) -> bool:
         """Verify the received data and pass about ``limit`` bytes of decompressed content to ``sink``.
@@ -141,7 +153,7 @@ class IncomingSnapshot:
                     end = 0 if self.is_complete else self._end_of_next(file)
                     if not end:
                         return False
-                    self._rewrite_resumed(file, end)
+                    self.rewrite_resumed(end - self._rewritten_bytes)
                     self._read_next(file)
                     continue
                 self._content_bytes += len(piece)
@@ -159,19 +171,20 @@ class IncomingSnapshot:
     def _end_of_next(self, file: File) -> int:
         """Return the end offset of the next header, chunk or footer, or 0 if it has not fully arrived."""
         at = 0 if self._reader is None else self._reader.offset
+        received = self.offset  # another thread may raise it
         if self._reader is None:
-            head = file.pread(min(PREFIX.size, self.offset), 0)
+            head = file.pread(min(PREFIX.size, received), 0)
             need = PREFIX.size
             if len(head) == need:
                 need += min(PREFIX.unpack(head)[3], HEADER_BYTES_MAX)
         else:
-            head = file.pread(min(CHUNK.size, self.offset - at), at)
+            head = file.pread(min(CHUNK.size, received - at), at)
             need = CHUNK.size
             if len(head) == need:
                 need += min(CHUNK.unpack(head)[0], CHUNK_BYTES_MAX) or FOOTER.size
-        if self.offset - at >= need:
+        if received - at >= need:
             return at + need
-        return self.offset if self.offset == self.total_bytes else 0  # truncated file: the reader reports the error
+        return received if received == self.total_bytes else 0  # truncated file: the reader reports the error
 
     def _read_next(self, file: File) -> None:
         reader = self._reader
@@ -192,12 +205,12 @@ class IncomingSnapshot:
         else:
             self._verify_end(reader)
 
-    def _rewrite_resumed(self, file: File, end: int) -> None:
-        """Rewrite the bytes received before the transfer resumed, up to ``end``.
+    def rewrite_resumed(self, limit: int) -> None:
+        """Rewrite the next ``limit`` of the bytes received before the transfer resumed. Raises OSError.
 
         After a failed sync the page cache may hold data that is not on disk, and the next sync would skip that data.
         """
-        end = min(end, self.resumed_bytes)
+        file, end = self._opened(), min(self._rewritten_bytes + limit, self.resumed_bytes)
         while self._rewritten_bytes < end:
             piece = file.pread(min(CHUNK_BYTES, end - self._rewritten_bytes), self._rewritten_bytes)
             file.pwrite([piece], self._rewritten_bytes)
@@ -218,11 +231,12 @@ class IncomingSnapshot:
 
     def _truncate(self, offset: int) -> None:
         self._reset_reader()
-        self.offset = min(offset, self.offset)
-        self._opened().truncate(self.offset)
+        with self._appending:
+            self.offset = min(offset, self.offset)
+            self._opened().truncate(self.offset)
 
     def sync(self) -> None:
-        """Make the received data durable. May be called from another thread."""
+        """Make the received data durable."""
         self._opened().fdatasync()
 
     def publish(self, *, replacing: bool = False) -> SnapshotInfo:

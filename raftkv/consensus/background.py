@@ -18,8 +18,8 @@ def run_inline(work: Callable[[], None]) -> Callable[[], bool]:
     return lambda: True
 
 
-def run_in_background(work: Callable[[], None]) -> Callable[[], bool]:
-    """Start ``work`` on a new thread, and return a function to poll for completion.
+def run_in_background(work: Callable[[], None], on_done: Callable[[], None]) -> Callable[[], bool]:
+    """Start ``work`` on a new thread, which then calls ``on_done``, and return a function to poll for completion.
 
     The returned function gives True once ``work`` has finished, and re-raises any exception from ``work``.
     """
@@ -31,6 +31,7 @@ def run_in_background(work: Callable[[], None]) -> Callable[[], bool]:
             finished.set_result(None)
         except BaseException as error:  # noqa: BLE001 -- re-raised by is_done()
             finished.set_exception(error)
+        on_done()
 
     def is_done() -> bool:
         if not finished.done():

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from random import Random, SystemRandom
 from threading import Lock, Thread
 from typing import Final, Protocol
@@ -122,7 +123,7 @@ class RaftNode:
             timing=timing,
             compaction=compaction,
             snapshot_file=snapshot_file,
-            background=run_in_background,
+            background=lambda work: run_in_background(work, self._wake_from_thread),
             progress=progress,
         )
         self._connect()
@@ -244,6 +245,11 @@ class RaftNode:
         assert self._loop is not None  # the node has started
         if not self._stopped:
             self._flush_timer = self._loop.call_later(delay_s, self.replica.flush)
+
+    def _wake_from_thread(self) -> None:
+        if self._loop is not None:
+            with suppress(RuntimeError):  # the loop has closed
+                self._loop.call_soon_threadsafe(self._schedule_tick)
 
     def _schedule_tick(self) -> None:
         if not self._tick_scheduled and self._loop is not None:

@@ -75,7 +75,7 @@ class Cluster(SimCluster):
     def corrupt(self, member, key=b"key:1", value=b"wrong"):
         """Change a value without going through the log or the digest cache, as faulty RAM would."""
         database = member.machine.keyspace.databases[0]
-        next(bucket for bucket in map(database.bucket, database.used_slots()) if key in bucket)[key] = value
+        next(bucket for bucket in map(database.bucket, database.used_slots()) if key in bucket).put(key, value)
 
     def get(self, member, key=b"key:1"):
         return member.query([b"GET", key], member.machine.stamp_ms)

@@ -1,9 +1,10 @@
 """The follower's side of a snapshot transfer: receives the file and loads it alongside the live state.
 
-The node's state does not change until the whole file is received, verified, loaded and durable. Each chunk is written
-to the file and acknowledged immediately. Ticks then verify and decompress the file and build a second state from it, a
-few milliseconds at a time. Finally the file is renamed into place, and the engine, log and state machine switch to it
-in one step. While the disk tier is behind, loading pauses and the received data waits in the file.
+The node's state does not change until the whole file is received, verified, loaded and durable. Another thread writes
+the chunks to the file, and only written data is acknowledged, so a slow disk slows the sender. Ticks then verify and
+decompress the file and build a second state from it, a few milliseconds at a time. Finally the file is renamed into
+place, and the engine, log and state machine switch to it in one step. While the disk tier is behind, loading pauses and
+the received data waits in the file.
 
 A partial file survives link failures, leader changes and restarts. A transfer resumes only with the identical file:
 every chunk and acknowledgement identifies it by its size and its *seal* (the checksums at the end of the file), and
@@ -19,6 +20,7 @@ takes precedence over them.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from persistence.errors import CorruptSnapshotError
@@ -27,6 +29,7 @@ from persistence.snapshot_file import snapshot_name
 from raftkv.consensus.background import BackgroundRunner
 from raftkv.consensus.core import Core
 from raftkv.consensus.snapshots.sender import Info
+from raftkv.consensus.snapshots.write_behind import PartialFile, WriteBehind
 from raftkv.consensus.transport.messages import REPAIR_TERM, SnapshotAck, SnapshotChunk
 from raftkv.errors import InvariantError
 
@@ -39,16 +42,13 @@ RETRY_S_MAX: Final = 60.0
 """The backoff after a failed snapshot write doubles from RETRY_S up to this limit."""
 
 
-class Incoming(Protocol):
+class Incoming(PartialFile, Protocol):
     """A snapshot file being received (:class:`persistence.incoming.IncomingSnapshot`)."""
 
-    @property
-    def offset(self) -> int: ...
     @property
     def resumed_bytes(self) -> int: ...
     @property
     def is_complete(self) -> bool: ...
-    def write(self, offset: int, data: bytes) -> None: ...
     def advance(self, sink: Callable[[bytes], object], limit: int) -> bool: ...
     def sync(self) -> None: ...
     def publish(self, *, replacing: bool = False) -> Info: ...
@@ -96,10 +96,11 @@ class Repair(Protocol):
 class _Transfer:
     """An incoming snapshot: its file, the state being built from it, and the sender and term."""
 
-    def __init__(self, message: SnapshotChunk, incoming: Incoming, staged: Staged) -> None:
+    def __init__(self, message: SnapshotChunk, incoming: Incoming, writer: WriteBehind, staged: Staged) -> None:
         self.index, self.last_term = message.index, message.last_term
         self.total_bytes, self.seal = message.total_bytes, message.seal
         self.incoming = incoming
+        self.writer = writer
         self.staged = staged
         self.peer, self.term = "", message.term
         self.syncing: Callable[[], bool] | None = None
@@ -147,6 +148,8 @@ class SnapshotReceiver:
         self._install = install
         self._background = background
         self._transfer: _Transfer | None = None
+        self._dropped: _Transfer | None = None
+        """A transfer that has ended, but whose file is still being written to. The next one waits for it."""
         self._released: list[Staged] = []
         self._has_data_to_load = False
         self._pause_s = 0.0
@@ -209,16 +212,20 @@ class SnapshotReceiver:
         if transfer is None:
             return
         transfer.peer, transfer.term = peer, message.term
-        incoming = transfer.incoming
-        if message.offset == incoming.offset:
-            try:
-                incoming.write(message.offset, message.data)
-            except OSError as error:
-                self._abandon(message, error)
-                return
-            self._has_data_to_load = True
-        self._acknowledge(transfer)
+        if not transfer.writer.add(message.offset, message.data):
+            self._acknowledge(transfer)  # tells the sender where to go on
+        try:
+            transfer.writer.step()
+        except OSError as error:
+            self._abandon(message, error)
+            return
         self._core.changed = True
+
+    def _on_written(self, chunks: int) -> None:
+        assert self._transfer is not None
+        self._has_data_to_load = True
+        for _ in range(chunks):  # the sender refills its window by a few chunks for each acknowledgement
+            self._acknowledge(self._transfer)
 
     def _is_needed(self, index: int, last_term: int) -> bool:
         """Return whether to install a snapshot whose last entry has ``index`` and ``last_term``.
@@ -247,7 +254,7 @@ class SnapshotReceiver:
             if transfer.syncing is not None:
                 return None  # the current transfer's file is still being synced
             self._drop()
-        if self._core.monotonic() < self._not_before:
+        if self._dropped is not None or self._core.monotonic() < self._not_before:
             return None
         name = snapshot_name(message.index, message.last_term)
         try:
@@ -257,8 +264,8 @@ class SnapshotReceiver:
             return None
         if incoming.resumed_bytes:
             self._core.count("snapshots_resumed")
-            self._has_data_to_load = True
-        self._transfer = _Transfer(message, incoming, self._stage())
+        writer = WriteBehind(incoming, self._background, self._on_written)
+        self._transfer = _Transfer(message, incoming, writer, self._stage())
         return self._transfer
 
     def _acknowledge(self, transfer: _Transfer, *, damaged: bool = False) -> None:
@@ -293,10 +300,20 @@ class SnapshotReceiver:
     def _drop(self) -> None:
         transfer, self._transfer = self._transfer, None
         self._has_data_to_load = False
+        if transfer is not None:
+            self._discard(transfer.staged)
+            self._dropped = transfer
+            self._delete_dropped(transfer)
+
+    def _delete_dropped(self, transfer: _Transfer) -> None:
+        """Delete the file of the dropped transfer, unless another thread still uses its descriptor."""
+        with suppress(OSError):
+            transfer.writer.collect()
+        if transfer.writer.is_busy:
+            return
+        self._dropped = None
         try:
-            if transfer is not None:
-                self._discard(transfer.staged)
-                transfer.incoming.abort()
+            transfer.incoming.abort()
         except OSError:
             self._core.count("snapshot_parts_left")  # the next transfer, or the next start, deletes it
 
@@ -312,12 +329,15 @@ class SnapshotReceiver:
         """
         if self._released and not self._released[0].release(RELEASE_SLOTS):
             del self._released[0]
+        if self._dropped is not None:
+            self._delete_dropped(self._dropped)
         refused, transfer = self._refused, self._transfer
         if refused is not None and self.repair is None and not self._is_needed(refused[0], refused[1]):
             self._clear_failure()
         if transfer is None:
             return
         try:
+            transfer.writer.step()
             if transfer.syncing is not None and transfer.syncing():
                 transfer.syncing, transfer.is_durable = None, True
             if transfer.syncing is None:
@@ -345,13 +365,16 @@ class SnapshotReceiver:
 
     def _load_slice(self, transfer: _Transfer) -> None:
         incoming, core = transfer.incoming, self._core
+        if not incoming.is_rewritten:
+            self._has_data_to_load = False
+            return
         try:
             if not transfer.is_stalled:
                 self._has_data_to_load = incoming.advance(transfer.staged.offer, SLICE_BYTES)
             transfer.is_stalled = not transfer.staged.offer(b"")
             if transfer.is_stalled:
                 self._has_data_to_load = True
-            elif incoming.is_complete:
+            elif incoming.is_complete and not transfer.writer.is_busy:
                 self._has_data_to_load = False
                 transfer.staged.finish()
                 transfer.syncing = self._background(incoming.sync)
@@ -359,6 +382,7 @@ class SnapshotReceiver:
             core.count("snapshots_damaged")
             self._discard(transfer.staged)
             transfer.staged = self._stage()
+            transfer.writer.rewind()
             self._has_data_to_load = True
             self._acknowledge(transfer, damaged=True)
         except InvariantError as error:

@@ -7,9 +7,11 @@ from __future__ import annotations
 import errno
 import gc
 import random
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from chaos.disk import Disk
 from chaos.tier import MemoryEngine
@@ -17,7 +19,7 @@ from persistence import snapshot_codecs
 from persistence.reserve import Reserve
 from persistence.snapshots import SnapshotMeta, SnapshotStore, snapshot_name
 from raftkv.consensus.background import run_inline
-from raftkv.consensus.snapshots import read_ahead, receiver, sender
+from raftkv.consensus.snapshots import read_ahead, receiver, sender, write_behind
 from raftkv.consensus.snapshots.receiver import RETRY_S, RETRY_S_MAX, SnapshotReceiver
 from raftkv.consensus.snapshots.sender import (
     CHUNKS_AT_ONCE,
@@ -405,7 +407,11 @@ def test_a_complete_file_waits_for_a_leader_that_has_the_same_file():
 
 def test_nothing_is_installed_while_the_file_is_not_durable():
     done = []
-    follower = Follower(aside=lambda work: lambda: bool(done) and (work() or True))
+
+    def hold_sync(work):
+        return run_inline(work) if isinstance(work, partial) else lambda: bool(done) and (work() or True)
+
+    follower = Follower(aside=hold_sync)
     source = SnapshotStore("/source", Disk())
     messages = pieces(source, save(source, 10, noise(300)))
     follower.get(*messages)
@@ -417,6 +423,103 @@ def test_nothing_is_installed_while_the_file_is_not_durable():
     done.append(1)
     follower.work()
     assert len(follower.installed) == 1
+
+
+class Jobs(list):
+    """A background runner whose jobs run only when the test says so."""
+
+    def __call__(self, work):
+        ended = []
+        self.append((work, ended))
+
+        def is_done():
+            if ended and ended[0] is not None:
+                raise ended[0]
+            return bool(ended)
+
+        return is_done
+
+    def run(self):
+        work, ended = self.pop(0)
+        try:
+            ended.append(work())
+        except OSError as error:
+            ended.append(error)
+
+
+def test_a_stalled_disk_blocks_no_call_and_bounds_the_unwritten_data(monkeypatch):
+    monkeypatch.setattr(write_behind, "QUEUE_BYTES_MAX", 5 * CHUNK)
+    source, jobs = SnapshotStore("/source", Disk()), Jobs()
+    follower = Follower(aside=jobs)
+    follower.get(*pieces(source, save(source, 10, noise(3000))))
+    follower.work()
+    assert ({*follower.acks()}, follower.disk.used_bytes, len(jobs)) == ({(0, False, False)}, 0, 1)
+    while jobs:
+        jobs.run()
+        follower.work()
+    assert follower.acks()[-1] == (5 * CHUNK, False, False)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_a_transfer_with_slow_writes_survives_loss_damage_restarts_and_disk_errors(monkeypatch, seed):
+    monkeypatch.setattr(write_behind, "REWRITE_BYTES", 3 * CHUNK)
+    monkeypatch.setattr(sender, "VERIFY_FAILURES_MAX", 100)
+    rng, leader, jobs = random.Random(seed), Leader("n2"), Jobs()
+    follower = Follower(aside=jobs)
+    info = save(leader.store, 10, noise(3000))
+    for step in range(5000):
+        fault = rng.choice(["lose", "damage", "restart", "error", *[""] * 30]) if step < 150 else ""
+        leader.sender.send()
+        for message in leader.sent()[fault == "lose" :]:
+            follower.get(replace(message, data=message.data[::-1]) if fault == "damage" else message)
+        follower.receiver.tick()
+        assert len(jobs) <= 1
+        if jobs and rng.random() < 0.3:
+            follower.disk.arm(fault == "error", errno.EIO)
+            jobs.run()
+            follower.disk.arm(0)
+        for ack in follower.fake.take("n1"):
+            leader.sender.on_ack("n2", ack)
+        if follower.installed:
+            break
+        if fault == "restart":
+            jobs.clear()
+            follower.disk.kill()
+            follower = Follower(follower.disk, jobs)
+        leader.fake.now += 0.2
+        follower.fake.now += 0.2
+    assert follower.installed == [("n1", 1, 10, noise(3000) + b".")]
+    follower.disk.power_cut(seed)
+    assert b"".join(SnapshotStore("/follower", follower.disk).read(info)) == noise(3000)
+
+
+def test_a_resumed_file_is_rewritten_in_the_background_before_it_is_loaded():
+    source, first, jobs = SnapshotStore("/source", Disk()), Follower(), Jobs()
+    messages = pieces(source, save(source, 10, noise(1000)))
+    first.get(*messages[:6])
+    first.disk.kill()
+    again = Follower(first.disk, jobs)
+    again.get(messages[0])
+    again.disk.arm(1, errno.EIO)
+    again.work()
+    assert (again.receiver.failure, again.receiver._transfer.staged.content) == (None, b"")
+    jobs.run()
+    again.work()
+    assert again.receiver.failure.errno == errno.EIO
+
+
+def test_the_file_of_a_dropped_transfer_stays_open_until_its_write_has_ended():
+    source, other, jobs = SnapshotStore("/source", Disk()), SnapshotStore("/other", Disk()), Jobs()
+    follower = Follower(aside=jobs)
+    old, new = pieces(source, save(source, 10, noise(300))), pieces(other, save(other, 11, noise(300)))
+    follower.get(*old, *new)
+    follower.work()
+    assert (follower.receiver.is_receiving, len(follower.store.parts())) == (False, 1)
+    jobs.run()
+    follower.work()
+    assert (follower.store.parts(), jobs) == ([], [])
+    follower.get(*new)
+    assert follower.receiver.is_receiving
 
 
 def test_a_partial_file_that_the_log_has_overtaken_is_dropped():
