@@ -44,7 +44,7 @@ def main() -> None:
     with RaftKV(parser.parse_args().nodes.split(",")) as db:
         if db.dbsize() or db.info("keyspace"):
             raise SystemExit("This example would evict your keys. Run it on an empty cluster.")
-        db.config_set("maxmemory", "300kb")
+        db.config_set("maxmemory", "370kb")
         try:
             for policy in ("allkeys-lru", "allkeys-learned"):
                 print(f"{policy}: {hit_ratio(db, policy):.0%} of the popular pages were cached")

@@ -26,7 +26,7 @@ SHARED_FIXTURE_PATHS = (CLUSTERS, "tests/differential/test_eventual.py", "tests/
 NICENESS = 10
 """Niceness of the background worker: about a tenth of a contended core, plus all idle time."""
 YOUNG_OBJECTS = 50_000
-"""The GC threshold that nodes use. A database is 16,384 dicts, which triggers twenty collections by default."""
+"""The GC threshold that nodes use."""
 
 # Deadlines and the check for slow strategies measure wall time, so they fail at random on a busy machine. Only
 # `make soak` draws new examples. A test takes its defaults when it is imported, possibly by a test of another folder.

@@ -243,6 +243,11 @@ class CaseGenerator:
             timeout_ms = None
         if timeout_ms is None:  # a server logs such a call like any other
             return [group_of(batch.PLAIN, database, [argv])]
+        if self._generator.version >= V10 and self._index % 3 == 0:
+            raw = encode_commands([argv])
+            rows = [(raw, 1, 1 + client), (raw * 2, 2, 1)]
+            batch_group = blocked_clients.try_group(_ORIGIN, client, self._index, database, 2 + client % 2, rows)
+            return [batch_group, blocked_clients.recall_group(_ORIGIN, client, turn, [0])]
         # Requests with a nearby index share a sequence number, and so look like retries on another connection.
         run = SessionRequest(self._session, _BLOCKING_SEQUENCE + self._index // 20, 0) if client % 2 else None
         return [blocked_clients.block_group(_ORIGIN, client, self._index, timeout_ms, database, argv, run)]

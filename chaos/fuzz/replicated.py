@@ -127,8 +127,8 @@ class Replicas:
 
     * ``leader`` runs pipelines, shared batches, transactions and session requests through the fast path, accounts for
       memory and serves reads between entries.
-    * ``observed`` runs every command through its Python function, with keyspace notifications on. It applies half of
-      the entries one command at a time, as a node does to find out which command of an entry fails.
+    * ``observed`` runs every command through its Python function, with keyspace notifications and MONITOR on. It
+      applies half of the entries one command at a time, as a node does to find out which command of an entry fails.
     * ``follower`` discards the replies to pipelines. Before each entry that the fuzz case marks with a fault, its state
       is replaced with another replica's snapshot, either as after a restart or in place.
     * ``tiered`` works like the leader, but from cluster version 8 on all its values are spilled after every entry and
@@ -142,6 +142,8 @@ class Replicas:
         self.leader, self.observed = StateMachine(), StateMachine()
         self.follower = StateMachine(collect_replies=False)
         self.observed.observe(KeyspaceNotifier(lambda: self.observed.keyspace, lambda *_: None), wanted=True)
+        # MONITOR must see the reads of scripts too, so none of them runs in C.
+        self.observed.monitor = SimpleNamespace(clients=[None], script_called=lambda *_: None)
         self.leader.keyspace.databases[0].ledger = MemoryAccounting(1)
         self._has_aborted = False
         self._start_tiered(EagerTier(accounts=True))

@@ -70,7 +70,7 @@ def _index(name: str, prefix: str) -> str:
 
 
 def _small_elements() -> Request:
-    """Create sets that take ten times their packed size in memory, and change them all in one pipeline."""
+    """Create sets that take several times their packed size in memory, and change them all in one pipeline."""
     members = _each("member-{}", 2000)
     return [*(["SADD", key, *members] for key in _each("c:{}", 600)), *_lines(*_each("SADD c:{} new", 600))]
 

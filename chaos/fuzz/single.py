@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from chaos.fuzz.cases import Step, format_command
 from chaos.fuzz.checks import CheckError, check_equal, check_redis_formats, check_replies
-from raftkv.access.scripts import SCRIPTS
+from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.batch import commands_in

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from chaos.fuzz.checks import CheckError, check_equal
 from chaos.tier import MemoryEngine
+from raftkv.fast import KeyTable
 from raftkv.machine.machine import StateMachine
 from raftkv.store.cold import ColdStore, Placement, is_cold
 from raftkv.store.keyspace import Database, Keyspace
@@ -30,7 +31,7 @@ def _index_all_sizes(usage: MemoryUsage) -> None:
     usage.ledger.spill_bytes_min = 1
 
 
-def _cold_keys(buckets: Iterable[dict[bytes, Any]]) -> dict[int, bytes]:
+def _cold_keys(buckets: Iterable[KeyTable]) -> dict[int, bytes]:
     return {value.record: key for bucket in buckets for key, value in bucket.items() if is_cold(value)}
 
 
@@ -87,7 +88,7 @@ class EagerTier:
         if (self.store.count, self.store.size) != (len(self._keys), sum(map(len, self.engine.records.values()))):
             raise CheckError("the totals of cold values are wrong")
 
-    def _buckets(self, database: Database) -> list[dict[bytes, Any]]:
+    def _buckets(self, database: Database) -> list[KeyTable]:
         """Return slots that hold all keys. Cases use few slots, so those seen before are tried first."""
         if sum(map(len, map(database.bucket, self._slots))) != database.size:
             self._slots.update(database.used_slots())

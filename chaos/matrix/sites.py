@@ -62,7 +62,7 @@ PHASES: Final = {
     "SnapshotWriter.abort": "abort snapshot",
     "IncomingSnapshot.__init__": "receive",
     "IncomingSnapshot.write": "receive",
-    "IncomingSnapshot._rewrite_resumed": "write received part again",
+    "IncomingSnapshot.rewrite_resumed": "write received part again",
     "IncomingSnapshot._truncate": "cut received part",
     "IncomingSnapshot.sync": "finish receiving",
     "SnapshotStore.discard": "discard snapshot",

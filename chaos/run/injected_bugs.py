@@ -222,7 +222,7 @@ def _reuse_stub(self: Database, cold: ColdStore, keys: Any) -> int:
     spilled = _spill(self, cold, keys)
     for key in keys:
         if key in _loaded_from and self.stored(key) is not None:
-            self.bucket(key_slot(key))[key] = _loaded_from.pop(key)
+            self.bucket(key_slot(key)).put(key, _loaded_from.pop(key))
     return spilled
 
 

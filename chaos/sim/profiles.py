@@ -75,6 +75,8 @@ class Profile:
     """The number of producers in the blocking workload, each with several consumers."""
     retries: bool = False
     """Whether the consumers of the blocking workload have sessions, and retry their pops on other nodes."""
+    pop_batches: bool = False
+    """Whether the consumers of the blocking workload try their pops in batches first."""
     publishers: int = 0
     """The number of publishers, each with several subscribers."""
     pipelines: int = 0
@@ -510,6 +512,21 @@ _ALL: Final = (
         retries=True,
         clients=1,
         snapshot_entries=60,
+        request_s=1.0,
+    ),
+    Profile(
+        "batches",
+        "batches of blocking pops, whose clients leave and whose nodes are partitioned, killed and deposed",
+        {"kill": 3, "kill_leader": 3, "isolate_leader": 2, "isolate_follower": 2, "transfer": 3, "break": 5}
+        | {"power": 1, "one_way": 2, "half_open": 2, "pause": 1},
+        0.5,
+        latency_s=0.004,
+        retain_bytes=0,
+        waiting=3,
+        pop_batches=True,
+        clients=1,
+        snapshot_entries=60,
+        think_s=0.08,
         request_s=1.0,
     ),
     Profile(

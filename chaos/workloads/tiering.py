@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from chaos.clients import Arguments, Client
 from chaos.workloads.base import Workload, ignore_reply
+from raftkv.fast.plain_accounting import USES_MAX
 
 KEY_SETS: Final = 24
 TURN_S: Final = 0.125
@@ -35,7 +36,10 @@ class Ballast(Workload):
     def step(self) -> None:
         value = self.unique_value()
         key = f"{BALLAST}{self.session.number}:{self.steps % BALLAST_KEYS}"
-        self.session.send("register", "write", key, value, ("SET", key, value), ignore_reply)
+        # The tier spills rarely used values first. Without these uses, the ballast would displace only itself.
+        commands: list[Arguments] = [("SET", key, value), *[("PERSIST", key)] * USES_MAX]
+        client = self.session.client
+        self.session.perform("register", "write", key, value, lambda: ignore_reply(client.batch(commands, atomic=True)))
 
 
 def pad(value: str, size: int) -> str:

@@ -6,14 +6,17 @@ commands, in a form that :mod:`raftkv.fast` can check without allocating objects
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property, lru_cache
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
+from raftkv.access.rules import format_selector
 from raftkv.access.users import EVERYTHING, READ, WRITE, Selector
 from raftkv.commands.glob import Matcher, compile_glob, is_literal
 from raftkv.commands.key_specs import key_flags_for_call, key_spec_flags
-from raftkv.commands.registry import Argv, Command, all_commands, lookup
+from raftkv.commands.registry import TABLE, Argv, Command, all_commands, lookup
+from raftkv.commands.scripts.runtime import FAST_COMMANDS, keys_of_script
+from raftkv.commands.traits import never
 from raftkv.errors import CommandError
 from raftkv.fast.plain import Permit
 
@@ -23,6 +26,17 @@ ALWAYS_ALLOWED: Final = frozenset(
 """Commands that every user may run. They only control how other commands run, and those commands are checked."""
 UNRESTRICTED_ONLY: Final = frozenset({"RAFT.AS"})
 """Commands reserved for unrestricted users, because the caller chooses the permissions they run with."""
+SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL", b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
+HOOK_ADD: Final = b"HOOK.ADD"
+NEED_RIGHTS: Final = SCRIPTS | {HOOK_ADD}
+"""The commands that run Lua code, now or later, with the permissions of their user."""
+SCRIPT_KEYS: Final = -1
+"""Stands in a permit for the step of a command whose keys follow ``numkeys``, its second argument."""
+SCANNED_RULES_BYTES_MAX: Final = 1024
+"""Each script carries its user's rules. Longer rules would make the request for a whole pipeline too large."""
+_Grant: TypeAlias = tuple[int, tuple[bytes, ...]]
+"""One row of a permit."""
+_ANY: Final = (b"",)
 _CHANNELS: Final = {
     "PUBLISH": slice(1, 2),
     "SPUBLISH": slice(1, 2),
@@ -48,6 +62,7 @@ class Rights:
     def __init__(self, selectors: tuple[Selector, ...]) -> None:
         self.selectors = selectors
         self._checkers = [_SelectorChecker(selector) for selector in selectors]
+        self._grants: dict[str, _Grant | None] = {}
 
     def refusal(self, command: Command, argv: Argv) -> Refusal | None:
         """Return None if any of the user's ACL selectors allows the command, or else the reason for denying it.
@@ -55,6 +70,14 @@ class Rights:
         The reason comes from the selector that passed the most checks. The caller must already have checked the arity
         of ``argv``.
         """
+        if (grant := self._grants.get(command.full_name) or self._grant(command)) is not None:
+            step, prefixes = grant
+            if prefixes is _ANY or (not step and len(argv) > 1 and argv[1].startswith(prefixes)):
+                return None
+        return self.full_refusal(command, argv)
+
+    def full_refusal(self, command: Command, argv: Argv) -> Refusal | None:
+        """Like :meth:`refusal`, without the shortcut for what a permit covers. This defines what the rules mean."""
         if "no_auth" in command.flags or command.full_name in ALWAYS_ALLOWED:
             return None
         found = []
@@ -93,20 +116,39 @@ class Rights:
         return any(checker.has_channel(channel, pattern=pattern) for checker in self._checkers)
 
     @cached_property
+    def allows_transactions(self) -> bool:
+        """Whether the user may run MULTI and EXEC."""
+        return not any(self.refusal(TABLE[word], [word]) for word in (b"MULTI", b"EXEC"))
+
+    @cached_property
+    def rules(self) -> bytes:
+        """The rules as a script carries them, one selector per line."""
+        return b"\n".join(map(format_selector, self.selectors))
+
+    @cached_property
     def permit(self) -> Permit:
         """The commands that this user may run without a full ACL check, each with the key prefixes that it may use.
 
-        The fast path reads this table. Any other command or key must be checked with :meth:`refusal`.
+        The fast path reads this table. Any other command or key must be checked with :meth:`refusal`. A script that
+        passes must still be given these rights (:mod:`raftkv.access.scripts`).
         """
-        found: Permit = {}
-        for command in all_commands():
-            first, last, step = command.keys
-            checker = next((checker for checker in self._checkers if checker.arguments(command) is None), None)
-            regular = first == 1 and last in {1, -1} and command.key_finder is None
-            if checker is not None and (regular or command.name == "PING"):
-                needed = _required_access([word for use in key_spec_flags(command) for word in use])
-                found[command.name.encode()] = (step if last < 0 else 0, checker.prefixes(needed))
-        return found
+        left_out = {HOOK_ADD} if len(self.rules) <= SCANNED_RULES_BYTES_MAX else NEED_RIGHTS
+        names = {command.name.encode() for command in all_commands() if command.scope == "data"}
+        return self._permit_for(sorted((names | {b"PING"}) - left_out))
+
+    @cached_property
+    def permit_in_scripts(self) -> Permit:
+        """The part of :attr:`permit` that a running script can use. Every replica computes it, so it is kept short."""
+        return self._permit_for(FAST_COMMANDS)
+
+    def _permit_for(self, names: Iterable[bytes]) -> Permit:
+        return {name: grant for name in names if name in TABLE and (grant := self._grant(TABLE[name])) is not None}
+
+    def _grant(self, command: Command) -> _Grant | None:
+        name = command.full_name
+        if name not in self._grants:
+            self._grants[name] = next(filter(None, (checker.grant(command) for checker in self._checkers)), None)
+        return self._grants[name]
 
 
 @lru_cache(maxsize=1024)
@@ -138,6 +180,33 @@ class _SelectorChecker:
             if not self.has_channel(channel, pattern=command.name == "PSUBSCRIBE"):
                 return Refusal("channel", channel)
         return None
+
+    def grant(self, command: Command) -> _Grant | None:
+        """Return a condition on the arguments under which :meth:`refusal` is certain to allow a command, or None."""
+        is_special = command.subcommands or command.wraps or command.name == "RAFT.WATCH"
+        if is_special or self.arguments(command) is not None:
+            return None
+        if command.full_name in _CHANNELS and b"*" not in self._selector.channels:
+            return None
+        if command.reads_any_key is not never and b"" not in self.prefixes(READ):
+            return None
+        if command.key_prefixes is not None and b"" not in self.prefixes(READ | WRITE):
+            return None
+        first, last, step = command.keys
+        needed = _required_access([word for use in key_spec_flags(command) for word in use])
+        prefixes = self.prefixes(needed if command.call_key_flags is None else READ | WRITE)
+        if b"" in prefixes:
+            prefixes = _ANY
+        if command.key_finder is keys_of_script:
+            return SCRIPT_KEYS, prefixes
+        if prefixes is _ANY:
+            return 0, _ANY
+        if command.new_options is not None and command.new_options.old_key_finder is not None:
+            return None  # its keys depend on the cluster version
+        if not (first or command.key_finder):
+            return 0, _ANY
+        is_regular = first == 1 and command.key_finder is None
+        return (0 if last == 1 else step, prefixes) if is_regular and prefixes else None
 
     def arguments(self, command: Command) -> set[bytes] | None:
         """Return the values that the selector allows as the command's first argument, as in the rule ``+select|0``.
@@ -199,7 +268,7 @@ def _required_access(use: list[str]) -> int:
 def _keys(command: Command, argv: Argv) -> Iterator[tuple[bytes, int]]:
     """Yield each key that the command names, with the access (READ, WRITE) that it needs."""
     keys = command.keys_of(argv)
-    for key, use in zip(keys, key_flags_for_call(command, argv, len(keys)), strict=True):
+    for key, use in zip(keys, key_flags_for_call(command, argv, len(keys)) if keys else (), strict=True):
         if "not_key" not in use:
             yield key, _required_access(use)
     if command.name == "RAFT.WATCH":

@@ -8,25 +8,26 @@ check needs. HOOK.ADD is wrapped in the same way, and keeps the rules for the ho
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from raftkv.access.permissions import Rights
+from raftkv.access.permissions import HOOK_ADD, NEED_RIGHTS, SCRIPTS, Rights
 from raftkv.access.rules import extend_selector, format_selector
 from raftkv.access.users import EVERYTHING, Selector
 from raftkv.commands.events import no_events
-from raftkv.commands.registry import Argv, Command, Context, command, lookup
+from raftkv.commands.registry import TABLE, Argv, Command, Context, command
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
+from raftkv.fast.plain import Permit
+from raftkv.protocol.encoder import encode_command, encode_commands
+from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
+from raftkv.scripting.native import EXTENSION
 from raftkv.versions import LATEST, V9, V10
 
 AS: Final = b"RAFT.AS"
-SCRIPTS: Final = frozenset({b"EVAL", b"EVALSHA", b"FCALL", b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
-_HOOK_ADD: Final = b"HOOK.ADD"
-NEED_RIGHTS: Final = SCRIPTS | {_HOOK_ADD}
-"""The commands that run Lua code, now or later, with the permissions of their user."""
 ALL_RULES: Final = format_selector(EVERYTHING)
 """The rules of an unrestricted user."""
 _VIA_PROXY: Final = b"proxy "
@@ -40,7 +41,15 @@ _CANNOT: Final = {
 
 def wrap_script(argv: Argv, rights: Rights, caller: bytes) -> Argv:
     """Wrap a script command in RAFT.AS with the caller's permissions. Return any other command unchanged."""
-    return [AS, _encode_rights(rights), caller, *argv] if argv[0].upper() in NEED_RIGHTS else argv
+    return [AS, rights.rules, caller, *argv] if argv[0].upper() in NEED_RIGHTS else argv
+
+
+def script_wrapper(rights: Rights, caller: bytes) -> Callable[[bytes], bytes]:
+    """Return a function that applies :func:`wrap_script` to each of several commands in canonical RESP."""
+    if EXTENSION is None:
+        return lambda raw: encode_commands([wrap_script(argv, rights, caller) for argv in parse_commands(raw)])
+    prefix_commands, prefix = EXTENSION.prefix_commands, encode_command([AS, rights.rules, caller])
+    return lambda raw: prefix_commands(raw, NEED_RIGHTS, prefix)
 
 
 def as_unrestricted(argv: Argv, version: int = LATEST) -> Argv:
@@ -48,7 +57,7 @@ def as_unrestricted(argv: Argv, version: int = LATEST) -> Argv:
 
     Version 9 would take the explicit rules for a restriction. In earlier ones, HOOK.ADD can run only after an upgrade.
     """
-    return [AS, ALL_RULES, b"", *argv] if version != V9 and argv[0].upper() == _HOOK_ADD and len(argv) > 2 else argv
+    return [AS, ALL_RULES, b"", *argv] if version != V9 and argv[0].upper() == HOOK_ADD and len(argv) > 2 else argv
 
 
 def mark_proxied(argv: Argv) -> Argv:
@@ -75,11 +84,6 @@ def no_rights_error() -> CommandError:
 
 
 @lru_cache(maxsize=1024)
-def _encode_rights(rights: Rights) -> bytes:
-    return b"\n".join(map(format_selector, rights.selectors))
-
-
-@lru_cache(maxsize=1024)
 def _decode_rights(rules: bytes) -> Rights:
     return Rights(tuple(extend_selector(Selector(), line.split()) for line in rules.split(b"\n")))
 
@@ -91,11 +95,13 @@ class RestrictedCaller:
     rules: bytes
     rights: Rights
     name: bytes
+    permit: Permit
 
     @classmethod
     def of(cls, rules: bytes, name: bytes = b"") -> RestrictedCaller:
         """Parse ``rules``. ``name`` identifies the client in the ACL log. Raises CommandError."""
-        return cls(rules, _decode_rights(rules), name)
+        rights = _decode_rights(rules)
+        return cls(rules, rights, name, rights.permit_in_scripts)
 
     def is_allowed(self, called: Command, argv: Argv) -> bool:
         return self.rights.refusal(called, argv) is None
@@ -106,6 +112,22 @@ class RestrictedCaller:
             if context.on_denied is not None:
                 context.on_denied(self.name, *refusal)
             raise CommandError(f"The user executing the script can't {_CANNOT[refusal.reason]}")
+
+
+@lru_cache(maxsize=4096)
+def _resolve(
+    rules: bytes, caller: bytes, word: bytes, version: int
+) -> tuple[bytes, RestrictedCaller | None, bool, Command]:
+    """Interpret the words of RAFT.AS, which a client repeats for every script. Return the upper-case name of the wrapped
+    command, its caller, whether it came through the proxy, and its declaration. Raises CommandError.
+    """
+    name = word.upper()
+    if name not in SCRIPTS and (name != HOOK_ADD or version < V9):
+        raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")
+    via_proxy = version >= V10 and name in SCRIPTS and caller.startswith(_VIA_PROXY)
+    is_unrestricted = via_proxy and rules == ALL_RULES
+    restricted = None if is_unrestricted else RestrictedCaller.of(rules, caller.removeprefix(_VIA_PROXY))
+    return name, restricted, via_proxy, TABLE[name]
 
 
 @command(
@@ -125,15 +147,10 @@ class RestrictedCaller:
 def run_as(ctx: Context, argv: Argv) -> Reply:
     """Run the wrapped script under the given rules and return its reply."""
     script = argv[3:]
-    name = script[0].upper()
-    if name not in SCRIPTS and (name != _HOOK_ADD or ctx.version < V9):
-        raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")
-    ctx.keyspace.cause = name
-    via_proxy = ctx.version >= V10 and name in SCRIPTS and argv[2].startswith(_VIA_PROXY)
-    if not (via_proxy and argv[1] == ALL_RULES):  # a caller would keep the script's commands off the fast path
-        ctx.caller = RestrictedCaller.of(argv[1], argv[2].removeprefix(_VIA_PROXY))
-    ctx.via_proxy = via_proxy
+    ctx.keyspace.cause, ctx.caller, ctx.via_proxy, wrapped = _resolve(argv[1], argv[2], script[0], ctx.version)
     try:
-        return lookup(script).function(ctx, script)
+        if len(script) < -wrapped.arity or wrapped.arity > 0:
+            wrapped.check_arity(script)
+        return wrapped.function(ctx, script)
     finally:
         ctx.caller, ctx.via_proxy = None, False

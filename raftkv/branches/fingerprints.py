@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from raftkv.fast import HashValue
 from raftkv.store.cold import value_digest
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import Database, Keyspace
@@ -66,7 +67,7 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
         value = database.without_expired_fields(database.raw(key))
         fields = value.fields if type(value) is ExpiringHash else value
         expired = (name for name, at_ms in kept.deadlines.items() if at_ms <= keyspace.now_ms)
-        return type(fields) is dict and any(name in fields for name in expired)
+        return type(fields) is HashValue and any(name in fields for name in expired)
 
 
 def fingerprint(keyspace: Keyspace, value: Any, expires_ms: int | None) -> Fingerprint | None:

@@ -62,8 +62,8 @@ from raftkv.errors import (
     RaftKVError,
     UnknownOutcomeError,
 )
+from raftkv.protocol.command_encoder import encode_commands
 from raftkv.protocol.decoder import ResponseError
-from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.slots import key_slot
 
 __all__ = ["DEADLINE_S", "Options", "Policy", "Request", "RequestKind", "RetryBudget"]

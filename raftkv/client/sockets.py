@@ -157,7 +157,7 @@ class Connection:
 
     def stale(self) -> bool:
         """Return whether an idle connection is readable, which means end of file or an unsolicited reply."""
-        return bool(self._readable.poll(0))
+        return self._closed or bool(self._readable.poll(0))
 
     def close(self) -> None:
         self._closed = True

@@ -12,7 +12,7 @@ from raftkv.client.policy import Policy, RetryBudget
 from raftkv.client.tls import check_tls_required
 from raftkv.client.topology import READ_MAP, Shard
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
-from raftkv.protocol.encoder import encode_commands
+from raftkv.protocol.command_encoder import encode_commands
 
 Event = TypeVar("Event")
 

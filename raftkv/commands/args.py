@@ -16,6 +16,9 @@ STRING_BYTES_MAX: Final = 512 * 1024 * 1024
 NOT_AN_INTEGER: Final = "value is not an integer or out of range"
 NOT_A_FLOAT: Final = "value is not a valid float"
 
+_SMALL_INTEGERS: Final = {b"%d" % number: number for number in range(-128, 1025)}
+_ZERO: Final = ord("0")
+_INFINITIES: Final = {b"inf": math.inf, b"+inf": math.inf, b"-inf": -math.inf}
 _INTEGER = re.compile(rb"(?:0|-?[1-9][0-9]{0,18})\Z")
 _FLOAT = re.compile(
     rb"[+-]?(?:(?:([0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?)|inf(?:inity)?|0[xX].*)\Z", re.IGNORECASE
@@ -40,9 +43,11 @@ def parse_int(raw: bytes, message: str = NOT_AN_INTEGER, *, low: int = INT64_MIN
 
     Raises CommandError(message) if the text is malformed or the value is outside ``low..high``.
     """
-    if _INTEGER.match(raw) is None:
-        raise CommandError(message)
-    value = int(raw)
+    value = _SMALL_INTEGERS.get(raw) if len(raw) < 5 else None
+    if value is None:
+        if not (len(raw) < 20 and raw.isdigit() and raw[0] != _ZERO) and _INTEGER.match(raw) is None:
+            raise CommandError(message)
+        value = int(raw)
     if not low <= value <= high:
         raise CommandError(message)
     return value
@@ -53,6 +58,11 @@ def parse_float(raw: bytes, message: str = NOT_A_FLOAT) -> float:
 
     Raises CommandError(message) for invalid text, and also on overflow to infinity or underflow to zero (C's ERANGE).
     """
+    if len(raw) < 30:  # too short to overflow or underflow without an exponent
+        if raw.removeprefix(b"-").replace(b".", b"", 1).isdigit():
+            return float(raw)
+        if raw in _INFINITIES:
+            return _INFINITIES[raw]
     found = _FLOAT.match(raw)
     if found is None:
         raise CommandError(message)

@@ -19,26 +19,24 @@ from raftkv.protocol.replies import Reply
 
 _ARG_COUNTS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
 """The number of arguments that each subcommand takes."""
-_WINDOW_BYTES: Final = 9
-"""The most bytes that an unaligned 64-bit field can span."""
 
 
-class _Field(NamedTuple):
+class _Field:
     """An integer field of ``width`` bits that starts at bit ``offset``."""
 
-    signed: bool
-    width: int
-    offset: int
+    __slots__ = ("high", "low", "mask", "signed", "start", "stop", "trailing_bits", "width")
 
-    @property
-    def limits(self) -> tuple[int, int]:
-        """The minimum and maximum values that the field can hold."""
-        return (-(1 << self.width - 1), (1 << self.width - 1) - 1) if self.signed else (0, (1 << self.width) - 1)
+    def __init__(self, width: int, offset: int, *, signed: bool) -> None:
+        self.signed, self.width, self.mask = signed, width, (1 << width) - 1
+        self.low = -(1 << width - 1) if signed else 0
+        self.high = self.low + self.mask
+        self.start, self.stop = offset >> 3, offset + width + 7 >> 3
+        """The range of the bytes that contain the field."""
+        self.trailing_bits = -(offset + width) % 8
 
     def wrapped(self, number: int) -> int:
         """Truncate a number to the width of the field (two's complement wraparound)."""
-        low, _ = self.limits
-        return (number - low & (1 << self.width) - 1) + low
+        return (number - self.low & self.mask) + self.low
 
 
 def _wrap(field: _Field, number: int) -> int | None:
@@ -46,8 +44,7 @@ def _wrap(field: _Field, number: int) -> int | None:
 
 
 def _saturate(field: _Field, number: int) -> int | None:
-    low, high = field.limits
-    return max(low, min(number, high))
+    return max(field.low, min(number, field.high))
 
 
 def _fail(_field: _Field, _number: int) -> int | None:
@@ -74,7 +71,7 @@ def _parse_field(kind: bytes, offset: bytes) -> _Field:
     if not signed and kind[:1] != b"u":
         raise CommandError(error)
     width = parse_int(kind[1:], error, low=1, high=64 if signed else 63)
-    return _Field(signed, width, parse_offset(offset, width))
+    return _Field(width, parse_offset(offset, width), signed=signed)
 
 
 def _parse_operations(tokens: list[bytes]) -> list[_Operation]:
@@ -103,32 +100,20 @@ class _BitBuffer:
 
     def __init__(self, value: bytes) -> None:
         self._value = value
-        self.written: dict[int, int] = {}
-        """The buffered bytes, by byte offset."""
-
-    def _window(self, field: _Field) -> tuple[int, int, int]:
-        """Read the 9 bytes that contain a field, including buffered writes.
-
-        Return (the bytes as a big-endian integer, the offset of the first byte, the number of bits after the field).
-        """
-        start = field.offset >> 3
-        window = bytearray(self._value[start : start + _WINDOW_BYTES].ljust(_WINDOW_BYTES, b"\0"))
-        if self.written:
-            for at in range(_WINDOW_BYTES):
-                window[at] = self.written.get(start + at, window[at])
-        return int.from_bytes(window, "big"), start, 8 * _WINDOW_BYTES - (field.offset & 7) - field.width
+        self.written: dict[int, bytes] = {}
+        """The buffered bytes, one for each offset."""
 
     def read(self, field: _Field) -> int:
-        window, _, trailing_bits = self._window(field)
-        return field.wrapped(window >> trailing_bits)
+        """Return the bytes that contain a field, including buffered writes, as a big-endian integer."""
+        window = self._value[field.start : field.stop].ljust(field.stop - field.start, b"\0")
+        if self.written:
+            window = b"".join([self.written.get(field.start + at, window[at : at + 1]) for at in range(len(window))])
+        return int.from_bytes(window)
 
-    def write(self, field: _Field, number: int) -> None:
-        """Write a number to a field. The number must be within the field's limits."""
-        window, start, trailing_bits = self._window(field)
-        mask = (1 << field.width) - 1
-        updated = (window & ~(mask << trailing_bits) | (number & mask) << trailing_bits).to_bytes(_WINDOW_BYTES, "big")
-        stop = (field.offset + field.width + 7) >> 3
-        self.written.update(zip(range(start, stop), updated, strict=False))
+    def write(self, field: _Field, window: int) -> None:
+        """Replace the bytes that contain a field."""
+        for at, byte in enumerate(window.to_bytes(field.stop - field.start), field.start):
+            self.written[at] = byte.to_bytes()
 
 
 def _emulate_c_overflow(field: _Field, number: int) -> int:
@@ -137,22 +122,22 @@ def _emulate_c_overflow(field: _Field, number: int) -> int:
     Redis treats some negative values as too large: those whose distance to the field's maximum does not fit in 64 bits.
     With OVERFLOW SAT it then stores the maximum rather than the minimum.
     """
-    if field.width == 64 or number >= (field.limits[1] - INT64_MAX if field.signed else 0):
+    if field.width == 64 or number >= (field.high - INT64_MAX if field.signed else 0):
         return number
     return number + (1 << 64)
 
 
 def _run(bits: _BitBuffer, step: _Operation) -> Reply:
     field = step.field
-    old = bits.read(field)
+    window = bits.read(field)
+    old = field.wrapped(window >> field.trailing_bits)
     if step.name == b"GET":
         return old
-    low, high = field.limits
     wanted = old + step.number if step.name == b"INCRBY" else _emulate_c_overflow(field, step.number)
-    new = wanted if low <= wanted <= high else step.overflow(field, wanted)
+    new = wanted if field.low <= wanted <= field.high else step.overflow(field, wanted)
     if new is None:
         return None
-    bits.write(field, new)
+    bits.write(field, window ^ ((old ^ new) & field.mask) << field.trailing_bits)
     return old if step.name == b"SET" else new
 
 
@@ -183,8 +168,8 @@ def bitfield(ctx: Context, argv: Argv) -> Reply:
     value: bytes = ctx.db.typed(key, bytes) or b""
     length, bits = len(value), _BitBuffer(value)
     replies = [_run(bits, step) for step in steps]
-    size = max([step.field.offset + step.field.width + 7 >> 3 for step in steps if step.name != b"GET"], default=0)
-    parts = [(at, bytes([byte])) for at, byte in bits.written.items()]
+    size = max([step.field.stop for step in steps if step.name != b"GET"], default=0)
+    parts = list(bits.written.items())
     del value, bits  # a live reference would force patch() to copy the string
     if parts or size > length:
         ctx.db.patch(key, size, parts)

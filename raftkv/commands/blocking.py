@@ -9,6 +9,7 @@ Source: https://redis.io/docs/latest/commands/blpop/ and related commands, versi
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Final
 
 from raftkv.commands import costs, longdouble
@@ -23,6 +24,7 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 
 
+@lru_cache(maxsize=256)  # consumers repeat a few timeouts, and parsing one costs more than the pop
 def parse_timeout(raw: bytes) -> int:
     """Parse a timeout in fractional seconds into milliseconds, rounded up; 0 means forever. Raises CommandError."""
     number = longdouble.parse(raw, "timeout is not a float or out of range")
@@ -205,7 +207,9 @@ def brpoplpush(ctx: Context, argv: Argv) -> Reply:
 # -------------------------------------------------------------------- sorted sets
 def _undo_zpop(key: bytes, entries: list[Any]) -> list[Argv]:
     """Return the command that restores popped members. A member that was added again meanwhile keeps its new score."""
-    return [[b"ZADD", key, b"NX", *(word for member, score in entries for word in (format_float(score), member))]]
+    # A score that was decoded from a RESP2 reply is a string.
+    words = (word for member, score in entries for word in (format_float(float(score)), member))
+    return [[b"ZADD", key, b"NX", *words]]
 
 
 _ZPOP_BLOCKING: Final = Blocking(

@@ -14,12 +14,12 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys, NewOptions
 from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError
+from raftkv.fast import ZSet
 from raftkv.protocol.replies import NIL_ARRAY, Coordinate, Reply
 from raftkv.store import geohash
-from raftkv.store.geohash import EXACT, FAST, LATITUDES, LONGITUDES, Cell, Shape
+from raftkv.store.geohash import COLUMN_BITS, EXACT, FAST, LATITUDES, LONGITUDES, ROW_BITS, WHOLE_MAP, Cell, Shape
 from raftkv.store.polygons import VERTICES_MAX, Polygon
-from raftkv.store.zset import ScoreRange, ZSet
-from raftkv.versions import V8
+from raftkv.versions import V8, V10
 
 Location = tuple[float, float]
 """Longitude and latitude."""
@@ -29,6 +29,7 @@ DistanceFunction = Callable[[Location], float | None]
 _UNITS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _BASE32: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
 _GEOHASH_LENGTH: Final = 11
+_READ_MEMBERS: Final = 128
 _SEARCH_AREA: Final = "((FROMMEMBER member | FROMLONLAT longitude latitude) (BYRADIUS radius (M | KM | FT | MI) | BYBOX width height (M | KM | FT | MI)) | BYPOLYGON num-vertices longitude latitude longitude latitude longitude latitude [longitude latitude ...])"
 _ORDER: Final = "[ASC | DESC] [COUNT count [ANY]]"
 _WITH: Final = "[WITHCOORD] [WITHDIST] [WITHHASH]"
@@ -273,7 +274,9 @@ class _Search:
         was given. Otherwise they are in the order in which the geohash cells were scanned.
         """
         shape = self._shape()
-        found = _matches_in_cells(ctx, zset, shape.cells(FAST if self.target is None else EXACT), self._measure(shape))
+        bounds = shape.score_bounds() if isinstance(shape, Shape) else WHOLE_MAP
+        cells = shape.cells(FAST if self.target is None else EXACT)
+        found = _matches_in_cells(ctx, zset, cells, bounds, self._measure(shape))
         if self.any:
             found = islice(found, self.count)
         try:
@@ -286,18 +289,24 @@ class _Search:
         return members[: self.count or None]
 
 
-def _matches_in_cells(ctx: Context, zset: ZSet, cells: Iterable[Cell], measure: DistanceFunction) -> Iterator[_Match]:
+def _matches_in_cells(
+    ctx: Context, zset: ZSet, cells: Iterable[Cell], bounds: tuple[int, int, int, int], measure: DistanceFunction
+) -> Iterator[_Match]:
+    """Yield the members that ``measure`` accepts. Those outside ``bounds``, usually most, are not even decoded."""
+    south, north, west, east = bounds
     for cell in cells:
         low, high = cell.scores
-        members = zset.slice(*zset.span_of_scores(ScoreRange(low, high, high_open=True)))
-        # A small charge for copying the members. With ANY, the search stops before it examines most of them.
-        ctx.examined += len(members) // 64
-        for member, score in members:
-            ctx.examined += 1
-            location = geohash.decode_score(score)
-            distance = measure(location)
-            if distance is not None:
-                yield _Match(member, score, location, distance)
+        start, stop = zset.count_before(low, b""), zset.count_before(high, b"")
+        if ctx.version < V10:  # all members of a cell were copied then
+            ctx.examined += (stop - start) // 64
+        for at in range(start, stop, _READ_MEMBERS):  # with ANY, the search stops before it reads most of them
+            for member, score in zset.slice(at, min(at + _READ_MEMBERS, stop)):
+                ctx.examined += 1
+                bits = int(score)
+                if south <= bits & ROW_BITS <= north and west <= bits & COLUMN_BITS <= east:
+                    location = geohash.decode_score(score)
+                    if (distance := measure(location)) is not None:
+                        yield _Match(member, score, location, distance)
 
 
 def _search_reply(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:

@@ -4,25 +4,28 @@ A call returns the names whose hash falls in a window that starts at the cursor,
 cursor. The hash of a name never changes, so a name that exists throughout the scan is returned exactly once. This holds
 across additions, removals, rewrites and snapshot restores, and whichever node serves each call.
 
-The cost is that every call hashes every name (about 80 ns each), because a dict cannot be iterated from the middle. A
-window therefore covers at least 1 / CALLS_MAX of the space. A full scan of N names costs O(CALLS_MAX * N) rather than
-O(N * N / COUNT), and a call may return more than COUNT names, which SCAN allows.
+The window is as wide as COUNT names are on average, so a page may have more or fewer, which SCAN allows. The containers
+find a window without visiting the other names.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
-from zlib import crc32
+
+from raftkv.commands.registry import Context
+from raftkv.commands.traits import ExecutedCommand
+from raftkv.fast import HashValue, Scores
+from raftkv.store.expiring_hash import LiveFields
+from raftkv.versions import V10
 
 SMALL_MAX: Final = 128
 """Collections up to this size are returned in one call regardless of COUNT, like the compact encodings of Redis."""
-CALLS_MAX: Final = 64
-"""The maximum number of calls in a full scan, provided the number of names does not change."""
+_OLD_CALLS_MAX: Final = 64
+"""Below cluster version 10, a window is so wide that a full scan takes at most this many calls."""
 _SPACE: Final = 1 << 32
 
 
-def scan_page(names: Collection[bytes], cursor: int, count: int) -> tuple[int, list[bytes]]:
+def scan_page(ctx: Context, names: HashValue | LiveFields | Scores, cursor: int, count: int) -> tuple[int, list[bytes]]:
     """Return the next cursor (0 at the end) and about ``count`` names, possibly none, in byte order.
 
     A collection of at most SMALL_MAX names is returned whole, in its own order.
@@ -30,7 +33,17 @@ def scan_page(names: Collection[bytes], cursor: int, count: int) -> tuple[int, l
     size = len(names)
     if size <= SMALL_MAX:
         return 0, list(names)
-    wanted = max(count, -(-size // CALLS_MAX))
-    end = cursor + max(_SPACE * wanted // size, 1)
-    page = sorted(name for name in names if cursor <= crc32(name) < end)
+    if ctx.version < V10:
+        count = max(count, -(-size // _OLD_CALLS_MAX))
+    end = cursor + max(_SPACE * count // size, 1)
+    page = sorted(names.names_by_crc(min(cursor, _SPACE), min(end, _SPACE)))
+    if ctx.version >= V10:
+        ctx.examined += len(page)
     return (end if end < _SPACE else 0), page
+
+
+def scan_cost(run: ExecutedCommand) -> int:
+    """Charge a script for the names in the window, or below cluster version 10 for the whole collection."""
+    if run.version < V10 or run.size_before <= SMALL_MAX:
+        return 500 + 12 * run.size_before
+    return 1000 + 50 * run.examined

@@ -12,6 +12,7 @@ from raftkv.commands.events import emits, no_events
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
+from raftkv.fast.containers.registers import REGISTERS
 from raftkv.protocol.replies import Reply
 from raftkv.store import hyperloglog
 from raftkv.store.hyperloglog import Sketch
@@ -30,13 +31,13 @@ def _sketch(ctx: Context, key: bytes) -> bytes | None:
     return value
 
 
-def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytes, bool]:
+def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytearray, bool]:
     """Return the merged registers of the HyperLogLogs at ``keys``, and whether any of them is dense."""
-    found, dense = bytes(hyperloglog.REGISTERS), False
+    found, dense = bytearray(REGISTERS), False
     for key in keys:
         value = _sketch(ctx, key)
         if value is not None:
-            found = hyperloglog.merged(found, hyperloglog.registers_of(value))
+            hyperloglog.merge_into(found, value)
             dense |= hyperloglog.is_dense(value)
     return found, dense
 

@@ -18,7 +18,7 @@ from raftkv.commands.traits import ExecutedCommand, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.cold import is_cold
-from raftkv.store.cold_memory import loaded_bytes
+from raftkv.store.cold_memory import resident_bytes
 from raftkv.store.memory import DEADLINE_BYTES
 from raftkv.store.value_types.base import BYTES_OVERHEAD
 from raftkv.store.value_types.registry import value_type_of
@@ -172,5 +172,5 @@ def memory_usage(ctx: Context, argv: Argv) -> Reply:
         value = db.raw(key)
         return BYTES_OVERHEAD + len(key) + value_type_of(value).estimate_memory(value, samples)
     value = db.stored(key)  # tools run this on every key, which must not load them all
-    size = db.weigh(key, b"") + loaded_bytes(value) if is_cold(value) else db.weigh(key, value, samples)
+    size = db.weigh(key, b"") + resident_bytes(value) if is_cold(value) else db.weigh(key, value, samples)
     return size + db.key_bytes + DEADLINE_BYTES * (key in db.expiries)

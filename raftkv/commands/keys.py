@@ -376,7 +376,7 @@ def _flush(ctx: Context, database: Database) -> None:
 
 def _check_flush(argv: Argv) -> None:
     """Validate the ASYNC or SYNC option of FLUSHDB and FLUSHALL. Both options behave alike, because a flush drops all
-    keys in one step.
+    keys in one step and frees a large database in the background.
     """
     if len(argv) > 2 or (len(argv) == 2 and argv[1].upper() not in (b"ASYNC", b"SYNC")):
         raise syntax_error()

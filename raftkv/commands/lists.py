@@ -1,6 +1,6 @@
-"""List commands. A list is a ``collections.deque`` with the head on the left.
+"""List commands.
 
-Both ends are O(1). The middle is reached from the nearer end in blocks of 64. Searches run in C over the deque's own
+Both ends of a list are O(1), and the middle is reached from the nearer end. Searches run in C over the list's own
 iterator (:func:`_matches`), so their cost is the distance to the match rather than the length of the list.
 
 Source: https://redis.io/docs/latest/commands/?group=list, version 7.0.
@@ -8,11 +8,10 @@ Source: https://redis.io/docs/latest/commands/?group=list, version 7.0.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import indexOf
-from typing import Final, TypeAlias
+from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, syntax_error
@@ -21,9 +20,8 @@ from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import CommandError
+from raftkv.fast import ListValue
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
-
-Elements: TypeAlias = deque[bytes]
 
 NEGATIVE_COUNT: Final = "value is out of range, must be positive"
 RANK_IS_ZERO: Final = (
@@ -48,9 +46,9 @@ RANK_IS_ZERO: Final = (
 )
 def lpush(ctx: Context, argv: Argv) -> Reply:
     db, key = ctx.db, argv[1]
-    items: Elements | None = db.typed(key, deque)
+    items: ListValue | None = db.typed(key, ListValue)
     if items is None:
-        items = deque(argv[:1:-1])
+        items = ListValue(argv[:1:-1])
         db.set(key, items)
         return len(items)
     if len(argv) == 3:
@@ -76,9 +74,9 @@ def lpush(ctx: Context, argv: Argv) -> Reply:
 )
 def rpush(ctx: Context, argv: Argv) -> Reply:
     db, key = ctx.db, argv[1]
-    items: Elements | None = db.typed(key, deque)
+    items: ListValue | None = db.typed(key, ListValue)
     if items is None:
-        items = deque(argv[2:])
+        items = ListValue(argv[2:])
         db.set(key, items)
         return len(items)
     if len(argv) == 3:
@@ -104,7 +102,7 @@ def rpush(ctx: Context, argv: Argv) -> Reply:
     complexity="O(1) for each element",
 )
 def lpushx(ctx: Context, argv: Argv) -> Reply:
-    return lpush(ctx, argv) if ctx.db.typed(argv[1], deque) is not None else 0
+    return lpush(ctx, argv) if ctx.db.typed(argv[1], ListValue) is not None else 0
 
 
 @command(
@@ -122,7 +120,7 @@ def lpushx(ctx: Context, argv: Argv) -> Reply:
     complexity="O(1) for each element",
 )
 def rpushx(ctx: Context, argv: Argv) -> Reply:
-    return rpush(ctx, argv) if ctx.db.typed(argv[1], deque) is not None else 0
+    return rpush(ctx, argv) if ctx.db.typed(argv[1], ListValue) is not None else 0
 
 
 # -------------------------------------------------------------------- pop
@@ -163,7 +161,7 @@ def rpop(ctx: Context, argv: Argv) -> Reply:
 def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
     db, key = ctx.db, argv[1]
     if len(argv) == 2:
-        items: Elements | None = db.typed(key, deque)
+        items: ListValue | None = db.typed(key, ListValue)
         if items is None:
             return None
         item = items.popleft() if left else items.pop()
@@ -172,7 +170,7 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
     if len(argv) > 3:
         raise CommandError(f"wrong number of arguments for '{'lpop' if left else 'rpop'}' command")
     count = parse_int(argv[2], NEGATIVE_COUNT, low=0)
-    items = db.typed(key, deque)
+    items = db.typed(key, ListValue)
     if items is None:
         return NIL_ARRAY
     if not count:
@@ -182,7 +180,7 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
     return taken
 
 
-def _take(items: Elements, count: int, *, left: bool) -> list[bytes]:
+def _take(items: ListValue, count: int, *, left: bool) -> list[bytes]:
     """Pop up to ``count`` elements from the left or right end of a list, and return them in the order popped."""
     pop = items.popleft if left else items.pop
     return [pop() for _ in range(min(count, len(items)))]
@@ -228,7 +226,7 @@ def pop_first(ctx: Context, keys: list[bytes], count: int, *, left: bool) -> tup
     """Pop up to ``count`` elements from the first non-empty list. Return (key, elements), or None if all are empty."""
     db = ctx.db
     for key in keys:
-        items: Elements | None = db.typed(key, deque)
+        items: ListValue | None = db.typed(key, ListValue)
         if items is not None:
             taken = _take(items, count, left=left)
             db.touch_or_drop(key, items)
@@ -250,7 +248,7 @@ def pop_first(ctx: Context, keys: list[bytes], count: int, *, left: bool) -> tup
     syntax="key",
 )
 def llen(ctx: Context, argv: Argv) -> Reply:
-    items: Elements | None = ctx.db.typed(argv[1], deque)
+    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     return 0 if items is None else len(items)
 
 
@@ -274,11 +272,11 @@ def _index_cost(run: ExecutedCommand) -> int:
 )
 def lrange(ctx: Context, argv: Argv) -> Reply:
     start, stop = parse_int(argv[2]), parse_int(argv[3])
-    items: Elements | None = ctx.db.typed(argv[1], deque)
+    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return []
     start, end = _bounds(start, stop, len(items))
-    return _slice(items, start, end)
+    return items.slice(start, end)
 
 
 def _bounds(start: int, stop: int, length: int) -> tuple[int, int]:
@@ -288,16 +286,6 @@ def _bounds(start: int, stop: int, length: int) -> tuple[int, int]:
     start = max(0, start + length if start < 0 else start)
     end = min(length, (stop + length if stop < 0 else stop) + 1)
     return (start, end) if start < end else (0, 0)
-
-
-def _slice(items: Elements, start: int, end: int) -> list[bytes]:
-    """Return elements ``start..end-1``, iterating from the nearer end because a deque iterator cannot seek."""
-    length = len(items)
-    if start <= length - end:
-        return list(islice(items, start, end))
-    found = list(islice(reversed(items), length - end, length - start))
-    found.reverse()
-    return found
 
 
 @command(
@@ -313,7 +301,7 @@ def _slice(items: Elements, start: int, end: int) -> list[bytes]:
     complexity="O(N) at a distance of N from the nearer end",
 )
 def lindex(ctx: Context, argv: Argv) -> Reply:
-    items: Elements | None = ctx.db.typed(argv[1], deque)
+    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return None
     at = parse_int(argv[2])
@@ -340,7 +328,7 @@ def _lpos_cost(run: ExecutedCommand) -> int:
 )
 def lpos(ctx: Context, argv: Argv) -> Reply:
     rank, count, maxlen = _lpos_options(argv[3:])
-    items: Elements | None = ctx.db.typed(argv[1], deque)
+    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return None if count is None else []
     length = len(items)
@@ -405,7 +393,7 @@ def _matches(walk: Iterable[bytes], element: bytes) -> Iterator[int]:
     complexity="O(N) at a distance of N from the nearer end",
 )
 def lset(ctx: Context, argv: Argv) -> Reply:
-    items: Elements | None = ctx.db.typed(argv[1], deque)
+    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         raise CommandError("no such key")
     at = parse_int(argv[2])
@@ -431,7 +419,7 @@ def lset(ctx: Context, argv: Argv) -> Reply:
 )
 def ltrim(ctx: Context, argv: Argv) -> Reply:
     start, stop = parse_int(argv[2]), parse_int(argv[3])
-    items: Elements | None = ctx.db.typed(argv[1], deque)
+    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return OK
     start, end = _bounds(start, stop, len(items))
@@ -465,7 +453,7 @@ def _edit_cost(run: ExecutedCommand) -> int:
 )
 def lrem(ctx: Context, argv: Argv) -> Reply:
     count = parse_int(argv[2])
-    items: Elements | None = ctx.db.typed(argv[1], deque)
+    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return 0
     length = len(items)
@@ -479,7 +467,7 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
     return len(offsets)
 
 
-def _delete_at(items: Elements, offsets: list[int]) -> None:
+def _delete_at(items: ListValue, offsets: list[int]) -> None:
     """Remove the elements at ascending ``offsets``."""
     if len(offsets) == 1:
         del items[offsets[0]]
@@ -513,7 +501,7 @@ def linsert(ctx: Context, argv: Argv) -> Reply:
     where = argv[2].upper()
     if where not in {b"BEFORE", b"AFTER"}:
         raise syntax_error()
-    items: Elements | None = ctx.db.typed(argv[1], deque)
+    items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return 0
     at = next(_matches(items, argv[3]), None)
@@ -572,13 +560,13 @@ def is_left(raw: bytes) -> bool:
 def move(ctx: Context, source: bytes, target: bytes, *, from_left: bool, to_left: bool) -> bytes | None:
     """Move one element between lists and return it. Return None if the source does not exist."""
     db = ctx.db
-    items: Elements | None = db.typed(source, deque)
+    items: ListValue | None = db.typed(source, ListValue)
     if items is None:
         return None
-    target_items: Elements | None = db.typed(target, deque)
+    target_items: ListValue | None = db.typed(target, ListValue)
     item = items.popleft() if from_left else items.pop()
     if target_items is None:
-        db.set(target, deque((item,)))
+        db.set(target, ListValue((item,)))
     else:
         if to_left:
             target_items.appendleft(item)

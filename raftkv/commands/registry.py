@@ -33,6 +33,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.versions import LATEST, V1, V7
 
 if TYPE_CHECKING:
+    from raftkv.fast.plain import Permit
     from raftkv.store.keyspace import Database, Keyspace
 
 Argv: TypeAlias = list[bytes]
@@ -43,9 +44,21 @@ Scope: TypeAlias = Literal["data", "server"]
 class CommandRunner(Protocol):
     """Runs commands on behalf of a script, so that each command can be checked or observed first."""
 
-    def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """Run the commands and return their replies. Errors are returned as replies, not raised."""
+    @property
+    def refusal(self) -> CommandError | None:
+        """The error for commands that may use disk space, if they are refused."""
         ...
+
+    def call(self, context: Context, argv: Argv) -> Reply:
+        """Run a command and return its reply. An error is returned, not raised."""
+        ...
+
+
+class GrowthMeter(Protocol):
+    """The counters of :mod:`raftkv.machine.growth`, which a script's commands update themselves when they run in C."""
+
+    grown: int
+    charges: dict[tuple[Database, bytes], int]
 
 
 class FollowUps(Protocol):
@@ -62,6 +75,11 @@ class Caller(Protocol):
     @property
     def rules(self) -> bytes | None:
         """The ACL rules, one selector per line, or None if the restriction does not come from a user."""
+        ...
+
+    @property
+    def permit(self) -> Permit | None:
+        """The calls that are allowed without :meth:`check`, or None if it must see every call."""
         ...
 
     def is_allowed(self, called: Command, argv: Argv) -> bool:
@@ -145,6 +163,8 @@ class Context:
     """Whether the script that is about to start came through the proxy, whose clients expect one keyspace."""
     on_caught_error: Callable[[str], None] | None = None
     """Receives the code of each command error that a script catches, for this node's statistics."""
+    meter: GrowthMeter | None = None
+    """Set while a script runs whose writes count against ``maxmemory``."""
 
     @property
     def db(self) -> Database:

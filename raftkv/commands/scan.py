@@ -11,7 +11,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from dataclasses import dataclass
 from itertools import accumulate, islice
-from typing import Any, Final
+from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
@@ -20,6 +20,7 @@ from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
 from raftkv.commands.traits import ExecutedCommand
+from raftkv.fast import KeyTable
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Database, type_name
 from raftkv.store.slots import SLOTS
@@ -149,7 +150,7 @@ def randomkey(ctx: Context, _argv: Argv) -> Reply:
     return next(db.keys(), None)
 
 
-def _nth_key(buckets: list[dict[bytes, Any]], ends: list[int], number: int) -> bytes:
+def _nth_key(buckets: list[KeyTable], ends: list[int], number: int) -> bytes:
     """Return the key at position ``number`` across all buckets. ``ends`` holds the cumulative bucket sizes."""
     at = bisect_right(ends, number)
     return next(islice(buckets[at], number - ends[at] + len(buckets[at]), None))

@@ -1,4 +1,4 @@
-"""Set commands. A set is an :class:`raftkv.store.sets.IndexedSet`.
+"""Set commands. A set is an :class:`raftkv.fast.IndexedSet`.
 
 The order of members in a reply depends only on the commands applied, never on hash values. Random members are chosen
 with :mod:`raftkv.commands.random_draws` and :meth:`IndexedSet.at`.
@@ -20,8 +20,9 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write
 from raftkv.errors import CommandError
+from raftkv.fast import IndexedSet
 from raftkv.protocol.replies import Reply, SetReply
-from raftkv.store.sets import IndexedSet
+from raftkv.store.sets import scan
 from raftkv.util.chunking import unique
 
 
@@ -43,7 +44,7 @@ def sadd(ctx: Context, argv: Argv) -> Reply:
     db, key = ctx.db, argv[1]
     members: IndexedSet | None = db.typed(key, IndexedSet)
     if members is None:
-        members = IndexedSet.from_members(argv[2:])
+        members = IndexedSet(argv[2:])
         db.set(key, members)
         return len(members)
     added = int(members.add(argv[2])) if len(argv) == 3 else members.update(argv[2:])
@@ -109,8 +110,7 @@ def smismember(ctx: Context, argv: Argv) -> Reply:
     members: IndexedSet | None = ctx.db.typed(argv[1], IndexedSet)
     if members is None:
         return [0] * (len(argv) - 2)
-    index = members.index
-    return [int(member in index) for member in argv[2:]]
+    return [int(member in members) for member in argv[2:]]
 
 
 @command(
@@ -180,7 +180,7 @@ def smove(ctx: Context, argv: Argv) -> Reply:
     members.discard(member)
     db.touch_or_drop(source, members)
     if target_members is None:
-        db.set(target, IndexedSet.from_members((member,)))
+        db.set(target, IndexedSet((member,)))
     elif target_members.add(member):
         db.touch(target)
     return 1
@@ -208,7 +208,7 @@ def sscan(ctx: Context, argv: Argv) -> Reply:
     if members is None:
         return [b"0", []]
     options = parse_scan_options(argv[3:])
-    cursor, page = members.scan(cursor, options.count)
+    cursor, page = scan(members, cursor, options.count)
     return [b"%d" % cursor, page if options.match is None else list(filter(options.match, page))]
 
 
@@ -290,8 +290,7 @@ def _intersection(sets: list[IndexedSet]) -> list[bytes]:
     smallest, *others = sorted(sets, key=len)
     common = list(smallest)
     for other in others:
-        index = other.index
-        common = [member for member in common if member in index]
+        common = [member for member in common if member in other]
     return common
 
 
@@ -310,13 +309,12 @@ def _difference(sets: list[IndexedSet]) -> list[bytes]:
             for member in other:
                 rest.pop(member, None)
         else:
-            index = other.index
-            rest = {member: None for member in rest if member not in index}
+            rest = {member: None for member in rest if member not in other}
     return list(rest)
 
 
 def _store(ctx: Context, target: bytes, members: list[bytes]) -> int:
-    ctx.db.store(target, IndexedSet.from_members(members))
+    ctx.db.store(target, IndexedSet(members))
     return len(members)
 
 
@@ -446,8 +444,7 @@ def sintercard(ctx: Context, argv: Argv) -> Reply:
     if not limit:
         return len(_intersection(sets))
     smallest, *others = sorted(sets, key=len)
-    indexes = [other.index for other in others]
-    common = (1 for member in smallest if all(member in index for index in indexes))
+    common = (1 for member in smallest if all(member in other for other in others))
     return sum(islice(common, min(limit, len(smallest))))
 
 

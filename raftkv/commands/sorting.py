@@ -8,7 +8,6 @@ by element.
 from __future__ import annotations
 
 import sys
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count, islice
@@ -22,6 +21,7 @@ from raftkv.commands.slots import check_pattern
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
 from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.errors import CommandError, WrongTypeError
+from raftkv.fast import ListValue
 from raftkv.protocol.replies import Reply
 from raftkv.store.cold import is_cold
 from raftkv.store.database.loads import too_much_cold_data
@@ -196,7 +196,8 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
     if options.unsorted:
         if kind == "zset":
             span = (len(value) - stop, len(value) - start) if options.descending else (start, stop)
-            return [member for member, _ in value.slice(*span, reverse=options.descending)]
+            members = [member for member, _ in value.slice(*span)]
+            return members[::-1] if options.descending else members
         if kind == "list" or not orders_sets:
             backwards = options.descending and kind == "list"
             return list(islice(reversed(value) if backwards else iter(value), start, stop))
@@ -230,7 +231,7 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
         return list(found)
     if is_bounded and sum(map(len, filter(None, found))) > STRING_BYTES_MAX:  # GET may find one value many times
         raise CommandError(f"SORT with GET would store more than {STRING_BYTES_MAX} bytes and was not run; use LIMIT")
-    result = deque(item or b"" for item in found)
+    result = ListValue(item or b"" for item in found)
     check_writes(ctx, ctx.db_index, [KeyWrite(options.target, result or None)])
     ctx.db.store(options.target, result)
     return len(found)

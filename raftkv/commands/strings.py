@@ -465,20 +465,16 @@ def _check_length(length: int) -> None:
     group="string",
     since="2.0.0",
     syntax="key value",
-    complexity="O(N) in the length of the whole string, which is copied",
+    complexity="O(1) amortized",
     summary="Append bytes to a string. Returns the new length.",
     key_flags="RW insert",
     script_cost=costs.string_write,
 )
 def append(ctx: Context, argv: Argv) -> Reply:
     key, tail = argv[1], argv[2]
-    old = ctx.db.typed(key, bytes)
-    if old is None:
-        ctx.db.set(key, tail)
-        return len(tail)
-    _check_length(len(old) + len(tail))
-    ctx.db.replace(key, old + tail)
-    return len(old) + len(tail)
+    size = len(ctx.db.typed(key, bytes) or b"")  # a reference to the string would make patch() copy it
+    _check_length(size + len(tail))
+    return ctx.db.patch(key, size + len(tail), [(size, tail)])
 
 
 @command(

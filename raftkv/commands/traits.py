@@ -156,6 +156,8 @@ class ExecutedCommand:
     """The length of the value at the key in the first argument, before the command ran."""
     examined: int
     """The value that the command reported in :attr:`raftkv.commands.registry.Context.examined`."""
+    version: int
+    """The cluster version of the entry."""
 
 
 Cost: TypeAlias = Callable[[ExecutedCommand], int]

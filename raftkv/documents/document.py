@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from raftkv.documents import text
-from raftkv.documents.sizes import block, shallow_size
 from raftkv.errors import CommandError
+from raftkv.fast import adopt_json, release_json
+from raftkv.fast.containers.json_trees import block, shallow_size
 
 SHORT_BYTES_MAX: Final = 1024
 ABSENT: Final = object()
@@ -93,40 +94,38 @@ class _Tree:
 
     def _adopt(self, value: Any) -> Any:
         """Return a deep copy of ``value`` and add its size to the total."""
-        self._bytes += shallow_size(value)
-        if type(value) is dict:
-            return {self._intern_name(name): self._adopt(item) for name, item in value.items()}
-        if type(value) is list:
-            return [self._adopt(item) for item in value].copy()  # copy() drops the list's spare capacity
-        if type(value) is str and len(value) > 1:
-            self._strings += 1
-        return value
+        copy, size, strings = adopt_json(value, self._names, self._refcounts)
+        self._bytes += size
+        self._strings += strings
+        return copy
 
     def _release(self, value: Any) -> None:
-        self._bytes -= shallow_size(value)
-        if type(value) is dict:
-            for name, item in value.items():
-                self._release_name(name)
-                self._release(item)
-        elif type(value) is list:
-            for item in value:
-                self._release(item)
-        elif type(value) is str and len(value) > 1:
-            self._strings -= 1
+        size, strings = release_json(value, self._names, self._refcounts)
+        self._bytes -= size
+        self._strings -= strings
 
     def _intern_name(self, name: str) -> str:
-        if name in self._refcounts:
-            self._refcounts[name] += 1
-            return self._names[name]
-        self._names[name], self._refcounts[name] = name, 1
-        self._bytes += shallow_size(name)
-        return name
+        """Count a name as that of an object with one member, without the object itself."""
+        member = {name: None}
+        (shared,) = self._adopt(member)
+        self._bytes -= shallow_size(member)
+        return cast("str", shared)
 
     def _release_name(self, name: str) -> None:
-        self._refcounts[name] -= 1
-        if not self._refcounts[name]:
-            del self._names[name], self._refcounts[name]
-            self._bytes -= shallow_size(name)
+        member = {name: None}
+        self._release(member)
+        self._bytes += shallow_size(member)
+
+
+def _has_many_items(root: Any) -> bool:
+    """Return whether a value has more items than a short text has bytes. This visits no more than that many."""
+    found = [root]
+    for value in found:
+        if type(value) is dict or type(value) is list:
+            if len(found) + len(value) > SHORT_BYTES_MAX:
+                return True
+            found += value.values() if type(value) is dict else value
+    return False
 
 
 def _form_of(root: Any) -> bytes | _Tree:
@@ -143,9 +142,12 @@ class Document:
         self._form = form
 
     @classmethod
-    def of(cls, root: Any) -> Document:
-        """Create a document that shares no mutable state with ``root``."""
-        return cls(_form_of(root))
+    def of(cls, root: Any, parsed_bytes: int = 0) -> Document:
+        """Create a document that shares no mutable state with ``root``.
+
+        ``parsed_bytes``, the length of the text that it came from, only saves serializing a long document to measure it.
+        """
+        return cls(_Tree(root) if parsed_bytes > SHORT_BYTES_MAX and _has_many_items(root) else _form_of(root))
 
     @property
     def memory(self) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 from array import array
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
@@ -33,6 +33,8 @@ TYPE_NAMES: Final[dict[type, str]] = {
 
 _DEPTH_DELTAS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _NO_STRUCTURE: Final = bytes(byte for byte in range(256) if byte not in b'[{]}"')
+_NUMBER_SHAPES: Final = bytes.maketrans(b"123456789E", b"000000000e")
+_LONG_DIGITS: Final = b"0" * 19
 
 
 def _double(text: str) -> float:
@@ -48,6 +50,8 @@ def _integer(text: str) -> int | float:
 
 
 _checked: Final = json.JSONDecoder(parse_float=_double, parse_int=_integer, parse_constant=_double).decode
+_with_short_integers: Final = json.JSONDecoder(parse_float=_double, parse_constant=_double).decode
+_with_small_numbers: Final = json.JSONDecoder(parse_constant=_double).decode
 _trusted: Final = json.JSONDecoder().raw_decode
 _encode: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
 
@@ -57,16 +61,27 @@ def check_depth(text: bytes, inside: int = 0) -> None:
     if inside + text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
         return
     marks = text.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_DEPTH_DELTAS, _NO_STRUCTURE)
-    outside_strings = b"".join(marks.split(b'"')[::2])
+    outside_strings = b"".join(marks.replace(b'""', b"").split(b'"')[::2])  # most strings hold no bracket
     if max(accumulate(array("b", outside_strings), initial=inside)) > DEPTH_MAX:
         raise CommandError(f"recursion limit exceeded: a document nests at most {DEPTH_MAX} arrays and objects")
+
+
+def _decoder_for(text: bytes) -> Callable[[str], Any]:
+    """Return a decoder that checks only the kinds of numbers that could be out of range, since each check is a call.
+
+    An integer needs 19 digits for that, and a shorter double needs an exponent of three digits.
+    """
+    shapes = text.translate(_NUMBER_SHAPES, b"+")
+    if _LONG_DIGITS in shapes:
+        return _checked
+    return _with_short_integers if b"0e000" in shapes else _with_small_numbers
 
 
 def parse(text: bytes) -> Any:
     """Parse and validate JSON text from a client. Raises CommandError."""
     check_depth(text)
     try:
-        value = _checked(text.decode())
+        value = _decoder_for(text)(text.decode())
         if b"\\ud" in text or b"\\uD" in text:
             write(value)  # raises for a lone surrogate, which has no UTF-8 encoding
     except ValueError:

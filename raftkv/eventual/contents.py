@@ -14,13 +14,12 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
 from raftkv.eventual.cells import SCORE_CODEC, STRING_CODEC, Cell, NumberCodec, visible_value
-from raftkv.eventual.garbage import LazyFreeQueue, drain
+from raftkv.eventual.garbage import drain
 from raftkv.eventual.operations import Payload
 from raftkv.eventual.recency import WriteJournal
 from raftkv.eventual.timestamps import HybridClock, Timestamp, VersionVector, covers
-from raftkv.fast import murmur
-from raftkv.store.sets import IndexedSet
-from raftkv.store.zset import ZSet
+from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet, murmur
+from raftkv.store.lazy_free import LazyFreeQueue
 
 TEXT, HASH, SET, SORTED_SET, LIST = range(5)
 NAMES: Final = ("string", "hash", "set", "zset", "list")
@@ -282,7 +281,7 @@ class CrdtString(CrdtValue):
         self.value = None
 
 
-class CrdtHash(dict[bytes, bytes], CrdtValue):
+class CrdtHash(HashValue, CrdtValue):
     """A CRDT hash, in which each field is merged independently as a last-writer-wins register with a counter."""
 
     __slots__ = (*_SLOTS, "home", "key")
@@ -293,7 +292,7 @@ class CrdtHash(dict[bytes, bytes], CrdtValue):
         self.home, self.key = home, key
         self._init_metadata()
 
-    def fill(self, plain: dict[bytes, bytes]) -> None:
+    def fill(self, plain: HashValue) -> None:
         """Copy the fields of a plain hash that a command created."""
         self.update(plain)
 
@@ -301,23 +300,20 @@ class CrdtHash(dict[bytes, bytes], CrdtValue):
         return self.get(element)
 
     def _show(self, element: bytes, value: Payload) -> None:
-        dict.update(self, {element: cast("bytes", value)})
+        HashValue.update(self, {element: cast("bytes", value)})
 
     def _hide(self, element: bytes) -> None:
-        dict.pop(self, element, None)
+        HashValue.pop(self, element, None)
 
     def update(self, changes: Any) -> None:  # only the form that commands use
         for field in changes:
             self._record_touch(field, self.get(field))
-        dict.update(self, changes)
+        HashValue.update(self, changes)
 
     def pop(self, field: bytes, *default: Any) -> Any:
         if field in self:
             self._record_touch(field, self[field])
-        return dict.pop(self, field, *default)
-
-    def copy(self) -> dict[bytes, bytes]:
-        return dict(self)
+        return HashValue.pop(self, field, *default)
 
 
 class CrdtSet(IndexedSet, CrdtValue):
@@ -336,7 +332,7 @@ class CrdtSet(IndexedSet, CrdtValue):
         self.update(plain)
 
     def shown(self, element: bytes) -> Payload | None:
-        return b"" if element in self._positions else None
+        return b"" if element in self else None
 
     def _show(self, element: bytes, _value: Payload) -> None:
         IndexedSet.add(self, element)
@@ -352,12 +348,12 @@ class CrdtSet(IndexedSet, CrdtValue):
         return sum([self.add(member) for member in members])
 
     def discard(self, member: bytes) -> bool:
-        if member in self._positions:
+        if member in self:
             self._record_touch(member, b"")
         return IndexedSet.discard(self, member)
 
     def pop_at(self, position: int) -> bytes:
-        self._record_touch(self._members[position], b"")
+        self._record_touch(self.at(position), b"")
         return IndexedSet.pop_at(self, position)
 
 
@@ -379,7 +375,7 @@ class CrdtSortedSet(ZSet, CrdtValue):
             self.add(member, score)
 
     def shown(self, element: bytes) -> Payload | None:
-        return self._scores.get(element)
+        return self.score(element)
 
     def _show(self, element: bytes, value: Payload) -> None:
         ZSet.add(self, element, cast("float", value))
@@ -388,16 +384,16 @@ class CrdtSortedSet(ZSet, CrdtValue):
         ZSet.remove(self, element)
 
     def add(self, member: bytes, score: float) -> bool:
-        self._record_touch(member, self._scores.get(member))
+        self._record_touch(member, self.score(member))
         return ZSet.add(self, member, score)
 
     def remove(self, member: bytes) -> bool:
-        if member in self._scores:
-            self._record_touch(member, self._scores[member])
+        if (score := self.score(member)) is not None:
+            self._record_touch(member, score)
         return ZSet.remove(self, member)
 
-    def _pop_span(self, start: int, stop: int) -> list[tuple[bytes, float]]:
-        gone = ZSet._pop_span(self, start, stop)
+    def pop_span(self, start: int, stop: int) -> list[tuple[bytes, float]]:
+        gone = ZSet.pop_span(self, start, stop)
         for member, score in gone:
             self._record_touch(member, score)
         return gone
@@ -422,7 +418,7 @@ def position_between(left: bytes, right: bytes, stamp: Timestamp) -> bytes:
     return left + b"\x01" + stamp
 
 
-class CrdtList(deque[bytes], CrdtValue):
+class CrdtList(ListValue, CrdtValue):
     """A sequence CRDT. ``places`` holds each element's position identifier, which is the same on every replica."""
 
     __slots__ = (*_SLOTS, "home", "key", "places")
@@ -437,9 +433,6 @@ class CrdtList(deque[bytes], CrdtValue):
     def fill(self, plain: Iterable[bytes]) -> None:
         """Copy the elements of a plain list that a command created."""
         self.extend(plain)
-
-    def copy(self) -> Any:  # returns a plain deque, without CRDT metadata
-        return deque(self)
 
     def drained(self) -> Iterator[None]:
         yield from CrdtValue.drained(self)
@@ -481,16 +474,16 @@ class CrdtList(deque[bytes], CrdtValue):
     def _show(self, element: bytes, value: Payload) -> None:
         at = self._index_of(element)
         if at < len(self) and self.places[at] == element:
-            deque[bytes].__setitem__(self, at, cast("bytes", value))
+            ListValue.__setitem__(self, at, cast("bytes", value))
             return
         self.places.insert(at, element)
-        deque[bytes].insert(self, at, cast("bytes", value))
+        ListValue.insert(self, at, cast("bytes", value))
 
     def _hide(self, element: bytes) -> None:
         at = self._index_of(element)
         if at < len(self) and self.places[at] == element:
             del self.places[at]
-            deque.__delitem__(self, at)
+            ListValue.__delitem__(self, at)
 
     def append(self, value: bytes) -> None:
         self.extend((value,))
@@ -501,12 +494,12 @@ class CrdtList(deque[bytes], CrdtValue):
     def extend(self, values: Iterable[bytes]) -> None:
         for position, value in self._new_positions(values, left=False):
             self.places.append(position)
-            deque.append(self, value)
+            ListValue.append(self, value)
 
     def extendleft(self, values: Iterable[bytes]) -> None:
         for position, value in self._new_positions(values, left=True):
             self.places.appendleft(position)
-            deque.appendleft(self, value)
+            ListValue.appendleft(self, value)
 
     def _new_positions(self, values: Iterable[bytes], *, left: bool) -> Iterator[tuple[bytes, bytes]]:
         """Yield (new position identifier, value) for each value that is pushed onto one end of the list.
@@ -526,15 +519,15 @@ class CrdtList(deque[bytes], CrdtValue):
         position = position_between(left, right, self.home.clock.next())
         self._record_touch(position, None)
         self.places.insert(at, position)
-        deque.insert(self, at, value)
+        ListValue.insert(self, at, value)
 
     def pop(self, *_: Any) -> bytes:
-        value = deque.pop(self)
+        value = ListValue.pop(self)
         self._record_touch(self.places.pop(), value)
         return value
 
     def popleft(self) -> bytes:
-        value = deque.popleft(self)
+        value = ListValue.popleft(self)
         self._record_touch(self.places.popleft(), value)
         return value
 
@@ -550,25 +543,25 @@ class CrdtList(deque[bytes], CrdtValue):
             self._record_touch(places[offset], values[offset])
             stays[offset] = False
         self.places = deque(compress(places, stays))
-        deque.clear(self)
-        deque.extend(self, compress(values, stays))
+        ListValue.clear(self)
+        ListValue.extend(self, compress(values, stays))
 
     def __setitem__(self, at: Any, value: Any) -> None:
         self._record_touch(self.places[at], self[at])
-        deque.__setitem__(self, at, value)
+        ListValue.__setitem__(self, at, value)
 
     def __delitem__(self, at: Any) -> None:
         self._record_touch(self.places[at], self[at])
         del self.places[at]
-        deque.__delitem__(self, at)
+        ListValue.__delitem__(self, at)
 
 
 KINDS: Final[dict[int, type[Any]]] = {HASH: CrdtHash, SET: CrdtSet, SORTED_SET: CrdtSortedSet, LIST: CrdtList}
 PLAIN_TYPES: Final[dict[type[Any], type[Any]]] = {
-    CrdtHash: dict,
+    CrdtHash: HashValue,
     CrdtSet: IndexedSet,
     CrdtSortedSet: ZSet,
-    CrdtList: deque,
+    CrdtList: ListValue,
 }
 """The plain type that each CRDT type stands in for."""
 CRDT_TYPES: Final[dict[type[Any], type[Any]]] = {plain: item for item, plain in PLAIN_TYPES.items()}

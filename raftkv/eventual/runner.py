@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Command, Context, lookup
@@ -89,27 +89,21 @@ class EventualRunner(Runner):
             self.finish(database)
         return gone
 
-    def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        if self._running:  # called by a script, which an exception must abort as a whole
-            return [self._run_one(context, argv) for argv in commands]
-        replies: list[Reply] = []
-        self._running = True
+    def run_one(self, context: Context, argv: Argv) -> Reply:
+        captured, self._running = len(self._operations), True
         try:
-            for argv in commands:
-                captured = len(self._operations)
-                try:
-                    replies.append(self._run_one(context, argv))
-                except Exception as error:  # noqa: BLE001 -- a bug must cost one command, not the node
-                    replies.append(self._recover(context.db_index, error, captured))
+            return self.call(context, argv)
+        except Exception as error:  # noqa: BLE001 -- a bug must cost one command, not the node
+            return self._recover(context.db_index, error, captured)
         finally:
             self._running = False
-        return replies
 
-    def _run_one(self, context: Context, argv: Argv) -> Reply:
+    def call(self, context: Context, argv: Argv) -> Reply:
+        """Run a command. An exception propagates, so that it aborts a calling script as a whole."""
         if self._store.views[context.db_index].quarantined:
             return self._run_with_quarantine(context, argv)
         if argv[0] in self._simple_commands:
-            return super().run(context, (argv,))[0]
+            return super().run_one(context, argv)
         return (
             self._run_increment(context, argv)
             if argv[0] in self._increments and len(argv) > 1
@@ -168,7 +162,7 @@ class EventualRunner(Runner):
             return self._run_increment(context, argv)
         if command.removes in _FLUSHES:
             self._capture()  # keep the writes before the flush apart from those after it
-        (reply,) = super().run(context, (argv,))
+        reply = super().run_one(context, argv)
         if command.removes in _FLUSHES:
             self._capture()
         return reply
@@ -189,7 +183,7 @@ class EventualRunner(Runner):
             return CommandError(QUARANTINED)
         value = context.db.get(argv[1])
         try:
-            return super().run(context, (argv,))[0]
+            return super().run_one(context, argv)
         finally:
             self._operations += self._store.capture_changes(
                 database, {argv[1]: value if type(value) is bytes else None}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from itertools import islice
 from random import Random
 from sys import getsizeof
@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.errors import WrongTypeError
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.contents import LARGE, PLAIN_TYPES, ValueContext
+from raftkv.eventual.contents import LARGE, LIST, PLAIN_TYPES, ValueContext
 from raftkv.eventual.entries import Entry, KeyMetadata
-from raftkv.eventual.garbage import BATCH, drain
+from raftkv.eventual.garbage import BATCH
 from raftkv.eventual.stripes import STRIPES, stripe_of
 from raftkv.eventual.timestamps import HybridClock
-from raftkv.fast import murmur
+from raftkv.fast import FORM, KeyTable, murmur, weigh
+from raftkv.fast.plain_accounting import measure_strings
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.memory import KEY_BYTES
 from raftkv.store.slots import key_slot
 
 if TYPE_CHECKING:
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
 
 _STAMP_BYTES: Final = 48
+_METADATA_BYTES: Final = 40
+"""A key's share of its stripe's dict of metadata."""
 _CELL_BYTES: Final = 550
 """The approximate memory of the extra CRDT state that a counter or a concurrently written element needs."""
 _ENTRY_BYTES: Final = 550
@@ -60,7 +62,17 @@ class EventualDatabase(Database):
     """
 
     eventual = True
-    __slots__ = ("changed_keys", "counted", "digests", "entries", "flushed", "home", "overdue", "quarantined")
+    __slots__ = (
+        "_unindexed",
+        "changed_keys",
+        "counted",
+        "digests",
+        "entries",
+        "flushed",
+        "home",
+        "overdue",
+        "quarantined",
+    )
 
     def __init__(self, keyspace: Keyspace, clock: HybridClock) -> None:
         super().__init__(keyspace)
@@ -75,6 +87,8 @@ class EventualDatabase(Database):
         self.overdue: dict[bytes, OverdueKeys] = {}
         """Expired keys that another replica should remove, by that replica."""
         self.quarantined: dict[bytes, Quarantined] = {}
+        self._unindexed: dict[bytes, int] = {}
+        """The deadlines that :meth:`due` has taken out of the index, oldest first."""
         self.flushed = False
         self.watched = self._record_change
 
@@ -109,53 +123,61 @@ class EventualDatabase(Database):
     def clear(self) -> None:
         self.flushed = self.flushed or self.size > 0
         if self._buckets:
-            # The old keys move to a database of their own, which is freed in steps.
-            old = Database(self._keyspace)
-            old._buckets, self._buckets = self._buckets, [{}]
-            old._expires, self._expires = self._expires, old._expires
-            old._by_deadline, self._by_deadline = self._by_deadline, old._by_deadline
-            self.home.garbage.add(_drained_database(old))
-        super().clear()
+            self.discard()  # the flush is replicated as a whole, not key by key
         self.changed_keys.clear()
+        self._unindexed = {}
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:
         super()._after_fast_path(size_delta, [])
+        for key in self._unindexed.keys() & changed_keys if self._unindexed else ():
+            if self.expiries.get(key) != self._unindexed[key]:
+                del self._unindexed[key]
         if self.changed_keys:
             self.changed_keys.update(dict.fromkeys(changed_keys, True))
         else:
             self.changed_keys = dict.fromkeys(changed_keys, True)
 
     @property
-    def strings(self) -> tuple[list[dict[bytes, Any]], Mapping[bytes, int]]:
-        """The value and deadline dicts that :func:`raftkv.fast.capture_strings` reads."""
+    def tables(self) -> list[KeyTable]:
+        """The tables of all slots, for :func:`raftkv.fast.capture_strings` and :func:`raftkv.fast.apply_strings`."""
         if not self._buckets:
             self._allocate()
-        return self._buckets, self._expires
+        return self._buckets
+
+    @property
+    def expires_count(self) -> int:
+        return len(self._by_deadline) + len(self._unindexed)
+
+    def _reindex_deadline(self, key: bytes, before: int | None, after: int | None) -> None:
+        self._unindexed.pop(key, None)
+        super()._reindex_deadline(key, before, after)
 
     # ------------------------------------------------------------ memory
     @property
     def key_bytes(self) -> int:
-        return super().key_bytes + KEY_BYTES + _STAMP_BYTES
+        return super().key_bytes + _METADATA_BYTES + _STAMP_BYTES
 
     def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
         """Estimate the memory of a key, including its CRDT metadata."""
         size = super().weigh(key, value, samples)
+        if FORM == "c" and self.ledger is None:  # the metadata has a copy of the name, which a ledger shares
+            size += weigh((key,))
         if type(value) not in PLAIN_TYPES:
             return size + _CELL_BYTES * (type(self.entries[stripe_of(key)].get(key, b"")) is not bytes)
         marks = value.marks
         stamps = len(marks) - len(value.counted or ())
+        if FORM == "c" or value.kind == LIST:  # otherwise the container shares the names of its marks
+            size += measure_strings(marks, samples)
         return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
 
     def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
         """Return a sample of about ``count`` keys that have a TTL.
 
         Most of the sample is drawn from the index of expiry times. That index lacks the expired keys that :meth:`due`
-        has already yielded but that are not deleted yet. To give those keys their share of the sample, that share is
-        taken from the keys that have had a TTL the longest.
+        has already yielded but that are not deleted yet, so the oldest of those get their share of the sample.
         """
-        total = len(self._expires)
-        unindexed = count * (total - len(self._by_deadline)) // total if count < total else 0
-        return [*islice(self._expires, unindexed), *super().sample_expiring(count - unindexed, rng)]
+        unindexed = count * len(self._unindexed) // max(self.expires_count, count, 1)
+        return [*islice(self._unindexed, unindexed), *super().sample_expiring(count - unindexed, rng)]
 
     # ------------------------------------------------------------ metadata
     def set_mark(self, stripe: int, key: bytes, mark: KeyMetadata | None) -> None:
@@ -198,36 +220,28 @@ class EventualDatabase(Database):
 
         A ``value`` of None removes the key. ``at_ms`` is 0 for no expiry, and may be in the past.
         """
-        slot = key_slot(key)
-        if not self._buckets:
-            self._allocate()
-        bucket = self._buckets[slot]
-        before = len(bucket)
+        bucket = self._own_slot(key_slot(key))
         if self.ledger is not None:
             self.ledger.changed.add(key)
-            if value is None:
-                self.ledger.forget(key)
-            elif value is not bucket.get(key):
+            if (
+                value is not None
+                and value is not (old := bucket.get(key))
+                and not (type(old) is bytes and old == value)
+            ):
                 self.ledger.stored(key, value)
-        if value is None:
-            bucket.pop(key, None)
-            self._drop_deadline(key)
-        else:
-            bucket[key] = value
-            if not at_ms:
-                self._drop_deadline(key)
-            elif self._expires.get(key) != at_ms:
+        if value is not None:
+            self.size += bucket.put(key, value)
+            if (bucket.deadline(key) or 0) != at_ms:
                 self._set_deadline(key, at_ms)
-        self.size += len(bucket) - before
+        elif key in bucket:
+            self._remove(key)
 
     def drop(self, key: bytes) -> KeyMetadata | None:
         """Remove a key from this replica without reading its value or replicating the removal. Return the key's CRDT
         metadata.
         """
-        self.size -= self.bucket(key_slot(key)).pop(key, None) is not None
-        self._drop_deadline(key)
-        if self.ledger is not None:
-            self.ledger.forget(key)
+        if key in self.bucket(key_slot(key)):
+            self._remove(key)
         mark = self.entries[stripe_of(key)].get(key)
         self.set_mark(stripe_of(key), key, None)
         return mark
@@ -237,7 +251,7 @@ class EventualDatabase(Database):
         again, unless it is passed to :meth:`requeue`.
         """
         while keys := self._by_deadline.due(until_ms, 1):
-            at_ms = self._expires[keys[0]]
+            at_ms = self._unindexed[keys[0]] = self.expiries[keys[0]]
             self._by_deadline.discard(at_ms, keys[0])
             yield at_ms, keys[0]
 
@@ -245,19 +259,12 @@ class EventualDatabase(Database):
         """Put a key back into the index of expiry times, so that :meth:`due` yields the key again. Do nothing if the
         key no longer has a TTL.
         """
-        if key in self._expires:
-            self._by_deadline.add(self._expires[key], key)
+        if key in self._unindexed:
+            self._by_deadline.add(self._unindexed.pop(key), key)
 
 
 def _stored_digest(mark: KeyMetadata | None) -> int:
     return 0 if mark is None else murmur(mark, 0) if isinstance(mark, bytes) else mark.digest
-
-
-def _drained_database(old: Database) -> Iterator[None]:
-    for slot in old.used_slots():
-        yield from drain(old.bucket(slot))
-    while old.release(1 if old.expires_count else BATCH):
-        yield
 
 
 def _drained_marks(marks: dict[bytes, KeyMetadata]) -> Iterator[None]:

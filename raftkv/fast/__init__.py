@@ -1,19 +1,26 @@
-"""The fast path: a few hot functions, in C if the extension could be built, otherwise in Python.
+"""The fast path: the containers and a few hot functions, in C if the extension could be built, otherwise in Python.
 
+* :class:`HashValue`, :class:`ListValue`, :class:`IndexedSet` and :class:`ZSet` are the compact values of
+  :mod:`raftkv.fast.containers`, and :func:`set_lazy_queue` has large ones freed in steps;
+* :class:`KeyTable` holds the keys of the hash slot that :func:`key_slot` gives, with their values and deadlines;
+* :func:`use_slabs` gives both an allocator of their own;
+* :func:`adopt_json`, :func:`release_json`, :func:`raise_registers`, :func:`count_registers` and
+  :func:`count_rows_below` are the inner loops of JSON documents, HyperLogLogs and streams;
 * :func:`parse` splits bytes into commands;
 * :func:`scan` classifies a pipeline without creating an object for any argument, and :func:`scan_groups` does the same
   for transactions and session requests;
-* :func:`run` executes the most common commands from RESP bytes to encoded replies, directly on the dicts of a database,
+* :func:`run` executes the most common commands from RESP bytes to encoded replies, directly on the tables of a database,
   and :func:`run_each` and :func:`run_sessions` do the same for the input of many clients and for session requests;
 * :func:`has_prefix` matches a key against a key filter, whose keys those three leave to the general path;
 * :func:`read_groups` decodes the common parts of a log entry;
-* :func:`split_replies` and :func:`decode_scalars` take encoded replies apart;
+* :func:`split_replies` and :func:`decode_scalars` take encoded replies apart, and :func:`encode_reply` encodes the
+  reply of a Python handler;
 * :func:`split_by_shard` and :func:`merge_replies` divide a pipeline among shards and put its replies back in order,
   and :func:`advance_replies` finds where replies end;
 * :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
   :func:`apply_strings` applies such operations from other members;
 * :class:`MemoryAccounting` tracks the size and the LRU/LFU data of each key while memory is limited, :func:`weigh`
-  measures strings, and :func:`delete_keys` evicts;
+  and :func:`weigh_key` measure strings and keys, and :func:`delete_keys` evicts;
 * :class:`ColdValue` stands for a value on disk, :class:`ColdTotals` counts such values, and :func:`holds_cold_values`
   looks for them in a slot;
 * :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
@@ -22,8 +29,7 @@
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
 * :func:`read_frames` decodes the common messages between members;
-* :func:`patch` changes bytes in the middle of a string, and :func:`murmur` and :func:`locate` find the register of an
-  element in a HyperLogLog.
+* :func:`murmur` and :func:`locate` find the register of an element in a HyperLogLog.
 
 These functions leave anything uncommon untouched, and the caller falls back to the general path:
 :mod:`raftkv.protocol.parser` for parsing and the handlers in :mod:`raftkv.commands` for execution. So each command is
@@ -37,7 +43,7 @@ built.
 from __future__ import annotations
 
 import os
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftkv.fast import plain
 
@@ -49,46 +55,69 @@ try:
         ColdTotals,
         ColdValue,
         ExpiryIndex,
+        HashValue,
+        IndexedSet,
+        KeyTable,
+        ListValue,
         MemoryAccounting,
+        Scores,
+        ZSet,
+        adopt_json,
         advance_replies,
         apply_strings,
         capture_strings,
+        count_registers,
+        count_rows_below,
         decode_scalars,
         delete_keys,
+        encode_reply,
         find_cold,
         has_prefix,
         holds_cold_values,
+        key_slot,
         locate,
         merge_replies,
         murmur,
         parse,
-        patch,
+        raise_registers,
         read_frames,
         read_groups,
         read_sockets,
+        release_json,
         run,
         run_each,
         run_sessions,
         scan,
         scan_groups,
+        set_lazy_queue,
         split_by_shard,
         split_replies,
         stream_node,
+        use_slabs,
         weigh,
+        weigh_key,
         write_replies,
     )
 except ImportError:
+    if not TYPE_CHECKING:  # callers are checked against the C types, which offer less
+        from raftkv.fast.containers.hashes import HashValue
+        from raftkv.fast.containers.lists import ListValue
+        from raftkv.fast.containers.sets import IndexedSet
+        from raftkv.fast.containers.zsets import Scores, ZSet
+    from raftkv.fast.containers.json_trees import adopt_json, release_json
+    from raftkv.fast.containers.registers import count_registers, raise_registers
+    from raftkv.fast.containers.sorted_rows import count_rows_below
     from raftkv.fast.plain import (
         ClientSocket,
         apply_strings,
         capture_strings,
         decode_scalars,
         delete_keys,
+        encode_reply,
         has_prefix,
         locate,
         murmur,
         parse,
-        patch,
         read_frames,
         read_groups,
         read_sockets,
@@ -97,14 +126,17 @@ except ImportError:
         run_sessions,
         scan,
         scan_groups,
+        set_lazy_queue,
         split_replies,
         stream_node,
+        use_slabs,
         write_replies,
     )
-    from raftkv.fast.plain_accounting import MemoryAccounting, weigh
+    from raftkv.fast.plain_accounting import MemoryAccounting, weigh, weigh_key
     from raftkv.fast.plain_cold import ColdTotals, ColdValue, holds_cold_values
     from raftkv.fast.plain_expiry_index import ExpiryIndex
     from raftkv.fast.plain_find_cold import find_cold
+    from raftkv.fast.plain_key_table import KeyTable, key_slot
     from raftkv.fast.plain_proxy import advance_replies, merge_replies, split_by_shard
 
 FORM: Final = "python" if run is plain.run else "c"
@@ -115,31 +147,46 @@ __all__ = [
     "ColdTotals",
     "ColdValue",
     "ExpiryIndex",
+    "HashValue",
+    "IndexedSet",
+    "KeyTable",
+    "ListValue",
     "MemoryAccounting",
+    "Scores",
+    "ZSet",
+    "adopt_json",
     "advance_replies",
     "apply_strings",
     "capture_strings",
+    "count_registers",
+    "count_rows_below",
     "decode_scalars",
     "delete_keys",
+    "encode_reply",
     "find_cold",
     "has_prefix",
     "holds_cold_values",
+    "key_slot",
     "locate",
     "merge_replies",
     "murmur",
     "parse",
-    "patch",
+    "raise_registers",
     "read_frames",
     "read_groups",
     "read_sockets",
+    "release_json",
     "run",
     "run_each",
     "run_sessions",
     "scan",
     "scan_groups",
+    "set_lazy_queue",
     "split_by_shard",
     "split_replies",
     "stream_node",
+    "use_slabs",
     "weigh",
+    "weigh_key",
     "write_replies",
 ]

@@ -1,13 +1,15 @@
 /* The fast path in C. __init__.py describes each function, and plain.py has the Python equivalents.
  *
  * A bug here crashes the process instead of halting it with a reason, and may do so on all replicas at the same entry.
- * Therefore: no state between calls, no recursion, a bounds check before every read, no allocation sized by a number
+ * Therefore: no state between calls, no unbounded recursion, a bounds check before every read, no allocation sized by a number
  * that a client chose, and anything uncommon is left untouched for Python. */
 #include "cold.h"
+#include "containers/module.h"
 #include "eventual.h"
 #include "find_cold.h"
 #include "frames.h"
 #include "groups.h"
+#include "key_table_type.h"
 #include "listpacks.h"
 #include "proxy.h"
 #include "replies.h"
@@ -69,32 +71,32 @@ static PyObject *parse(PyObject *Py_UNUSED(module), PyObject *args)
 /* ---------------------------------------------------------------- run */
 typedef struct {
     const Command *command;
-    Call call; /* its key object is created when it runs */
+    Call call;
     Arg argv[ARGS_MAX];
     const char *end;
 } Prepared;
 
-/* Parse the command at *at and prefetch its slot's dict. Return false if it needs the general path. */
+/* Parse the command at *at and prefetch its slot's table. Return false if it needs the general path. */
 static inline int prepare_command(const Run *run, const char **at, const char *end, Prepared *one)
 {
     one->command = read_command(at, end, PY_SSIZE_T_MAX / 16, one->argv, &one->call.count);
     if (!one->command || (one->command->writes && !run->changed) || (one->command->general_if_eventual && run->eventual))
         return 0;
     one->call.argv = one->argv;
-    one->call.slot = slot_of(&one->argv[1]);
+    one->call.key = key_of_arg(&one->argv[1]);
     one->end = *at;
-    __builtin_prefetch(slot_dict(run, one->call.slot));
+    __builtin_prefetch(table_of_key(run, &one->call.key));
     return 1;
 }
 
-/* Prefetch the key tables of the dicts for a whole window of commands: random keys are not in the CPU cache. */
+/* Prefetch the records for a whole window of commands: random keys are not in the CPU cache. */
 static inline void prefetch_keys(const Run *run, const Prepared *ready, int count)
 {
-    for (int i = 0; i < count; i++) {
-        const char *keys = (const char *)((PyDictObject *)slot_dict(run, ready[i].call.slot))->ma_keys;
-        for (int line = 0; line < 4; line++)
-            __builtin_prefetch(keys + 64 * line);
-    }
+    for (int i = 0; run->ledger && i < count; i++)
+        ledger_prefetch(run->ledger, ready[i].call.key.hash);
+    for (int step = 0; count > 1 && step < 3; step++)
+        for (int i = 0; i < count; i++)
+            keys_prefetch(table_of_key(run, &ready[i].call.key), ready[i].call.key.hash, step);
 }
 
 static Outcome run_one(Run *run, Prepared *one) { return run_command(run, one->command, &one->call); }
@@ -290,8 +292,6 @@ static PyObject *run_sessions(PyObject *Py_UNUSED(module), PyObject *const *args
     return NULL;
 }
 
-static inline int slot_of_key(PyObject *key) { return slot_of(&(Arg){PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)}); }
-
 /* Prefetch a window of keys from index `from`. Eviction victims are never in the CPU cache. */
 static void prefetch_victims(const Run *run, PyObject *keys, Py_ssize_t from)
 {
@@ -301,10 +301,8 @@ static void prefetch_victims(const Run *run, PyObject *keys, Py_ssize_t from)
         PyObject *key = PyList_GET_ITEM(keys, from + count);
         if (!PyBytes_CheckExact(key))
             break;
-        ready[count].call.slot = slot_of_key(key);
-        __builtin_prefetch(slot_dict(run, ready[count].call.slot));
-        if (run->ledger)
-            ledger_prefetch(run->ledger, key);
+        ready[count].call.key = key_of_bytes(key);
+        __builtin_prefetch(table_of_key(run, &ready[count].call.key));
     }
     prefetch_keys(run, ready, count);
 }
@@ -320,17 +318,15 @@ static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args,
     if (!run_init(&run, args + 1))
         return NULL;
     for (; usable(&run) && run.changed && done < PyList_GET_SIZE(args[0]); done++) {
-        PyObject *key = PyList_GET_ITEM(args[0], done);
-        int slot;
-        if (!is_string(key) || (run.awaited && PyDict_Contains(run.awaited, key)) ||
-            (run.expiring_hashes && PyDict_Contains(run.expiring_hashes, key)))
+        PyObject *name = PyList_GET_ITEM(args[0], done);
+        Key key;
+        if (!is_string(name) || (run.awaited && PyDict_Contains(run.awaited, name)) ||
+            (run.expiring_hashes && PyDict_Contains(run.expiring_hashes, name)))
             break;
         if (done % WINDOW == 0)
             prefetch_victims(&run, args[0], done);
-        slot = slot_of_key(key);
-        if (!PyDict_Contains(slot_dict(&run, slot), key))
-            continue;
-        if ((run.base && own_slot(&run, slot) != DONE) || drop(&run, slot, key) != DONE)
+        key = key_of_bytes(name);
+        if (keys_find(table_of_key(&run, &key), &key) && drop(&run, &key) != DONE)
             break;
     }
     replies_free(&run.replies);
@@ -346,6 +342,12 @@ static PyObject *key_has_prefix(PyObject *Py_UNUSED(module), PyObject *const *ar
     return PyBool_FromLong(matches_prefix(&(Arg){PyBytes_AS_STRING(args[0]), PyBytes_GET_SIZE(args[0])}, args[1]));
 }
 
+static PyObject *use_slabs(PyObject *Py_UNUSED(module), PyObject *wanted)
+{
+    slabs->is_on = wanted == Py_True && sysconf(_SC_PAGESIZE) <= SLAB_BYTES; /* a larger page cannot be returned in part */
+    Py_RETURN_NONE;
+}
+
 /* ---------------------------------------------------------------- module */
 static PyMethodDef FUNCTIONS[] = {
     {"parse", parse, METH_VARARGS, NULL},
@@ -355,6 +357,7 @@ static PyMethodDef FUNCTIONS[] = {
     {"split_by_shard", split_by_shard, METH_VARARGS, NULL},
     {"merge_replies", merge_replies, METH_VARARGS, NULL},
     {"advance_replies", advance_replies, METH_VARARGS, NULL},
+    {"encode_reply", (PyCFunction)(void (*)(void))encode_reply, METH_FASTCALL, NULL},
     {"decode_scalars", decode_scalars, METH_O, NULL},
     {"run", (PyCFunction)(void (*)(void))run, METH_FASTCALL, NULL},
     {"run_each", (PyCFunction)(void (*)(void))run_each, METH_FASTCALL, NULL},
@@ -364,6 +367,10 @@ static PyMethodDef FUNCTIONS[] = {
     {"has_prefix", (PyCFunction)(void (*)(void))key_has_prefix, METH_FASTCALL, NULL},
     {"find_cold", (PyCFunction)(void (*)(void))find_cold, METH_FASTCALL, NULL},
     {"holds_cold_values", holds_cold_values, METH_O, NULL},
+    {"set_lazy_queue", set_lazy_queue, METH_O, NULL},
+    {"use_slabs", use_slabs, METH_O, NULL},
+    {"key_slot", key_slot, METH_O, NULL},
+    {"weigh_key", (PyCFunction)(void (*)(void))weigh_key, METH_FASTCALL, NULL},
     {"weigh", weigh, METH_O, NULL},
     {"capture_strings", capture_strings, METH_VARARGS, NULL},
     {"apply_strings", apply_strings, METH_VARARGS, NULL},
@@ -371,7 +378,6 @@ static PyMethodDef FUNCTIONS[] = {
     {"read_sockets", read_sockets, METH_VARARGS, NULL},
     {"write_replies", write_replies, METH_VARARGS, NULL},
     {"read_frames", (PyCFunction)(void (*)(void))read_frames, METH_FASTCALL, NULL},
-    {"patch", patch, METH_VARARGS, NULL},
     {"murmur", murmur, METH_VARARGS, NULL},
     {"locate", locate, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
@@ -391,6 +397,15 @@ static int own_constants_init(void)
     return intern_names(wanted, sizeof wanted / sizeof wanted[0]) && (name_ping = PyBytes_FromString("PING"));
 }
 
+static int add_slabs(PyObject *module)
+{
+    static Slabs own;
+    PyObject *capsule = PyCapsule_New(slabs = &own, SLABS_CAPSULE, NULL);
+    int added = capsule && !PyModule_AddObjectRef(module, "_slabs", capsule);
+    Py_XDECREF(capsule);
+    return added;
+}
+
 PyMODINIT_FUNC PyInit__fast(void)
 {
     PyObject *module;
@@ -398,7 +413,8 @@ PyMODINIT_FUNC PyInit__fast(void)
         return NULL;
     if (!PyModule_AddType(module, &ClientSocketType) && !PyModule_AddType(module, &LedgerType) &&
         !PyModule_AddType(module, &ExpiryIndexType) && !PyModule_AddType(module, &ColdTotalsType) &&
-        !PyModule_AddType(module, &ColdValueType))
+        !PyModule_AddType(module, &ColdValueType) && add_container_types(module) && add_key_table_type(module) &&
+        !PyType_Ready(&RemainsType) && add_slabs(module))
         return module;
     Py_DECREF(module);
     return NULL;

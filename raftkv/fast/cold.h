@@ -99,7 +99,7 @@ static PyObject *ColdValue_new(PyTypeObject *type, PyObject *args, PyObject *Py_
     self->digest = digest;
     self->record = record;
     self->kind = kind;
-    self->key_grains = Py_MIN(string_bytes(key) / GRAIN, UINT8_MAX);
+    self->key_grains = Py_MIN(key_memory(element_of_bytes(key), ANY_OBJECT) / GRAIN, UINT8_MAX);
     self->size = size;
     self->length = length;
     add_to_totals(self, 1);
@@ -146,14 +146,21 @@ static PyTypeObject ColdValueType = {
     .tp_as_sequence = &COLD_VALUE_LENGTH,
 };
 
-/* This changes no reference count, so a forked child can call it without copying the pages of the values. */
-static PyObject *holds_cold_values(PyObject *Py_UNUSED(module), PyObject *slot)
+/* Return the stub in a record, or NULL if there is no record or no stub. */
+static inline ColdValue *cold_value_of(const Record *record)
 {
-    PyObject *value;
-    if (!PyDict_Check(slot))
-        return PyErr_Format(PyExc_TypeError, "a dict is needed");
-    for (Py_ssize_t at = 0; PyDict_Next(slot, &at, NULL, &value);)
-        if (Py_IS_TYPE(value, &ColdValueType))
+    PyObject *value = record ? record_object(record) : NULL;
+    return value && Py_IS_TYPE(value, &ColdValueType) ? (ColdValue *)value : NULL;
+}
+
+/* This changes no reference count, so a forked child can call it without copying the pages of the values. */
+static PyObject *holds_cold_values(PyObject *Py_UNUSED(module), PyObject *given)
+{
+    const KeyTable *table = (KeyTable *)given;
+    if (!Py_IS_TYPE(given, key_table_type))
+        return PyErr_Format(PyExc_TypeError, "a KeyTable is needed");
+    for (uint32_t at = 0; at < table->used; at++)
+        if (cold_value_of(table->rows[at].record))
             Py_RETURN_TRUE;
     Py_RETURN_FALSE;
 }

@@ -1,19 +1,17 @@
-/* Access to a Python database: 16384 dicts by hash slot, deadlines by key, and a dirty flag for each slot.
+/* Access to a Python database: 16384 key tables by hash slot, an index of deadlines, and a dirty flag for each slot.
  *
  * A command returns DONE, FAILED or FALLBACK. FALLBACK means that nothing was changed and Python must run the command.
  * So every command checks first and changes afterwards, and writes a reply that might not fit before the change.
  *
- * All keys, fields and members are bytes objects, so a lookup cannot fail. If one does, run() sees the pending
- * exception. Values in the database's dicts are used as borrowed references, because nothing else changes the
- * database during a call. */
+ * Values are used as borrowed references, because nothing else changes the database during a call. */
 #ifndef RAFTKV_DATABASE_H
 #define RAFTKV_DATABASE_H
 
 #include "expiry_index.h"
+#include "key_table.h"
 #include <stdint.h>
 
 enum {
-    SLOTS = 16384,
     ARGS_MAX = 24, /* per command, including its name */
     STRING_BYTES_MAX = 512 * 1024 * 1024,
 };
@@ -25,22 +23,20 @@ enum { SLOT_OWNED, SLOT_FROZEN }; /* as in raftkv/store/slots.py */
 typedef enum { FAILED = -1, FALLBACK = 0, DONE = 1 } Outcome;
 
 typedef struct {
-    PyObject *slots;     /* list of SLOTS dicts */
-    PyObject *deadlines; /* dict: key to ms since the epoch */
-    PyObject *base;      /* list of the SLOTS dicts that may be shared; NULL if the database shares nothing */
-    PyObject *deadline_changes; /* with a base: list of SLOTS dicts that override `deadlines`, where 0 means none */
-    ExpiryIndex *order;  /* the same deadlines, sorted */
+    PyObject *slots;     /* list of SLOTS key tables */
+    PyObject *base;      /* list of the SLOTS tables that may be shared; NULL if the database shares nothing */
+    ExpiryIndex *order;  /* the deadlines, sorted */
     char *changed;       /* SLOTS bytes; NULL: only reads are allowed */
     PyObject *changed_keys;      /* list that collects the changed keys; NULL if not needed */
     PyObject *awaited;   /* dict of keys with blocked clients, whose writes fall back; NULL if none */
     PyObject *expiring_hashes; /* dict of keys with field TTLs, whose commands all fall back; NULL if none */
     PyObject *filtered;  /* tuple of the key filter's prefixes, whose writes fall back; NULL if none */
     int screens;         /* whether any of `base`, `awaited`, `expiring_hashes` and `filtered` is set */
+    int needs_objects;   /* whether any of `changed_keys`, `awaited`, `expiring_hashes` and `ledger` is set */
     Ledger *ledger;      /* NULL: memory is not limited */
     const char *slot_states; /* SLOTS bytes; NULL: the cluster is not sharded */
     long long now_ms;
     Py_ssize_t size_change;
-    PyObject *set_type, *zset_type;
     Replies replies;
     Py_ssize_t misses; /* replies that are nil */
     int eventual;      /* whether the database is eventual, so changes must be captured */
@@ -49,92 +45,66 @@ typedef struct {
 typedef struct {
     const Arg *argv; /* the name included */
     int count;
-    int slot;      /* of the first key */
-    PyObject *key; /* the first key */
+    Key key; /* the first */
 } Call;
-
-/* ---------------------------------------------------------------- hash slots */
-static uint16_t crc16_table[256]; /* CRC16/XMODEM, as in Redis Cluster */
-
-static void crc16_init(void)
-{
-    for (int byte = 0; byte < 256; byte++) {
-        uint16_t crc = (uint16_t)(byte << 8);
-        for (int bit = 0; bit < 8; bit++)
-            crc = (uint16_t)(crc & 0x8000 ? (crc << 1) ^ 0x1021 : crc << 1);
-        crc16_table[byte] = crc;
-    }
-}
-
-/* Return the hash slot of a key. If the key has a non-empty hash tag {...}, only the first tag is hashed. */
-static inline int slot_of(const Arg *key)
-{
-    const char *at = key->at, *end = at + key->size, *open = memchr(at, '{', key->size);
-    uint16_t crc = 0;
-    if (open) {
-        const char *close = memchr(open + 1, '}', end - open - 1);
-        if (close && close > open + 1) {
-            at = open + 1;
-            end = close;
-        }
-    }
-    while (at < end)
-        crc = (uint16_t)(crc << 8) ^ crc16_table[(crc >> 8) ^ (uint8_t)*at++];
-    return crc & (SLOTS - 1);
-}
-
-static inline PyObject *slot_dict(const Run *run, int slot) { return PyList_GET_ITEM(run->slots, slot); }
 
 /* ---------------------------------------------------------------- lookup */
 static inline PyObject *bytes_of(const Arg *word) { return PyBytes_FromStringAndSize(word->at, word->size); }
 
-/* Return the dict to which a slot's deadlines are written. */
-static inline PyObject *own_deadlines(const Run *run, int slot)
+static inline KeyTable *table_of_key(const Run *run, const Key *key) { return table_in(run->slots, key->slot); }
+
+/* Give a key of key_of_arg() the bytes object that Python's observers need, if there are any. The functions below need
+ * this. Return false on an exception. */
+static inline int key_open(const Run *run, Key *key)
 {
-    return run->base ? PyList_GET_ITEM(run->deadline_changes, slot) : run->deadlines;
+    return !run->needs_objects || (key->name.object = PyBytes_FromStringAndSize(key->name.at, key->name.size));
 }
 
-static long long look_up_deadline(const Run *run, int slot, PyObject *key)
-{
-    PyObject *deadline = run->base ? PyDict_GetItemWithError(own_deadlines(run, slot), key) : NULL;
-    if (!deadline)
-        deadline = PyDict_GetItemWithError(run->deadlines, key);
-    return deadline ? PyLong_AsLongLong(deadline) : 0;
-}
+static inline void key_close(Key *key) { Py_CLEAR(key->name.object); }
 
-/* Return the expiry time of a key, or 0 if it has none. */
-static inline long long deadline_of(const Run *run, int slot, PyObject *key)
-{
-    return (run->base ? run->order->size : PyDict_GET_SIZE(run->deadlines)) ? look_up_deadline(run, slot, key) : 0;
-}
-
-/* Get the value of a key, or NULL if it is missing. An expired key gives FALLBACK, and nothing else does. The value may
+/* Get the record of a key, or NULL if it is missing. An expired key gives FALLBACK, and nothing else does. The value may
  * be the stub of a cold value of any type, so a command whose result depends on the type must fall back for classes that
  * it does not know. */
-static inline Outcome peek(const Run *run, int slot, PyObject *key, PyObject **value)
+static inline Outcome peek(const Run *run, const Key *key, const Record **record)
 {
-    long long deadline;
-    *value = PyDict_GetItemWithError(slot_dict(run, slot), key);
-    deadline = *value ? deadline_of(run, slot, key) : 0;
-    return deadline && deadline <= run->now_ms ? FALLBACK : DONE;
+    *record = keys_record(table_of_key(run, key), key);
+    return *record && (*record)->expires && record_deadline(*record) <= run->now_ms ? FALLBACK : DONE;
 }
 
 /* Like peek(), and record an access to the key. */
-static inline Outcome find(const Run *run, int slot, PyObject *key, PyObject **value)
+static inline Outcome find_record(const Run *run, const Key *key, const Record **record)
 {
-    Outcome outcome = peek(run, slot, key, value);
-    if (run->ledger && *value)
-        ledger_use(run->ledger, key, !run->changed || run->eventual); /* eventual: local reads run among writes */
+    Outcome outcome = peek(run, key, record);
+    if (run->ledger && *record)
+        ledger_use(run->ledger, key->name.object, !run->changed || run->eventual); /* eventual: local reads run among writes */
+    return outcome;
+}
+
+/* Get the value of the first key, or NULL if it is missing. A short string has no object, and gives None. */
+static inline Outcome find(const Run *run, const Call *call, PyObject **value)
+{
+    const Record *record;
+    Outcome outcome = find_record(run, &call->key, &record);
+    *value = !record ? NULL : record_object(record) ? record_object(record) : Py_None;
     return outcome;
 }
 
 static inline int is_type(PyObject *value, const void *type) { return (const void *)Py_TYPE(value) == type; }
 
-/* Get the value of the first key, or NULL if it is missing. A value that is not a `type` gives FALLBACK. */
+/* Like find(). A value that is not a `type` gives FALLBACK. */
 static inline Outcome lookup_typed(const Run *run, const Call *call, const void *type, PyObject **value)
 {
-    Outcome outcome = find(run, call->slot, call->key, value);
+    Outcome outcome = find(run, call, value);
     return *value && !is_type(*value, type) ? FALLBACK : outcome;
+}
+
+/* Get the string at the first key. Its `at` is NULL if the key is missing. Another type gives FALLBACK. */
+static inline Outcome lookup_string(const Run *run, const Call *call, Element *string)
+{
+    const Record *record;
+    Outcome outcome = find_record(run, &call->key, &record);
+    *string = record ? record_value(record) : (Element){0};
+    return record && !is_string_value(*string) ? FALLBACK : outcome;
 }
 
 /* Return a borrowed reference to an attribute, which `owner` keeps alive. */
@@ -146,73 +116,76 @@ static inline PyObject *borrow_attr(PyObject *owner, PyObject *name)
 }
 
 /* ---------------------------------------------------------------- change */
+enum { KEEP_DEADLINE = -1 }; /* in place of a deadline, where 0 means none */
+
 /* Record that a key has changed. If appending runs out of memory, run() sees the pending exception. */
-static inline void note_changed(const Run *run, int slot, PyObject *key)
+static inline void note_changed(const Run *run, const Key *key)
 {
-    run->changed[slot] = 1;
+    run->changed[key->slot] = 1;
     if (run->changed_keys)
-        (void)PyList_Append(run->changed_keys, key);
+        (void)PyList_Append(run->changed_keys, key->name.object);
 }
 
-/* Record that a container was changed in place. */
-static inline void note_container_changed(const Run *run, int slot, PyObject *key)
+/* Record that the container at the first key was changed in place. */
+static inline void note_container_changed(const Run *run, const Call *call)
 {
-    note_changed(run, slot, key);
-    if (run->ledger)
-        ledger_changed(run->ledger, key, PyDict_GetItemWithError(slot_dict(run, slot), key));
+    const Key *key = &call->key;
+    const Record *record = run->ledger ? keys_record(table_of_key(run, key), key) : NULL;
+    note_changed(run, key);
+    if (record)
+        ledger_changed(run->ledger, key->name.object, record_object(record));
 }
 
-/* Store a value and keep the key's deadline. */
-static inline Outcome store_keep_ttl(Run *run, int slot, PyObject *key, PyObject *value)
+/* Update the index after a key's deadline has changed. */
+static inline Outcome move_deadline(const Run *run, const Key *key, long long before, long long after)
 {
-    PyObject *dict = slot_dict(run, slot);
-    Py_ssize_t before = PyDict_GET_SIZE(dict);
-    if (PyDict_SetItem(dict, key, value))
+    if (before == after)
+        return DONE;
+    return (!before || expiry_discard(run->order, before, key->name)) && (!after || expiry_add(run->order, after, key->name))
+               ? DONE
+               : FAILED;
+}
+
+static inline Outcome store(Run *run, const Key *key, Element value, long long at_ms)
+{
+    KeyTable *table = own_table(run->slots, run->base, key->slot);
+    KeyRow *row = table ? keys_find(table, key) : NULL;
+    long long before = row ? record_deadline(row->record) : 0, after = at_ms == KEEP_DEADLINE ? before : at_ms;
+    if (!table || !keys_put(table, row, key, value, after))
         return FAILED;
-    run->size_change += PyDict_GET_SIZE(dict) - before;
-    note_changed(run, slot, key);
+    run->size_change += !row;
+    note_changed(run, key);
     if (run->ledger)
-        ledger_stored(run->ledger, key, value);
-    return DONE;
+        ledger_stored(run->ledger, key->name.object, value);
+    return move_deadline(run, key, before, after);
 }
 
-static Outcome remove_deadline(const Run *run, int slot, PyObject *key, long long deadline)
+/* Change the deadline of a key that exists. */
+static Outcome set_deadline(const Run *run, const Key *key, long long at_ms)
 {
-    PyObject *removed;
-    int failed;
-    if (!expiry_discard(run->order, deadline, key))
+    KeyTable *table = own_table(run->slots, run->base, key->slot);
+    KeyRow *row = table ? keys_find(table, key) : NULL;
+    long long before = row ? record_deadline(row->record) : 0;
+    if (!row || !keys_put(table, row, key, record_value(row->record), at_ms))
         return FAILED;
-    if (!run->base || !PyDict_Contains(run->deadlines, key))
-        return PyDict_DelItem(own_deadlines(run, slot), key) ? FAILED : DONE;
-    removed = PyLong_FromLong(0);
-    failed = !removed || PyDict_SetItem(own_deadlines(run, slot), key, removed);
-    Py_XDECREF(removed);
-    return failed ? FAILED : DONE;
-}
-
-/* Small enough to be inlined, because most keys have no deadline. */
-static inline Outcome forget_deadline(const Run *run, int slot, PyObject *key)
-{
-    long long deadline = deadline_of(run, slot, key);
-    return deadline ? remove_deadline(run, slot, key, deadline) : DONE;
-}
-
-/* Store a value without a deadline. */
-static inline Outcome store(Run *run, int slot, PyObject *key, PyObject *value)
-{
-    return store_keep_ttl(run, slot, key, value) == DONE ? forget_deadline(run, slot, key) : FAILED;
+    note_changed(run, key);
+    return move_deadline(run, key, before, at_ms);
 }
 
 /* Remove a key that exists. */
-static inline Outcome drop(Run *run, int slot, PyObject *key)
+static inline Outcome drop(Run *run, const Key *key)
 {
-    if (PyDict_DelItem(slot_dict(run, slot), key))
+    KeyTable *table = own_table(run->slots, run->base, key->slot);
+    KeyRow *row = table ? keys_find(table, key) : NULL;
+    long long before = row ? record_deadline(row->record) : 0;
+    if (!row)
         return FAILED;
+    keys_remove(table, row);
     run->size_change--;
-    note_changed(run, slot, key);
+    note_changed(run, key);
     if (run->ledger)
-        ledger_forget(run->ledger, key);
-    return forget_deadline(run, slot, key);
+        ledger_forget(run->ledger, key->name.object);
+    return move_deadline(run, key, before, 0);
 }
 
 /* Like lookup_typed(), but create an empty container for a missing key. The command must fill it. */
@@ -221,8 +194,8 @@ static inline Outcome lookup_or_create(Run *run, const Call *call, void *type, P
     Outcome outcome = lookup_typed(run, call, type, value);
     if (outcome == DONE && !*value) {
         *value = PyObject_CallNoArgs(type);
-        outcome = *value ? store(run, call->slot, call->key, *value) : FAILED;
-        Py_XDECREF(*value); /* the dict holds a reference */
+        outcome = *value ? store(run, &call->key, value_of_object(*value), 0) : FAILED;
+        Py_XDECREF(*value); /* the record holds a reference */
     }
     return outcome;
 }
@@ -230,8 +203,8 @@ static inline Outcome lookup_or_create(Run *run, const Call *call, void *type, P
 /* Record a removal from a container, and delete the key if no elements are `left`. */
 static inline Outcome after_removal(Run *run, const Call *call, Py_ssize_t left)
 {
-    note_container_changed(run, call->slot, call->key);
-    return left ? DONE : drop(run, call->slot, call->key);
+    note_container_changed(run, call);
+    return left ? DONE : drop(run, &call->key);
 }
 
 /* ---------------------------------------------------------------- arguments and replies */
@@ -282,11 +255,16 @@ static inline Outcome reply_number(Run *run, long long number)
     return put_number(&run->replies, ':', number) ? DONE : FALLBACK;
 }
 
-/* Reply with a bulk string, or with nil for NULL. */
-static inline Outcome reply_bulk(Run *run, PyObject *value)
+static inline Outcome reply_nil(Run *run)
 {
-    run->misses += value == NULL;
-    return (value ? put_bulk(&run->replies, value) : put_nil(&run->replies)) ? DONE : FALLBACK;
+    run->misses++;
+    return put_nil(&run->replies) ? DONE : FALLBACK;
+}
+
+/* Reply with the result of lookup_string(). */
+static inline Outcome reply_string(Run *run, Element string)
+{
+    return !string.at ? reply_nil(run) : put_bulk_element(&run->replies, string) ? DONE : FALLBACK;
 }
 
 #endif

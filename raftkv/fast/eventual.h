@@ -18,7 +18,7 @@ enum {
 #define FOREVER (1LL << 62) /* as in raftkv/eventual/operations.py */
 
 typedef struct {
-    PyObject *slots, *deadlines; /* of the database, as in Run */
+    PyObject *slots;             /* of the database, as in Run */
     PyObject *entries;           /* list of SHARDS dicts: key to the timestamp of its only write, or to other metadata */
     PyObject *seen;              /* list of SHARDS version vectors */
     PyObject *replica;
@@ -57,10 +57,9 @@ static inline char *pack_text(char *to, const char *text, int size)
 }
 
 /* Operation(stamp, number, key, [Part(TEXT, [Change(b"", value, [mark])])], TtlChange([], deadline, [(b"", stamp)])) */
-static PyObject *record_of(const Store *store, PyObject *key, PyObject *value, PyObject *mark, PyObject *stamp,
-                           uint64_t deadline)
+static PyObject *record_of(const Store *store, PyObject *key, Element value, PyObject *mark, PyObject *stamp, uint64_t deadline)
 {
-    Py_ssize_t size = PyBytes_GET_SIZE(key) + PyBytes_GET_SIZE(value) + RECORD_BYTES;
+    Py_ssize_t size = PyBytes_GET_SIZE(key) + value.size + RECORD_BYTES;
     char small[RECORD_SMALL], *begin = size > RECORD_SMALL ? PyMem_Malloc(size) : small, *to = begin;
     PyObject *record;
     if (!to)
@@ -70,7 +69,7 @@ static PyObject *record_of(const Store *store, PyObject *key, PyObject *value, P
     *to++ = (char)store->number;
     to = pack_object(to, key);
     to = pack_text(to, "\x91\x93\x00\x91\x95\xc4\x00", 7); /* one part: a string; one change, of the element "" */
-    to = pack_object(to, value);
+    to = pack_bytes(to, value.at, value.size);
     *to++ = (char)(mark ? 0x91 : 0x90);
     if (mark)
         to = pack_object(to, mark);
@@ -126,20 +125,19 @@ static PyObject *operation_tuple(int shard, PyObject *stamp, PyObject *record)
  * Return FALLBACK unless the key holds a plain string and was missing or a plain string before. */
 static Outcome capture_string(Store *store, PyObject *key, PyObject *found)
 {
-    const Arg word = {PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)};
-    int slot = slot_of(&word), shard = slot / SLOTS_PER_SHARD;
+    const Key wanted = key_of_bytes(key);
+    const Record *stored = keys_record(table_in(store->slots, wanted.slot), &wanted);
+    int shard = wanted.slot / SLOTS_PER_SHARD;
     PyObject *entries = PyList_GET_ITEM(store->entries, shard), *seen = PyList_GET_ITEM(store->seen, shard);
-    PyObject *value = PyDict_GetItemWithError(PyList_GET_ITEM(store->slots, slot), key);
     PyObject *mark = PyDict_GetItemWithError(entries, key), *stamp, *record = NULL, *operation = NULL;
-    PyObject *deadline = PyDict_GET_SIZE(store->deadlines) ? PyDict_GetItemWithError(store->deadlines, key) : NULL;
-    long long at_ms = deadline ? PyLong_AsLongLong(deadline) : 0;
+    long long at_ms = stored ? record_deadline(stored) : 0;
     Outcome outcome = FAILED;
-    if (!value || !PyBytes_CheckExact(value) || (mark && !PyBytes_CheckExact(mark)) || (at_ms && at_ms >> 32 <= 0) ||
-        at_ms == FOREVER)
+    if (!stored || !is_string_value(record_value(stored)) || (mark && !PyBytes_CheckExact(mark)) ||
+        (at_ms && at_ms >> 32 <= 0) || at_ms == FOREVER)
         return FALLBACK;
     stamp = next_stamp(store);
     if (stamp)
-        record = record_of(store, key, value, mark, stamp, (uint64_t)at_ms);
+        record = record_of(store, key, record_value(stored), mark, stamp, (uint64_t)at_ms);
     if (record)
         operation = operation_tuple(shard, stamp, record);
     if (operation && !PyList_Append(found, operation) && !set_mark(store, shard, key, mark, stamp) &&
@@ -165,8 +163,8 @@ static PyObject *capture_strings(PyObject *Py_UNUSED(module), PyObject *args)
     Py_ssize_t at = 0;
     unsigned long long time;
     Store store;
-    if (!PyArg_ParseTuple(args, "O!LKO!OO!OOw*", &PyDict_Type, &changed, &store.number, &time, &PyBytes_Type, &store.replica,
-                          &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen, &store.digests))
+    if (!PyArg_ParseTuple(args, "O!LKO!OOOw*", &PyDict_Type, &changed, &store.number, &time, &PyBytes_Type, &store.replica,
+                          &store.slots, &store.entries, &store.seen, &store.digests))
         return NULL;
     store.time = time;
     found = PyList_New(0);
@@ -254,25 +252,25 @@ static int advance_vector(PyObject *vector, PyObject *replica, PyObject *stamp)
 /* Store a remote string if the key is missing or holds exactly the superseded write, and has no deadline. */
 static Outcome store_remote(Store *store, const RemoteWrite *remote, int slot, PyObject *stamp, Py_ssize_t *grown)
 {
-    PyObject *dict = PyList_GET_ITEM(store->slots, slot), *entries = PyList_GET_ITEM(store->entries, slot / SLOTS_PER_SHARD);
-    PyObject *key = bytes_of(&remote->key), *value = NULL, *mark;
-    Py_ssize_t before = PyDict_GET_SIZE(dict);
+    PyObject *entries = PyList_GET_ITEM(store->entries, slot / SLOTS_PER_SHARD), *name = bytes_of(&remote->key), *mark;
+    KeyTable *table = name ? own_table(store->slots, NULL, slot) : NULL;
     Outcome outcome = FAILED;
-    if (key) {
-        mark = PyDict_GetItemWithError(entries, key);
+    if (table) {
+        const Key key = key_without_slot(name);
+        KeyRow *row = keys_find(table, &key);
+        mark = PyDict_GetItemWithError(entries, name);
         if (!mark != !remote->mark.at || (mark && (!PyBytes_CheckExact(mark) || PyBytes_GET_SIZE(mark) != STAMP_BYTES ||
                                                   memcmp(PyBytes_AS_STRING(mark), remote->mark.at, STAMP_BYTES))) ||
-            PyDict_GetItemWithError(store->deadlines, key))
+            (row && row->record->expires))
             outcome = FALLBACK;
-        else if ((value = bytes_of(&remote->value)) && !PyDict_SetItem(dict, key, value) &&
-                 !set_mark(store, slot / SLOTS_PER_SHARD, key, mark, stamp))
-            outcome = DONE;
+        else if (keys_put(table, row, &key, element_of_arg(&remote->value), 0)) {
+            *grown += !row;
+            outcome = set_mark(store, slot / SLOTS_PER_SHARD, name, mark, stamp) ? FAILED : DONE;
+        }
         if (outcome == DONE && store->ledger)
-            ledger_stored(store->ledger, key, value);
+            ledger_stored(store->ledger, name, element_of_arg(&remote->value));
     }
-    *grown += PyDict_GET_SIZE(dict) - before;
-    Py_XDECREF(key);
-    Py_XDECREF(value);
+    Py_XDECREF(name);
     return outcome;
 }
 
@@ -327,9 +325,8 @@ static PyObject *apply_strings(PyObject *Py_UNUSED(module), PyObject *args)
     unsigned long long time, latest;
     Store store = {0};
     Outcome outcome = DONE;
-    if (!PyArg_ParseTuple(args, "O!nOKLKOO!OOw*O", &PyList_Type, &records, &at, &known, &latest, &store.number, &time,
-                          &store.slots, &PyDict_Type, &store.deadlines, &store.entries, &store.seen, &store.digests,
-                          &ledger))
+    if (!PyArg_ParseTuple(args, "O!nOKLKOOOw*O", &PyList_Type, &records, &at, &known, &latest, &store.number, &time,
+                          &store.slots, &store.entries, &store.seen, &store.digests, &ledger))
         return NULL;
     store.ledger = ledger_or_null(ledger);
     store.time = time;

@@ -1,28 +1,25 @@
 /* The keys of a database in order of (deadline, key); plain_expiry_index.py is the same in Python and documents it.
  *
- * A sorted array cut into blocks, so that no operation moves more than one block and the list of blocks. Copies of an
- * index share the pages of their blocks until one of them changes a page. */
+ * A sorted array cut into blocks, so that no operation moves more than one block and the list of blocks. A block's page
+ * holds its items back to back: each is a deadline, and a key encoded as in containers/elements.h. Copies of an index
+ * share their pages until one of them changes a page. */
 #ifndef RAFTKV_EXPIRY_INDEX_H
 #define RAFTKV_EXPIRY_INDEX_H
 
 #include "ledger.h"
 
-enum { BLOCK_ITEMS = 128 };
+enum { BLOCK_ITEMS = 128, PAGE_STEP_BYTES = 128, ITEM_BYTES_MAX = sizeof(long long) + ENCODED_MAX };
 
 typedef struct {
-    long long at_ms;
-    PyObject *key;
-} Expiry;
-
-typedef struct {
-    Py_ssize_t holders; /* the blocks that use this page, which have one reference to each key between them */
-    Expiry items[BLOCK_ITEMS];
+    uint32_t holders; /* the blocks that use this page */
+    uint16_t count, room;
+    uint16_t starts[BLOCK_ITEMS + 1]; /* the offset of each item, and of their end */
+    uint8_t bytes[];
 } ExpiryPage;
 
 typedef struct {
-    ExpiryPage *page; /* never empty */
-    Py_ssize_t count;
-    Expiry last; /* a borrowed copy of the last item, so that the search for a block reads no block's items */
+    ExpiryPage *page;  /* never empty */
+    long long last_ms; /* a copy of the last deadline, so that the search for a block reads few pages */
 } ExpiryBlock;
 
 typedef struct {
@@ -31,36 +28,80 @@ typedef struct {
     Py_ssize_t count, room, size; /* blocks in use, blocks allocated, items */
 } ExpiryIndex;
 
-/* ---------------------------------------------------------------- search */
-static inline int expiry_compare(const Expiry *a, const Expiry *b)
+/* ---------------------------------------------------------------- pages */
+static inline long long page_deadline(const ExpiryPage *page, int position)
 {
-    Py_ssize_t a_size, b_size;
-    int order;
-    if (a->at_ms != b->at_ms)
-        return a->at_ms < b->at_ms ? -1 : 1;
-    a_size = PyBytes_GET_SIZE(a->key);
-    b_size = PyBytes_GET_SIZE(b->key);
-    order = memcmp(PyBytes_AS_STRING(a->key), PyBytes_AS_STRING(b->key), Py_MIN(a_size, b_size));
-    return order ? order : (a_size > b_size) - (a_size < b_size);
+    long long at_ms;
+    memcpy(&at_ms, page->bytes + page->starts[position], sizeof at_ms);
+    return at_ms;
 }
 
-/* Find the block and position where `wanted` is or belongs, and return whether it is present. There must be a block. */
-static int expiry_find(const ExpiryIndex *self, const Expiry *wanted, Py_ssize_t *number, Py_ssize_t *position)
+static inline const uint8_t *page_key(const ExpiryPage *page, int position) { return page->bytes + page->starts[position] + sizeof(long long); }
+
+static inline size_t page_size(const ExpiryPage *page) { return page->starts[page->count]; }
+
+static inline size_t page_room_for(size_t size) { return (size + PAGE_STEP_BYTES - 1) / PAGE_STEP_BYTES * PAGE_STEP_BYTES; }
+
+/* Append items of another page, with references of their own, to a page that has room for them. */
+static void page_extend(ExpiryPage *page, const ExpiryPage *from, int start, int stop)
+{
+    size_t end = page_size(page);
+    memcpy(page->bytes + end, from->bytes + from->starts[start], from->starts[stop] - from->starts[start]);
+    for (int i = start; i < stop; i++) {
+        page->starts[++page->count] = (uint16_t)(end + from->starts[i + 1] - from->starts[start]);
+        if (*page_key(from, i) == REFERENCE)
+            Py_INCREF(reference_at(page_key(from, i)));
+    }
+}
+
+/* Return a new page with some items of `from`, which may be NULL, and room for `more` bytes; NULL if memory runs out. */
+static ExpiryPage *page_new(const ExpiryPage *from, int start, int stop, size_t more)
+{
+    size_t room = page_room_for((from ? from->starts[stop] - from->starts[start] : 0) + more);
+    ExpiryPage *page = PyMem_Malloc(sizeof(ExpiryPage) + room);
+    if (!page)
+        return NULL;
+    page->holders = 1;
+    page->count = page->starts[0] = 0;
+    page->room = (uint16_t)room;
+    if (from)
+        page_extend(page, from, start, stop);
+    return page;
+}
+
+static void page_release(ExpiryPage *page)
+{
+    if (--page->holders)
+        return;
+    for (int i = 0; i < page->count; i++)
+        release_elements(page_key(page, i), 1);
+    PyMem_Free(page);
+}
+
+/* ---------------------------------------------------------------- search */
+static inline int expiry_compare(const ExpiryPage *page, int position, long long at_ms, Element key)
+{
+    long long found_ms = page_deadline(page, position);
+    return found_ms != at_ms ? (found_ms < at_ms ? -1 : 1) : compare_elements(decode_element(page_key(page, position)), key);
+}
+
+/* Find the block and position where an item is or belongs, and return whether it is present. There must be a block. */
+static int expiry_find(const ExpiryIndex *self, long long at_ms, Element key, Py_ssize_t *number, int *position)
 {
     Py_ssize_t low = 0, high = self->count - 1;
-    const ExpiryBlock *block;
+    const ExpiryPage *page;
     while (low < high) {
         Py_ssize_t middle = (low + high) / 2;
-        if (expiry_compare(&self->blocks[middle].last, wanted) < 0)
+        const ExpiryBlock *block = &self->blocks[middle];
+        if (block->last_ms != at_ms ? block->last_ms < at_ms : expiry_compare(block->page, block->page->count - 1, at_ms, key) < 0)
             low = middle + 1;
         else
             high = middle;
     }
     *number = low;
-    block = &self->blocks[low];
-    for (low = 0, high = block->count; low < high;) {
-        Py_ssize_t middle = (low + high) / 2;
-        int order = expiry_compare(&block->page->items[middle], wanted);
+    page = self->blocks[low].page;
+    for (low = 0, high = page->count; low < high;) {
+        int middle = (int)(low + high) / 2, order = expiry_compare(page, middle, at_ms, key);
         if (!order) {
             *position = middle;
             return 1;
@@ -70,49 +111,48 @@ static int expiry_find(const ExpiryIndex *self, const Expiry *wanted, Py_ssize_t
         else
             high = middle;
     }
-    *position = low;
+    *position = (int)low;
     return 0;
 }
 
-/* ---------------------------------------------------------------- blocks */
-static inline void expiry_block_resize(ExpiryBlock *block, Py_ssize_t count)
-{
-    block->count = count;
-    block->last = block->page->items[count - 1];
-}
+/* ---------------------------------------------------------------- blocks
+ * These return false, changing nothing, when there is no memory. */
+static inline void expiry_block_changed(ExpiryBlock *block) { block->last_ms = page_deadline(block->page, block->page->count - 1); }
 
-/* Make a block's page ready to be changed; false when there is no memory. */
-static inline int expiry_block_own(ExpiryBlock *block)
+/* Make a block's page ready to be changed, with room for `more` bytes and not much besides. */
+static inline int expiry_block_own(ExpiryBlock *block, size_t more)
 {
-    ExpiryPage *page;
-    if (block->page->holders == 1)
+    ExpiryPage *page = block->page;
+    size_t needed = page_size(page) + more;
+    if (page->holders == 1 && needed <= page->room && page->room <= 2 * (needed + PAGE_STEP_BYTES))
         return 1;
-    if (!(page = PyMem_Malloc(sizeof(ExpiryPage))))
+    if (page->holders > 1) {
+        if (!(page = page_new(page, 0, page->count, more)))
+            return 0;
+        page_release(block->page);
+    } else if ((page = PyMem_Realloc(page, sizeof(ExpiryPage) + page_room_for(needed))))
+        page->room = (uint16_t)page_room_for(needed);
+    else
         return 0;
-    page->holders = 1;
-    memcpy(page->items, block->page->items, block->count * sizeof(Expiry));
-    for (Py_ssize_t i = 0; i < block->count; i++)
-        Py_INCREF(page->items[i].key);
-    block->page->holders--;
     block->page = page;
     return 1;
 }
 
-/* Insert an empty block, which the caller must fill; false when there is no memory. */
-static int expiry_block_insert(ExpiryIndex *self, Py_ssize_t number)
+/* Insert a block for a page, which may be NULL. On failure the page is released. */
+static int expiry_block_insert(ExpiryIndex *self, Py_ssize_t number, ExpiryPage *page)
 {
-    ExpiryPage *page;
+    if (!page)
+        return 0;
     if (self->count == self->room) {
         Py_ssize_t room = 2 * self->room + 1;
         ExpiryBlock *blocks = PyMem_Realloc(self->blocks, room * sizeof(ExpiryBlock));
-        if (!blocks)
+        if (!blocks) {
+            page_release(page);
             return 0;
+        }
         self->blocks = blocks;
         self->room = room;
     }
-    if (!(page = PyMem_Malloc(sizeof(ExpiryPage))))
-        return 0;
-    page->holders = 1;
     memmove(&self->blocks[number + 1], &self->blocks[number], (self->count++ - number) * sizeof(ExpiryBlock));
     self->blocks[number] = (ExpiryBlock){.page = page};
     return 1;
@@ -121,13 +161,24 @@ static int expiry_block_insert(ExpiryIndex *self, Py_ssize_t number)
 /* Remove a block with its items. The caller updates the size. */
 static void expiry_block_remove(ExpiryIndex *self, Py_ssize_t number)
 {
-    ExpiryBlock *block = &self->blocks[number];
-    if (!--block->page->holders) {
-        for (Py_ssize_t i = 0; i < block->count; i++)
-            Py_DECREF(block->page->items[i].key);
-        PyMem_Free(block->page);
-    }
+    page_release(self->blocks[number].page);
     memmove(&self->blocks[number], &self->blocks[number + 1], (--self->count - number) * sizeof(ExpiryBlock));
+}
+
+static int expiry_block_split(ExpiryIndex *self, Py_ssize_t number)
+{
+    ExpiryPage *full = self->blocks[number].page, *first = page_new(full, 0, BLOCK_ITEMS / 2, 0);
+    if (!first)
+        return 0;
+    if (!expiry_block_insert(self, number + 1, page_new(full, BLOCK_ITEMS / 2, BLOCK_ITEMS, 0))) {
+        page_release(first);
+        return 0;
+    }
+    page_release(full);
+    self->blocks[number].page = first;
+    expiry_block_changed(&self->blocks[number]);
+    expiry_block_changed(&self->blocks[number + 1]);
+    return 1;
 }
 
 /* Join a block with the next one if together they fill at most half a block: memory stays proportional to the size. */
@@ -137,63 +188,73 @@ static void expiry_block_merge(ExpiryIndex *self, Py_ssize_t number)
     if (number < 0 || number + 1 >= self->count)
         return;
     block = &self->blocks[number];
-    if (block[0].count + block[1].count > BLOCK_ITEMS / 2 || !expiry_block_own(&block[0]) || !expiry_block_own(&block[1]))
+    if (block[0].page->count + block[1].page->count > BLOCK_ITEMS / 2 || !expiry_block_own(block, page_size(block[1].page)))
         return;
-    memcpy(block->page->items + block->count, block[1].page->items, block[1].count * sizeof(Expiry));
-    expiry_block_resize(block, block[0].count + block[1].count);
-    block[1].count = 0;
+    page_extend(block->page, block[1].page, 0, block[1].page->count);
+    expiry_block_changed(block);
     expiry_block_remove(self, number + 1);
 }
 
 /* ---------------------------------------------------------------- change */
-/* Add a key. Return false, with an exception set, if memory runs out. */
-static int expiry_add(ExpiryIndex *self, long long at_ms, PyObject *key)
+/* Make room for `size` bytes at a position, which moves if its block is split. */
+static int expiry_make_room(ExpiryIndex *self, Py_ssize_t *number, int *position, size_t size)
 {
-    const Expiry item = {at_ms, key};
-    Py_ssize_t number = 0, position = 0;
-    ExpiryBlock *block;
-    if (self->count && expiry_find(self, &item, &number, &position))
+    if (!self->count)
+        return expiry_block_insert(self, 0, page_new(NULL, 0, 0, size));
+    if (self->blocks[*number].page->count == BLOCK_ITEMS) {
+        if (!expiry_block_split(self, *number))
+            return 0;
+        if (*position >= BLOCK_ITEMS / 2) {
+            ++*number;
+            *position -= BLOCK_ITEMS / 2;
+        }
+    }
+    return expiry_block_own(&self->blocks[*number], size);
+}
+
+/* This and the next three return false, with an exception set, if memory runs out. */
+static int expiry_add(ExpiryIndex *self, long long at_ms, Element key)
+{
+    uint8_t item[ITEM_BYTES_MAX];
+    Py_ssize_t number = 0;
+    int position = 0;
+    size_t size, start;
+    ExpiryPage *page;
+    if (self->count && expiry_find(self, at_ms, key, &number, &position))
         return 1;
-    if (self->count && !expiry_block_own(&self->blocks[number])) {
+    memcpy(item, &at_ms, sizeof at_ms);
+    if (!(size = encode_element(item + sizeof at_ms, key)))
+        return 0;
+    size += sizeof at_ms;
+    if (!expiry_make_room(self, &number, &position, size)) {
+        release_elements(item + sizeof at_ms, 1);
         PyErr_NoMemory();
         return 0;
     }
-    if (!self->count || self->blocks[number].count == BLOCK_ITEMS) {
-        if (!expiry_block_insert(self, self->count ? number + 1 : 0)) {
-            PyErr_NoMemory();
-            return 0;
-        }
-        if (self->count > 1) {
-            block = &self->blocks[number];
-            memcpy(block[1].page->items, block->page->items + BLOCK_ITEMS / 2, BLOCK_ITEMS / 2 * sizeof(Expiry));
-            expiry_block_resize(&block[0], BLOCK_ITEMS / 2);
-            expiry_block_resize(&block[1], BLOCK_ITEMS / 2);
-            if (position >= BLOCK_ITEMS / 2) {
-                number++;
-                position -= BLOCK_ITEMS / 2;
-            }
-        }
-    }
-    block = &self->blocks[number];
-    memmove(block->page->items + position + 1, block->page->items + position, (block->count - position) * sizeof(Expiry));
-    block->page->items[position] = item;
-    Py_INCREF(key);
-    expiry_block_resize(block, block->count + 1);
+    page = self->blocks[number].page;
+    start = page->starts[position];
+    memmove(page->bytes + start + size, page->bytes + start, page_size(page) - start);
+    memcpy(page->bytes + start, item, size);
+    for (int i = page->count++; i >= position; i--)
+        page->starts[i + 1] = (uint16_t)(page->starts[i] + size);
+    expiry_block_changed(&self->blocks[number]);
     self->size++;
     return 1;
 }
 
-/* This and the next two return false, with an exception set, if memory runs out. */
-static int expiry_remove_at(ExpiryIndex *self, Py_ssize_t number, Py_ssize_t position)
+static int expiry_remove_at(ExpiryIndex *self, Py_ssize_t number, int position)
 {
     ExpiryBlock *block = &self->blocks[number];
-    if (block->count == 1) {
+    if (block->page->count == 1) {
         expiry_block_remove(self, number);
-    } else if (expiry_block_own(block)) {
-        Expiry *items = block->page->items;
-        Py_DECREF(items[position].key);
-        memmove(items + position, items + position + 1, (block->count - position - 1) * sizeof(Expiry));
-        expiry_block_resize(block, block->count - 1);
+    } else if (expiry_block_own(block, 0)) {
+        ExpiryPage *page = block->page;
+        size_t start = page->starts[position], end = page->starts[position + 1];
+        release_elements(page_key(page, position), 1);
+        memmove(page->bytes + start, page->bytes + end, page_size(page) - end);
+        for (int i = position + 1, count = page->count--; i < count; i++)
+            page->starts[i] = (uint16_t)(page->starts[i + 1] - (end - start));
+        expiry_block_changed(block);
         expiry_block_merge(self, number);
     } else {
         PyErr_NoMemory();
@@ -204,17 +265,18 @@ static int expiry_remove_at(ExpiryIndex *self, Py_ssize_t number, Py_ssize_t pos
     return 1;
 }
 
-static int expiry_discard(ExpiryIndex *self, long long at_ms, PyObject *key)
+static int expiry_discard(ExpiryIndex *self, long long at_ms, Element key)
 {
-    Py_ssize_t number, position;
-    return !self->count || !expiry_find(self, &(Expiry){at_ms, key}, &number, &position) ||
-           expiry_remove_at(self, number, position);
+    Py_ssize_t number;
+    int position;
+    return !self->count || !expiry_find(self, at_ms, key, &number, &position) || expiry_remove_at(self, number, position);
 }
 
 static int expiry_truncate(ExpiryIndex *self, Py_ssize_t size)
 {
     while (self->count && self->size > size) {
-        Py_ssize_t number = self->count - 1, count = self->blocks[number].count;
+        Py_ssize_t number = self->count - 1;
+        int count = self->blocks[number].page->count;
         if (self->size - count >= size) {
             self->size -= count;
             expiry_block_remove(self, number);
@@ -238,7 +300,7 @@ static int expiry_arguments(PyObject *const *args, Py_ssize_t nargs, long long *
 static PyObject *ExpiryIndex_add(ExpiryIndex *self, PyObject *const *args, Py_ssize_t nargs)
 {
     long long at_ms;
-    if (!expiry_arguments(args, nargs, &at_ms) || !expiry_add(self, at_ms, args[1]))
+    if (!expiry_arguments(args, nargs, &at_ms) || !expiry_add(self, at_ms, element_of_bytes(args[1])))
         return NULL;
     Py_RETURN_NONE;
 }
@@ -248,7 +310,7 @@ static PyObject *ExpiryIndex_discard(ExpiryIndex *self, PyObject *const *args, P
     long long at_ms;
     if (!expiry_arguments(args, nargs, &at_ms))
         return NULL;
-    if (!expiry_discard(self, at_ms, args[1]))
+    if (!expiry_discard(self, at_ms, element_of_bytes(args[1])))
         return NULL;
     Py_RETURN_NONE;
 }
@@ -257,7 +319,7 @@ static PyObject *ExpiryIndex_first_ms(ExpiryIndex *self, PyObject *Py_UNUSED(arg
 {
     if (!self->count)
         Py_RETURN_NONE;
-    return PyLong_FromLongLong(self->blocks[0].page->items[0].at_ms);
+    return PyLong_FromLongLong(page_deadline(self->blocks[0].page, 0));
 }
 
 static PyObject *ExpiryIndex_due(ExpiryIndex *self, PyObject *args)
@@ -272,14 +334,16 @@ static PyObject *ExpiryIndex_due(ExpiryIndex *self, PyObject *args)
     if (beyond)
         now_ms = beyond > 0 ? LLONG_MAX : LLONG_MIN;
     for (Py_ssize_t number = 0; number < self->count; number++) {
-        const ExpiryBlock *block = &self->blocks[number];
-        for (Py_ssize_t i = 0; i < block->count; i++) {
-            if (block->page->items[i].at_ms > now_ms || PyList_GET_SIZE(keys) >= limit)
+        const ExpiryPage *page = self->blocks[number].page;
+        for (int i = 0; i < page->count; i++) {
+            PyObject *key;
+            if (page_deadline(page, i) > now_ms || PyList_GET_SIZE(keys) >= limit)
                 return keys;
-            if (PyList_Append(keys, block->page->items[i].key)) {
-                Py_DECREF(keys);
+            if (!(key = bytes_of_element(decode_element(page_key(page, i)))) || PyList_Append(keys, key))
+                Py_CLEAR(keys);
+            Py_XDECREF(key);
+            if (!keys)
                 return NULL;
-            }
         }
     }
     return keys;
@@ -288,7 +352,7 @@ static PyObject *ExpiryIndex_due(ExpiryIndex *self, PyObject *args)
 static PyObject *ExpiryIndex_key_at(ExpiryIndex *self, PyObject *given)
 {
     double share = PyFloat_AsDouble(given), place;
-    const ExpiryBlock *block;
+    const ExpiryPage *page;
     Py_ssize_t number;
     if (PyErr_Occurred())
         return NULL;
@@ -298,9 +362,9 @@ static PyObject *ExpiryIndex_key_at(ExpiryIndex *self, PyObject *given)
     }
     place = share * (double)self->count;
     number = Py_MIN((Py_ssize_t)place, self->count - 1);
-    block = &self->blocks[number];
-    place = (place - (double)number) * (double)block->count;
-    return Py_NewRef(block->page->items[Py_MIN((Py_ssize_t)place, block->count - 1)].key);
+    page = self->blocks[number].page;
+    place = (place - (double)number) * page->count;
+    return bytes_of_element(decode_element(page_key(page, Py_MIN((int)place, page->count - 1))));
 }
 
 static PyObject *ExpiryIndex_truncate(ExpiryIndex *self, PyObject *given)

@@ -47,20 +47,16 @@ static int key_range_of(PyObject *ranges, const Arg *name, KeyRange *range)
 /* Add the value of `word` to `found` and its bytes to `size`, if it is cold. */
 static Outcome note_if_cold(PyObject *slots, const Arg *word, int certain, PyObject *found, Py_ssize_t *size)
 {
-    PyObject *dict = PyList_GET_ITEM(slots, slot_of(word)), *key, *value;
-    Outcome outcome = DONE;
-    if (!PyDict_CheckExact(dict) || !PyDict_GET_SIZE(dict))
-        return DONE;
-    if (!(key = bytes_of(word)))
-        return FAILED;
-    value = PyDict_GetItemWithError(dict, key);
-    if (value && Py_IS_TYPE(value, &ColdValueType)) {
-        if (certain)
-            *size += (Py_ssize_t)((ColdValue *)value)->size;
-        outcome = !certain ? FALLBACK : PyDict_SetItem(found, key, value) ? FAILED : DONE;
-    }
-    Py_DECREF(key);
-    return outcome;
+    const Key key = key_of_arg(word);
+    ColdValue *stub = cold_value_of(keys_record(table_in(slots, key.slot), &key));
+    PyObject *name;
+    int failed;
+    if (!stub || !certain)
+        return stub ? FALLBACK : DONE;
+    *size += (Py_ssize_t)stub->size;
+    failed = !(name = bytes_of(word)) || PyDict_SetItem(found, name, (PyObject *)stub);
+    Py_XDECREF(name);
+    return failed ? FAILED : DONE;
 }
 
 /* Examine the command at *at, and advance *at if the outcome is DONE. */

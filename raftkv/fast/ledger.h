@@ -9,27 +9,23 @@
 #ifndef RAFTKV_LEDGER_H
 #define RAFTKV_LEDGER_H
 
+#include "containers/containers.h"
 #include "hit_model.h"
-#include "resp.h"
+#include "key_table.h"
 #include <stdint.h>
 #include <structmember.h>
 
 enum {
     TABLES = 64,
     BUCKETS_MIN = 8,
-    GRAIN = 16,
-    POOLED_MAX = 512,
     COUNT_FIRST = 5,
     COUNT_MAX = 255,
     USES_MAX = 3,
     READS_MAX = 2048,
     READ_KEY_BYTES_MAX = 1024,
     AT_ONCE_MAX = 32, /* the most elements of a container that is measured here, not in Python */
-    GC_BYTES = 16,
     NEIGHBOURS = 8, /* adjacent rows are sampled together, as they share cache lines */
 };
-
-static PyObject *deque_type, *name_sizeof;
 
 typedef struct {
     PyObject *key; /* NULL: the bucket is free */
@@ -45,11 +41,11 @@ typedef struct {
 typedef struct {
     KeyStats *rows;
     size_t buckets, taken; /* buckets: 0, or a power of two */
-} Table;
+} StatsTable;
 
 typedef struct {
     PyObject_HEAD
-    Table tables[TABLES], spillable[TABLES];
+    StatsTable tables[TABLES], spillable[TABLES];
     PyObject *changed, *reads, *last;
     HitModel *model; /* NULL unless the policy is allkeys-learned */
     long long total, now_ms, log_factor, decay_ms, accesses;
@@ -60,12 +56,6 @@ typedef struct {
 } Ledger;
 
 /* ---------------------------------------------------------------- sizes */
-static inline long long string_bytes(PyObject *string)
-{
-    long long size = PyBytes_GET_SIZE(string), asked = size + offsetof(PyBytesObject, ob_sval) + 1;
-    return size < 2 ? 0 : (asked + (asked > POOLED_MAX ? 8 : 0) + GRAIN - 1) / GRAIN * GRAIN;
-}
-
 static int is_string(PyObject *string)
 {
     if (!PyBytes_CheckExact(string))
@@ -73,7 +63,12 @@ static int is_string(PyObject *string)
     return PyBytes_CheckExact(string);
 }
 
-static long long strings_bytes(PyObject *strings)
+/* Return the size of a key, including its value if that is a string. Its row refers to a name of its own. */
+static inline long long accounted_bytes(PyObject *key, Element value) { return key_memory(element_of_bytes(key), value) + string_bytes(key); }
+
+static inline long long name_bytes(PyObject *key) { return accounted_bytes(key, ANY_OBJECT); }
+
+static PyObject *weigh(PyObject *Py_UNUSED(module), PyObject *strings)
 {
     PyObject *walk = PyObject_GetIter(strings), *one;
     long long total = 0;
@@ -85,35 +80,28 @@ static long long strings_bytes(PyObject *strings)
         Py_DECREF(one);
     }
     Py_XDECREF(walk);
-    return total;
-}
-
-static PyObject *weigh(PyObject *Py_UNUSED(module), PyObject *strings)
-{
-    long long total = strings_bytes(strings);
     return PyErr_Occurred() ? NULL : PyLong_FromLongLong(total);
 }
 
 /* ---------------------------------------------------------------- tables */
 static inline uint32_t hash_of(PyObject *key) { return (uint32_t)PyObject_Hash(key); }
 
-static inline Table *table_of(Ledger *ledger, uint32_t hash) { return &ledger->tables[hash % TABLES]; }
+static inline StatsTable *table_of(Ledger *ledger, uint32_t hash) { return &ledger->tables[hash % TABLES]; }
 
-static inline size_t home_bucket(const Table *table, uint32_t hash) { return hash / TABLES & (table->buckets - 1); }
+static inline size_t home_bucket(const StatsTable *table, uint32_t hash) { return hash / TABLES & (table->buckets - 1); }
 
-static inline size_t next_bucket(const Table *table, size_t place) { return (place + 1) & (table->buckets - 1); }
+static inline size_t next_bucket(const StatsTable *table, size_t place) { return (place + 1) & (table->buckets - 1); }
 
-static inline void ledger_prefetch(Ledger *ledger, PyObject *key)
+static inline void ledger_prefetch(Ledger *ledger, uint32_t hash)
 {
-    uint32_t hash = hash_of(key);
-    Table *table = table_of(ledger, hash);
+    StatsTable *table = table_of(ledger, hash);
     if (table->buckets)
         __builtin_prefetch(&table->rows[home_bucket(table, hash)]);
 }
 
-static inline KeyStats *row_in(Table *tables, PyObject *key, uint32_t hash)
+static inline KeyStats *row_in(StatsTable *tables, PyObject *key, uint32_t hash)
 {
-    Table *table = &tables[hash % TABLES];
+    StatsTable *table = &tables[hash % TABLES];
     if (!table->buckets)
         return NULL;
     for (size_t at = home_bucket(table, hash); table->rows[at].key; at = next_bucket(table, at)) {
@@ -127,7 +115,7 @@ static inline KeyStats *row_in(Table *tables, PyObject *key, uint32_t hash)
 
 static inline KeyStats *stats_of(Ledger *ledger, PyObject *key) { return row_in(ledger->tables, key, hash_of(key)); }
 
-static inline KeyStats *free_bucket(const Table *table, uint32_t hash)
+static inline KeyStats *free_bucket(const StatsTable *table, uint32_t hash)
 {
     size_t at = home_bucket(table, hash);
     while (table->rows[at].key)
@@ -136,9 +124,9 @@ static inline KeyStats *free_bucket(const Table *table, uint32_t hash)
 }
 
 /* Resize a table. Return false, leaving it unchanged, if memory runs out. */
-static int rebuild(Table *table, size_t buckets)
+static int rebuild(StatsTable *table, size_t buckets)
 {
-    Table created = {PyMem_Calloc(buckets, sizeof(KeyStats)), buckets, table->taken};
+    StatsTable created = {PyMem_Calloc(buckets, sizeof(KeyStats)), buckets, table->taken};
     if (!created.rows)
         return 0;
     for (size_t at = 0; at < table->buckets; at++)
@@ -149,9 +137,9 @@ static int rebuild(Table *table, size_t buckets)
     return 1;
 }
 
-static inline KeyStats *add_row(Table *tables, PyObject *key, uint32_t hash)
+static inline KeyStats *add_row(StatsTable *tables, PyObject *key, uint32_t hash)
 {
-    Table *table = &tables[hash % TABLES];
+    StatsTable *table = &tables[hash % TABLES];
     KeyStats *row;
     if (4 * table->taken >= 3 * table->buckets && !rebuild(table, Py_MAX(2 * table->buckets, BUCKETS_MIN)))
         return (KeyStats *)PyErr_NoMemory();
@@ -178,9 +166,9 @@ static KeyStats *add_stats(Ledger *ledger, PyObject *key)
 }
 
 /* Backward-shift deletion: later rows move up, but not before their home bucket, so no probe ends too early. */
-static void remove_row(Table *tables, KeyStats *row)
+static void remove_row(StatsTable *tables, KeyStats *row)
 {
-    Table *table = &tables[row->hash % TABLES];
+    StatsTable *table = &tables[row->hash % TABLES];
     size_t hole = row - table->rows, mask = table->buckets - 1;
     Py_DECREF(row->key);
     for (size_t at = next_bucket(table, hole); table->rows[at].key; at = next_bucket(table, at))
@@ -194,7 +182,7 @@ static void remove_row(Table *tables, KeyStats *row)
 }
 
 /* ---------------------------------------------------------------- the index of spillable values */
-static inline long long value_bytes(const KeyStats *row) { return (long long)row->grains * GRAIN - string_bytes(row->key); }
+static inline long long value_bytes(const KeyStats *row) { return (long long)row->grains * GRAIN - name_bytes(row->key); }
 
 static inline KeyStats *index_entry(Ledger *ledger, const KeyStats *row)
 {
@@ -226,7 +214,7 @@ static void reindex(Ledger *ledger, KeyStats *row, uint32_t grains)
 {
     unindex(ledger, row);
     row->grains = grains;
-    if (value_bytes(row) >= ledger->spill_bytes_min && add_row(ledger->spillable, row->key, row->hash)) {
+    if (value_bytes(row) >= (row->container ? 1 : ledger->spill_bytes_min) && add_row(ledger->spillable, row->key, row->hash)) {
         row->spillable = 1;
         ledger->spillable_keys++;
         ledger->spillable_bytes += value_bytes(row);
@@ -297,40 +285,28 @@ static inline void ledger_use(Ledger *ledger, PyObject *key, int local)
 }
 
 /* Record a write. For a container, the caller must report the change afterwards so that it is measured. */
-static inline void ledger_stored(Ledger *ledger, PyObject *key, PyObject *value)
+static inline void ledger_stored(Ledger *ledger, PyObject *key, Element value)
 {
     KeyStats *row = stats_of(ledger, key);
-    int container = !PyBytes_CheckExact(value);
+    int container = !is_string_value(value);
     if (row)
         count_use(ledger, row, key);
     else if (!(row = add_stats(ledger, key)))
         return;
-    set_size(ledger, row, container ? 0 : string_bytes(key) + string_bytes(value));
     if (row->container)
         (void)PySet_Add(ledger->changed, key);
     row->container = container;
+    set_size(ledger, row, container ? 0 : accounted_bytes(key, value));
 }
 
-/* Measure a small hash or list now, while it is in the CPU cache, as raftkv/store/usage.py would do later. */
+/* Measure a small container now, as raftkv/store/usage.py would do later. */
 static void ledger_changed(Ledger *ledger, PyObject *key, PyObject *value)
 {
     KeyStats *row = value ? stats_of(ledger, key) : NULL;
-    PyObject *own, *field, *held;
-    long long size;
-    if (!row || !(PyDict_CheckExact(value) || (PyObject *)Py_TYPE(value) == deque_type) || PyObject_Size(value) > AT_ONCE_MAX) {
-        (void)PySet_Add(ledger->changed, key);
-        return;
-    }
-    if (PyErr_Occurred() || !(own = PyObject_CallMethodNoArgs(value, name_sizeof)))
-        return;
-    size = string_bytes(key) + GC_BYTES + PyLong_AsLongLong(own);
-    Py_DECREF(own);
-    if (PyDict_CheckExact(value))
-        for (Py_ssize_t at = 0; PyDict_Next(value, &at, &field, &held);)
-            size += string_bytes(field) + string_bytes(held);
+    if (row && is_container(value) && PyObject_Size(value) <= AT_ONCE_MAX)
+        set_size(ledger, row, name_bytes(key) + container_memory(value));
     else
-        size += strings_bytes(value);
-    set_size(ledger, row, size);
+        (void)PySet_Add(ledger->changed, key);
 }
 
 static inline void ledger_forget(Ledger *ledger, PyObject *key)
@@ -375,10 +351,10 @@ static void sift_down(Sample *heap, Py_ssize_t count, Py_ssize_t at)
 }
 
 /* Sample `count` rows at random. If that is `all` of them, take each row once. */
-static void sample_rows(Ledger *ledger, const Table *tables, int all, Sample *samples, Py_ssize_t count)
+static void sample_rows(Ledger *ledger, const StatsTable *tables, int all, Sample *samples, Py_ssize_t count)
 {
     for (int next = 0; count; next++) {
-        const Table *table = &tables[all ? (uint32_t)next : draw(ledger) % TABLES];
+        const StatsTable *table = &tables[all ? (uint32_t)next : draw(ledger) % TABLES];
         size_t left = all ? table->taken : Py_MIN(table->taken, NEIGHBOURS);
         for (size_t at = home_bucket(table, draw(ledger)); left && count; at = next_bucket(table, at))
             if (table->rows[at].key) {
@@ -456,7 +432,7 @@ static PyObject *Ledger_stored(Ledger *self, PyObject *const *args, Py_ssize_t n
 {
     if (!is_key_and_more(args, nargs))
         return NULL;
-    ledger_stored(self, args[0], args[1]);
+    ledger_stored(self, args[0], value_of_object(args[1]));
     if (!PyBytes_CheckExact(args[1]))
         (void)PySet_Add(self->changed, args[0]);
     return nothing();
@@ -572,14 +548,31 @@ static PyObject *Ledger_ghost_bytes(Ledger *self, void *Py_UNUSED(closure))
 
 static Py_ssize_t Ledger_length(Ledger *self) { return self->keys; }
 
+/* The rows go from the end of each table, which leaves the ledger fit only for more of this. */
+static PyObject *Ledger_release(Ledger *self, PyObject *given)
+{
+    Py_ssize_t limit = PyLong_AsSsize_t(given), released = 0;
+    for (int number = 0; number < 2 * TABLES && released < limit; number++) {
+        StatsTable *table = number < TABLES ? &self->tables[number] : &self->spillable[number - TABLES];
+        while (table->buckets && released < limit) {
+            KeyStats *row = &table->rows[--table->buckets];
+            if (row->key && number >= TABLES)
+                Py_XDECREF(row->stub);
+            released += row->key != NULL;
+            Py_XDECREF(row->key);
+        }
+    }
+    return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(released);
+}
+
 static void Ledger_dealloc(Ledger *self)
 {
-    for (Table *table = self->tables; table < self->tables + TABLES; table++) {
+    for (StatsTable *table = self->tables; table < self->tables + TABLES; table++) {
         for (size_t at = 0; at < table->buckets; at++)
             Py_XDECREF(table->rows[at].key);
         PyMem_Free(table->rows);
     }
-    for (Table *table = self->spillable; table < self->spillable + TABLES; table++) {
+    for (StatsTable *table = self->spillable; table < self->spillable + TABLES; table++) {
         for (KeyStats *entry = table->rows; table->taken && entry < table->rows + table->buckets; entry++)
             if (entry->key) {
                 Py_DECREF(entry->key);
@@ -619,6 +612,7 @@ static PyMethodDef LEDGER_METHODS[] = {
     LEDGER_METHOD(coldest, METH_VARARGS),
     LEDGER_METHOD(take_reads, METH_NOARGS),
     LEDGER_METHOD(merge_reads, METH_VARARGS),
+    LEDGER_METHOD(release, METH_O),
     {NULL, NULL, 0, NULL},
 };
 

@@ -1,4 +1,4 @@
-/* Commands on lists, which are deques; see keys.h. */
+/* Commands on lists; see keys.h. */
 #ifndef RAFTKV_LISTS_H
 #define RAFTKV_LISTS_H
 
@@ -6,60 +6,58 @@
 
 enum { WALK_MAX = 2048 }; /* the most elements that one reply may iterate over */
 
-static PyObject *name_append, *name_appendleft, *name_pop, *name_popleft;
-
-static Outcome push(Run *run, const Call *call, PyObject *method)
+static inline Outcome list_at(const Run *run, const Call *call, List **list)
 {
-    PyObject *items;
-    Outcome outcome = lookup_or_create(run, call, deque_type, &items);
-    if (outcome != DONE)
-        return outcome;
-    for (int i = 2; i < call->count && outcome == DONE; i++) {
-        PyObject *item = bytes_of(&call->argv[i]);
-        PyObject *none = item ? PyObject_CallMethodOneArg(items, method, item) : NULL;
-        if (!none)
-            outcome = FAILED;
-        Py_XDECREF(item);
-        Py_XDECREF(none);
-    }
-    note_container_changed(run, call->slot, call->key);
-    return outcome == DONE ? reply_number(run, PyObject_Size(items)) : outcome;
+    PyObject *value;
+    Outcome outcome = lookup_typed(run, call, list_type, &value);
+    *list = (List *)value;
+    return outcome;
 }
 
-static Outcome lpush(Run *run, const Call *call) { return push(run, call, name_appendleft); }
-
-static Outcome rpush(Run *run, const Call *call) { return push(run, call, name_append); }
-
-static Outcome take(Run *run, const Call *call, PyObject *method, Py_ssize_t end)
+static Outcome push(Run *run, const Call *call, int left)
 {
-    PyObject *items, *item;
-    Outcome outcome = lookup_typed(run, call, deque_type, &items);
-    if (outcome != DONE || !items)
-        return outcome == DONE ? reply_bulk(run, NULL) : outcome;
-    item = PySequence_GetItem(items, end);
-    if (!item)
-        return FAILED;
+    PyObject *value;
+    List *list;
+    Outcome outcome = lookup_or_create(run, call, list_type, &value);
+    if (outcome != DONE)
+        return outcome;
+    list = (List *)value;
+    for (int i = 2; i < call->count && outcome == DONE; i++)
+        outcome = list_insert(list, left ? 0 : list->count, element_of_arg(&call->argv[i])) ? DONE : FAILED;
+    note_container_changed(run, call);
+    return outcome == DONE ? reply_number(run, list->count) : outcome;
+}
+
+static Outcome lpush(Run *run, const Call *call) { return push(run, call, 1); }
+
+static Outcome rpush(Run *run, const Call *call) { return push(run, call, 0); }
+
+static Outcome take(Run *run, const Call *call, int left)
+{
+    List *list;
+    Spot spot;
+    Outcome outcome = list_at(run, call, &list);
+    if (outcome != DONE || !list)
+        return outcome == DONE ? reply_nil(run) : outcome;
+    if (!list->count)
+        return FALLBACK;
+    spot = list_seek(list, left ? 0 : list->count - 1);
     /* Write the reply first: if it does not fit, the element has not been removed yet. */
-    outcome = reply_bulk(run, item);
-    Py_DECREF(item);
-    if (outcome != DONE)
-        return outcome;
-    item = PyObject_CallMethodNoArgs(items, method);
-    if (!item)
-        return FAILED;
-    Py_DECREF(item);
-    return after_removal(run, call, PyObject_Size(items));
+    if (!put_bulk_element(&run->replies, decode_element(spot_bytes(spot))))
+        return FALLBACK;
+    list_remove(list, spot);
+    return after_removal(run, call, list->count);
 }
 
-static Outcome lpop(Run *run, const Call *call) { return take(run, call, name_popleft, 0); }
+static Outcome lpop(Run *run, const Call *call) { return take(run, call, 1); }
 
-static Outcome rpop(Run *run, const Call *call) { return take(run, call, name_pop, -1); }
+static Outcome rpop(Run *run, const Call *call) { return take(run, call, 0); }
 
 static Outcome llen(Run *run, const Call *call)
 {
-    PyObject *items;
-    Outcome outcome = lookup_typed(run, call, deque_type, &items);
-    return outcome == DONE ? reply_number(run, items ? PyObject_Size(items) : 0) : outcome;
+    List *list;
+    Outcome outcome = list_at(run, call, &list);
+    return outcome == DONE ? reply_number(run, list ? list->count : 0) : outcome;
 }
 
 /* Parse a Redis range (inclusive, negative from the end). clip_range() makes it half-open; empty if start >= stop. */
@@ -76,24 +74,20 @@ static void clip_range(long long *start, long long *stop, Py_ssize_t length)
 
 static Outcome lrange(Run *run, const Call *call)
 {
-    PyObject *items, *walk;
+    List *list;
     long long start, stop;
-    Outcome outcome = read_range(call, &start, &stop) ? lookup_typed(run, call, deque_type, &items) : FALLBACK;
+    Outcome outcome = read_range(call, &start, &stop) ? list_at(run, call, &list) : FALLBACK;
     if (outcome != DONE)
         return outcome;
-    clip_range(&start, &stop, items ? PyObject_Size(items) : 0);
+    clip_range(&start, &stop, list ? list->count : 0);
     if (start >= stop)
         return reply_text(run, "*0\r\n");
-    if (stop > WALK_MAX || !put_number(&run->replies, '*', stop - start))
+    if (stop - start > WALK_MAX || !put_number(&run->replies, '*', stop - start))
         return FALLBACK;
-    walk = PyObject_GetIter(items);
-    for (long long at = 0; walk && outcome == DONE && at < stop; at++) {
-        PyObject *item = PyIter_Next(walk);
-        outcome = !item ? FAILED : at < start || put_bulk(&run->replies, item) ? DONE : FALLBACK;
-        Py_XDECREF(item);
-    }
-    Py_XDECREF(walk);
-    return walk ? outcome : FAILED;
+    for (Spot spot = list_seek(list, start); start < stop; start++)
+        if (!put_bulk_element(&run->replies, list_next(&spot)))
+            return FALLBACK;
+    return DONE;
 }
 
 #endif

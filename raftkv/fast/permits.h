@@ -17,22 +17,54 @@ static inline int has_prefix(const Arg *key, PyObject *prefixes)
     return 0;
 }
 
-static inline int permits(PyObject *permit, PyObject *name, const Arg *argv, int count)
+enum { SCRIPT_KEYS = -1 }; /* as in raftkv/access/permissions.py */
+
+/* What a permit allows one command. */
+typedef struct {
+    PyObject *prefixes; /* borrowed; NULL for an unrestricted user */
+    long step;
+    long long script_keys; /* the `numkeys` argument, once it has been seen */
+} Grant;
+
+/* Return whether the permit has a row for the command, or there is no permit. */
+static inline int find_grant(PyObject *permit, PyObject *name, Grant *grant)
 {
     PyObject *row;
-    long step;
     int overflow;
+    *grant = (Grant){0};
     if (!permit || permit == Py_None)
         return 1;
     row = PyDict_CheckExact(permit) ? PyDict_GetItem(permit, name) : NULL;
     if (!row || !PyTuple_CheckExact(row) || PyTuple_GET_SIZE(row) != 2 || !PyLong_CheckExact(PyTuple_GET_ITEM(row, 0)) ||
         !PyTuple_CheckExact(PyTuple_GET_ITEM(row, 1)))
         return 0;
-    step = PyLong_AsLongAndOverflow(PyTuple_GET_ITEM(row, 0), &overflow);
-    if (step < 0 || step > ARGS_MAX)
+    grant->step = PyLong_AsLongAndOverflow(PyTuple_GET_ITEM(row, 0), &overflow);
+    grant->prefixes = PyTuple_GET_ITEM(row, 1);
+    return !overflow && grant->step >= SCRIPT_KEYS;
+}
+
+/* Return whether the argument at `position` is allowed. Call this for each position in turn, from 1. */
+static inline int grants(Grant *grant, Py_ssize_t position, const Arg *word)
+{
+    int is_key;
+    if (!grant->prefixes)
+        return 1;
+    if (grant->step != SCRIPT_KEYS)
+        is_key = grant->step ? (position - 1) % grant->step == 0 : position == 1;
+    else if (position == 2)
+        return number_in(word, &grant->script_keys);
+    else
+        is_key = position > 2 && position - 2 <= grant->script_keys;
+    return !is_key || has_prefix(word, grant->prefixes);
+}
+
+static inline int permits(PyObject *permit, PyObject *name, const Arg *argv, int count)
+{
+    Grant grant;
+    if (!find_grant(permit, name, &grant))
         return 0;
-    for (long i = 1; i < count; i += step ? step : count)
-        if (!has_prefix(&argv[i], PyTuple_GET_ITEM(row, 1)))
+    for (int i = 1; grant.prefixes && i < count; i++)
+        if (!grants(&grant, i, &argv[i]))
             return 0;
     return 1;
 }

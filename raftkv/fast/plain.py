@@ -10,7 +10,7 @@ import os
 import re
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, Self, TypeAlias
 
@@ -199,6 +199,13 @@ def decode_scalars(data: Buffer) -> list[str | int | bytes | None]:
         else:
             raise ValueError("a reply is not a string, an integer or nil")
     return values
+
+
+def encode_reply(_shapes: tuple[type, ...], _value: Any, _proto: int, _room: int, /) -> bytes | None:
+    """Encode a reply if it fits into ``_room`` bytes and consists of built-in types and of the classes ``_shapes``, or
+    else return None. The Python version returns None: :mod:`raftkv.protocol.encoder` defines the encoding.
+    """
+    return None
 
 
 def run(_data: Buffer, at: int, _most: int, _proto: int, *_database: Any) -> tuple[int, int, int, int, bytes]:
@@ -472,20 +479,16 @@ def read_frames(_data: bytes, _layouts: Mapping[int, tuple[Callable[..., Any], b
     return [], 0
 
 
-def patch(strings: dict[bytes, Any], key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
-    """Write ``parts`` at their offsets into the string at ``key``, and return the string's length.
-
-    The string is first zero-padded to at least ``size`` bytes, within which all parts must fit. The Python version
-    always copies the string. The C version copies it only if it must grow or has another reference.
+def use_slabs(_wanted: bool, /) -> None:
+    """Choose whether new keys and containers are allocated apart from Python's objects, so that their memory returns
+    to the system (``containers/slabs.h``). The Python version does nothing.
     """
-    if any(at < 0 or at + len(part) > size for at, part in parts):
-        raise ValueError("a part does not fit")
-    buffer = bytearray(strings[key])
-    buffer += bytes(max(size - len(buffer), 0))
-    for at, part in parts:
-        buffer[at : at + len(part)] = part
-    strings[key] = bytes(buffer)
-    return len(buffer)
+
+
+def set_lazy_queue(_add: Callable[[Iterator[None]], object] | None, /) -> None:
+    """From now on, pass each large container that loses its last reference to ``_add``, as an iterator that frees it in
+    steps. ``_add`` runs in the middle of a command, so it must only store the iterator. The Python version does nothing.
+    """
 
 
 _FACTOR: Final = 0xC6A4A7935BD1E995

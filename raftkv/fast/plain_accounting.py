@@ -8,8 +8,9 @@ in ``(count - 5) * log_factor + 1``, and it is decremented every ``decay_ms``.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from itertools import islice
 from operator import itemgetter
 from random import Random
 from sys import getsizeof
@@ -28,6 +29,8 @@ READS_MAX: Final = 2048
 """The maximum number of locally read keys that are queued for reporting to other nodes."""
 READ_KEY_BYTES_MAX: Final = 1024
 """Reads of longer keys are not reported to other nodes."""
+NUMBER_BYTES: Final = 32
+"""The size of an int or float object."""
 _EMPTY: Final = getsizeof(b"")
 
 
@@ -35,6 +38,25 @@ def weigh(strings: Iterable[bytes]) -> int:
     """Return the memory that the strings use. Strings of up to one byte are shared by Python and count as 0."""
     asked = (size + _EMPTY for size in map(len, strings) if size > 1)
     return sum((size + 8 * (size > POOLED_MAX) + GRAIN - 1) & -GRAIN for size in asked)
+
+
+def weigh_key(key: bytes, value: object, _is_accounted: bool, /) -> int:
+    """Return the memory of a key without a deadline, including its value if that is a string. In C, a key in a
+    :class:`MemoryAccounting` has a second copy of its name.
+    """
+    return weigh((key, value) if type(value) is bytes else (key,))
+
+
+def measure_objects(objects: Iterable[object]) -> int:
+    """Return the total shallow size of the objects, each rounded up to the allocator's granularity."""
+    return sum([size + GRAIN - 1 & -GRAIN for size in map(getsizeof, objects)])
+
+
+def measure_strings(strings: Collection[bytes], samples: int) -> int:
+    """Return the total size of the strings, extrapolated from the first ``samples`` (0 for all)."""
+    if not samples or len(strings) <= samples:
+        return weigh(strings)
+    return weigh(islice(strings, samples)) * len(strings) // samples
 
 
 @dataclass(slots=True)
@@ -73,8 +95,8 @@ class MemoryAccounting:
         """The accesses and insertions while :attr:`learns` is set. The caller derives :attr:`now_ms` from them."""
         self._model: HitModel | None = None
         self.spill_bytes_min = 0
-        """Values that use at least this much memory are indexed as *spillable*; 0 disables the index. Set it before
-        the first key is added.
+        """Strings that use at least this much memory, and all other values, are indexed as *spillable*; 0 disables the
+        index. Set it before the first key is added.
         """
         self.spillable_bytes = 0
         """The total size of the spillable values, without their keys."""
@@ -120,10 +142,10 @@ class MemoryAccounting:
                 row.hit_class = self._model.added(key, len(self._keys))
         else:
             self.use(key, False)
-        self.resize(key, weigh((key, value)) if type(value) is bytes else 0)
         if row.container or type(value) is not bytes:
             self.changed.add(key)
         row.container = type(value) is not bytes
+        self.resize(key, weigh_key(key, value, True) if type(value) is bytes else 0)
 
     def use(self, key: bytes, local: bool, /) -> None:
         """Update a key's LRU time and LFU counter for an access. ``local`` means that the command runs only on this
@@ -158,7 +180,7 @@ class MemoryAccounting:
             self.total += (size & -GRAIN) - row.size
             row.size = size & -GRAIN
             if self.spill_bytes_min:
-                self._reindex(key, row.size - weigh((key,)))
+                self._reindex(key, row.size - weigh_key(key, None, True))
 
     def forget(self, key: bytes, /) -> None:
         """Stop tracking a removed key."""
@@ -176,6 +198,14 @@ class MemoryAccounting:
             self._keys[row.index] = last
             self._rows[last].index = row.index
 
+    def release(self, limit: int, /) -> int:
+        """Free up to ``limit`` entries of a discarded ledger, and return their number. Use no other method afterwards."""
+        count = min(limit, len(self._keys))
+        for _ in range(count):
+            self.pin(self._keys[-1])
+            del self._rows[self._keys.pop()]
+        return count
+
     # ------------------------------------------------------------ spillable values
     @property
     def spillable_keys(self) -> int:
@@ -183,7 +213,7 @@ class MemoryAccounting:
 
     def _reindex(self, key: bytes, value_bytes: int) -> None:
         self.pin(key)
-        if value_bytes >= self.spill_bytes_min:
+        if value_bytes >= (1 if self._rows[key].container else self.spill_bytes_min):
             self._spillable[key] = _Spillable(len(self._spillable), value_bytes)
             self._spillable_order.append(key)
             self.spillable_bytes += value_bytes

@@ -5,7 +5,8 @@ from __future__ import annotations
 from array import array
 from typing import Any, Final
 
-from raftkv.fast.plain_accounting import GRAIN, weigh
+from raftkv.fast.plain_accounting import GRAIN, weigh_key
+from raftkv.fast.plain_key_table import KeyTable
 
 KEY_BYTES_COUNTED: Final = 255 * GRAIN
 """The most memory that a stub records for its key's name."""
@@ -28,8 +29,12 @@ class ColdTotals:
         return freed.tobytes()
 
 
+_STUBS: Final = ColdTotals()
+"""Counts the stubs of all stores."""
+
+
 class ColdValue:
-    """Stands in a slot's dict for a value on disk. ``len`` gives the length of that value.
+    """Stands in a slot's table for a value on disk. ``len`` gives the length of that value.
 
     Freeing the stub queues its record for deletion, so no code that overwrites or removes keys needs to know about it.
     """
@@ -46,7 +51,7 @@ class ColdValue:
         """The length of the record."""
         self.digest = digest
         self._length = length
-        self._key_bytes = min(weigh((key,)), KEY_BYTES_COUNTED)
+        self._key_bytes = min(weigh_key(key, None, False), KEY_BYTES_COUNTED)
         self._add_to_totals(1)
 
     def __len__(self) -> int:
@@ -58,11 +63,13 @@ class ColdValue:
 
     def _add_to_totals(self, sign: int) -> None:
         store = self.store
+        _STUBS.count += sign
         store.count += sign
         store.size += sign * self.size
         store.key_bytes += sign * self._key_bytes
 
 
-def holds_cold_values(slot: dict[bytes, Any], /) -> bool:
-    """Return whether the dict of a hash slot holds a stub."""
-    return ColdValue in map(type, slot.values())
+def holds_cold_values(slot: KeyTable, /) -> bool:
+    """Return whether the table of a hash slot holds a stub."""
+    # Looking at the values changes their reference counts, which makes a forked child copy their pages.
+    return _STUBS.count > 0 and ColdValue in map(type, slot.values())

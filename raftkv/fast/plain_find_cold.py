@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from binascii import crc_hqx
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from raftkv.fast.plain import Buffer, parse
 from raftkv.fast.plain_cold import ColdValue
+from raftkv.fast.plain_key_table import KeyTable, key_slot
 
 KeyRanges: TypeAlias = dict[bytes, tuple[int, int, int, bool]]
 """The arguments that may be keys, by upper-case command name: (first, last, step, whether the command certainly reads
@@ -15,7 +15,7 @@ their values). A negative ``last`` counts from the end. If ``first`` is 0, the c
 
 
 def find_cold(
-    data: Buffer, at: int, slots: list[dict[bytes, Any]], ranges: KeyRanges, found: dict[bytes, ColdValue], room: int
+    data: Buffer, at: int, slots: list[KeyTable], ranges: KeyRanges, found: dict[bytes, ColdValue], room: int
 ) -> tuple[int, int, int]:
     """Add to ``found`` the cold values that the commands from offset ``at`` will read. Return (next offset, commands
     examined, bytes of their cold values). A value counts each time that it is named.
@@ -34,7 +34,7 @@ def find_cold(
             if not first:
                 break
             for key in argv[first : max(0, last if last >= 0 else len(argv) + last) + 1 : step]:
-                value = slots[_slot_of(key)].get(key)
+                value = slots[key_slot(key)].get(key)
                 if type(value) is ColdValue:
                     if not is_certain:
                         return at, count, size
@@ -43,8 +43,3 @@ def find_cold(
         at = end
         count += 1
     return at, count, size
-
-
-def _slot_of(key: bytes) -> int:
-    tag, closed, _ = key.partition(b"{")[2].partition(b"}")
-    return crc_hqx(tag if tag and closed else key, 0) & 0x3FFF

@@ -1,4 +1,4 @@
-/* Takes encoded replies apart again; plain.py defines the results. */
+/* Takes encoded replies apart again, as plain.py defines, and encodes common ones, as protocol/encoder.py does. */
 #ifndef RAFTKV_REPLIES_H
 #define RAFTKV_REPLIES_H
 
@@ -107,6 +107,121 @@ static PyObject *decode_scalars(PyObject *Py_UNUSED(module), PyObject *replies)
     if (!values && !PyErr_Occurred())
         PyErr_SetString(PyExc_ValueError, "a reply is not a string, an integer or nil");
     return values;
+}
+
+/* ---------------------------------------------------------------- encoding */
+enum { SHAPE_SET, SHAPE_PUSH, SHAPE_PAIRS, SHAPE_NAMED_PAIRS, SHAPE_NIL_ARRAY, SHAPES }; /* as in encoder.py */
+enum { REPLY_DEPTH_MAX = 16, SHORT_REPLY_BYTES = 256 * 1024 }; /* longer replies are encoded in steps, for other threads */
+
+/* None of these functions runs Python code, so borrowed references stay valid. They return false to decline. */
+static int put_reply(Replies *out, PyObject *shapes, PyObject *value, int depth);
+
+static int put_items(Replies *out, PyObject *shapes, PyObject *sequence, int depth)
+{
+    for (Py_ssize_t i = 0; i < PySequence_Fast_GET_SIZE(sequence); i++)
+        if (!put_reply(out, shapes, PySequence_Fast_GET_ITEM(sequence, i), depth + 1))
+            return 0;
+    return 1;
+}
+
+static int put_array(Replies *out, PyObject *shapes, char mark, PyObject *sequence, int depth)
+{
+    return put_number(out, mark, PySequence_Fast_GET_SIZE(sequence)) && put_items(out, shapes, sequence, depth);
+}
+
+/* Write a list of pairs as a flat array in RESP2, and as a map in RESP3. */
+static int put_flat_pairs(Replies *out, PyObject *shapes, PyObject *pairs, int depth)
+{
+    Py_ssize_t count = PyList_GET_SIZE(pairs);
+    if (!(out->proto == 3 ? put_number(out, '%', count) : put_number(out, '*', 2 * count)))
+        return 0;
+    for (Py_ssize_t i = 0; i < count; i++) {
+        PyObject *pair = PyList_GET_ITEM(pairs, i);
+        if (!PyTuple_CheckExact(pair) || PyTuple_GET_SIZE(pair) != 2 || !put_items(out, shapes, pair, depth))
+            return 0;
+    }
+    return 1;
+}
+
+static int put_map(Replies *out, PyObject *shapes, PyObject *map, int depth)
+{
+    PyObject *name, *value;
+    Py_ssize_t at = 0, count = PyDict_GET_SIZE(map);
+    if (!(out->proto == 3 ? put_number(out, '%', count) : put_number(out, '*', 2 * count)))
+        return 0;
+    while (PyDict_Next(map, &at, &name, &value))
+        if (!put_reply(out, shapes, name, depth + 1) || !put_reply(out, shapes, value, depth + 1))
+            return 0;
+    return 1;
+}
+
+static int put_status(Replies *out, PyObject *status)
+{
+    const char *text = PyUnicode_DATA(status);
+    Py_ssize_t size = PyUnicode_GET_LENGTH(status);
+    return PyUnicode_IS_COMPACT_ASCII(status) && !memchr(text, '\r', size) && !memchr(text, '\n', size) &&
+           put_text(out, "+", 1) && put_text(out, text, size) && put_text(out, "\r\n", 2);
+}
+
+/* Write an instance of one of the classes in `shapes`. */
+static int put_shaped(Replies *out, PyObject *shapes, PyObject *value, int depth)
+{
+    int shape = 0, resp3 = out->proto == 3;
+    while (shape < SHAPES && PyTuple_GET_ITEM(shapes, shape) != (PyObject *)Py_TYPE(value))
+        shape++;
+    if (shape == SHAPE_NIL_ARRAY)
+        return resp3 ? put_nil(out) : put_number(out, '*', -1);
+    if (shape == SHAPES || !PyList_Check(value))
+        return 0;
+    if (shape == (resp3 ? SHAPE_NAMED_PAIRS : SHAPE_PAIRS))
+        return put_flat_pairs(out, shapes, value, depth);
+    return put_array(out, shapes, resp3 && shape == SHAPE_SET ? '~' : resp3 && shape == SHAPE_PUSH ? '>' : '*', value, depth);
+}
+
+static int put_reply(Replies *out, PyObject *shapes, PyObject *value, int depth)
+{
+    if (PyBytes_CheckExact(value))
+        return put_bulk(out, value);
+    if (PyLong_CheckExact(value)) {
+        int overflow;
+        long long number = PyLong_AsLongLongAndOverflow(value, &overflow);
+        return !overflow && put_number(out, ':', number);
+    }
+    if (value == Py_None)
+        return put_nil(out);
+    if (PyUnicode_CheckExact(value))
+        return put_status(out, value);
+    if (PyFloat_CheckExact(value))
+        return put_score(out, PyFloat_AS_DOUBLE(value));
+    if (PyBool_Check(value))
+        return out->proto == 3 ? put_text(out, value == Py_True ? "#t\r\n" : "#f\r\n", 4) : put_number(out, ':', value == Py_True);
+    if (depth == REPLY_DEPTH_MAX)
+        return 0;
+    if (PyList_CheckExact(value) || PyTuple_CheckExact(value))
+        return put_array(out, shapes, '*', value, depth);
+    return PyDict_CheckExact(value) ? put_map(out, shapes, value, depth) : put_shaped(out, shapes, value, depth);
+}
+
+static PyObject *encode_reply(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+{
+    Replies out;
+    long proto;
+    long long room;
+    int overflow, fits;
+    PyObject *result;
+    if (nargs != 4 || !PyTuple_CheckExact(args[0]) || PyTuple_GET_SIZE(args[0]) != SHAPES) {
+        PyErr_SetString(PyExc_TypeError, "encode_reply(shapes, value, proto, room)");
+        return NULL;
+    }
+    proto = PyLong_AsLong(args[2]);
+    room = PyErr_Occurred() ? 0 : PyLong_AsLongLongAndOverflow(args[3], &overflow);
+    if (PyErr_Occurred())
+        return NULL;
+    replies_init(&out, (int)proto, (Py_ssize_t)Py_MIN(room, SHORT_REPLY_BYTES / 2));
+    fits = (proto == 2 || proto == 3) && put_reply(&out, args[0], args[1], 0) && out.size <= room;
+    result = PyErr_Occurred() ? NULL : fits ? PyBytes_FromStringAndSize(out.bytes, out.size) : Py_NewRef(Py_None);
+    replies_free(&out);
+    return result;
 }
 
 #endif

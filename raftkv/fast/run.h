@@ -4,18 +4,14 @@
 
 #include "commands.h"
 #include "prefixes.h"
-#include "sharing.h"
 
 /* The items of Database._fast_path_args. */
 enum {
     PART_SLOTS,
-    PART_DEADLINES,
     PART_ORDER,
     PART_CHANGED,
     PART_CHANGED_KEYS,
     PART_NOW_MS,
-    PART_SET_TYPE,
-    PART_ZSET_TYPE,
     PART_ROOM,
     PART_EVENTUAL,
     PART_AWAITED,
@@ -24,14 +20,11 @@ enum {
     PART_EXPIRING_HASHES,
     PART_FILTERED,
     PART_BASE,
-    PART_DEADLINE_CHANGES,
     PARTS,
 };
 
 /* Each extension compiles its own copy of these types, but only those of raftkv.fast._fast have instances. */
 static PyTypeObject *expiry_index_type = &ExpiryIndexType, *ledger_type = &LedgerType;
-
-static inline int is_slot_list(PyObject *list) { return PyList_CheckExact(list) && PyList_GET_SIZE(list) == SLOTS; }
 
 /* Initialize `run` from the parts of a database. Return false, with an exception set, if they are something else. */
 static int read_parts(Run *run, int proto, PyObject *const *parts)
@@ -39,15 +32,12 @@ static int read_parts(Run *run, int proto, PyObject *const *parts)
     PyObject *changed = parts[PART_CHANGED], *states = parts[PART_SLOT_STATES], *hashes = parts[PART_EXPIRING_HASHES];
     int beyond = 0;
     run->base = parts[PART_BASE] == Py_None ? NULL : parts[PART_BASE];
-    run->deadline_changes = parts[PART_DEADLINE_CHANGES];
-    if (!PyList_CheckExact(parts[PART_SLOTS]) || !PyDict_CheckExact(parts[PART_DEADLINES]) ||
-        !Py_IS_TYPE(parts[PART_ORDER], expiry_index_type) ||
-        (run->base && !(is_slot_list(run->base) && is_slot_list(run->deadline_changes)))) {
+    if (!PyList_CheckExact(parts[PART_SLOTS]) || !Py_IS_TYPE(parts[PART_ORDER], expiry_index_type) ||
+        (run->base && !is_slot_list(run->base))) {
         PyErr_SetString(PyExc_TypeError, "the arguments are not the parts of a database");
         return 0;
     }
     run->slots = parts[PART_SLOTS];
-    run->deadlines = parts[PART_DEADLINES];
     run->order = (ExpiryIndex *)parts[PART_ORDER];
     run->changed = NULL;
     if (PyByteArray_CheckExact(changed) && PyByteArray_GET_SIZE(changed) == SLOTS)
@@ -56,8 +46,6 @@ static int read_parts(Run *run, int proto, PyObject *const *parts)
     run->now_ms = PyLong_AsLongLongAndOverflow(parts[PART_NOW_MS], &beyond);
     if (beyond)
         run->now_ms = NOW_MS_MAX + 1;
-    run->set_type = parts[PART_SET_TYPE];
-    run->zset_type = parts[PART_ZSET_TYPE];
     run->size_change = run->misses = 0;
     run->eventual = parts[PART_EVENTUAL] == Py_True;
     run->awaited = PyDict_CheckExact(parts[PART_AWAITED]) ? parts[PART_AWAITED] : NULL;
@@ -65,6 +53,7 @@ static int read_parts(Run *run, int proto, PyObject *const *parts)
     run->filtered = PyTuple_CheckExact(parts[PART_FILTERED]) ? parts[PART_FILTERED] : NULL;
     run->screens = run->base || run->awaited || run->expiring_hashes || run->filtered;
     run->ledger = Py_IS_TYPE(parts[PART_LEDGER], ledger_type) ? (Ledger *)parts[PART_LEDGER] : NULL;
+    run->needs_objects = run->changed_keys || run->awaited || run->expiring_hashes || run->ledger;
     run->slot_states = NULL;
     if (PyByteArray_CheckExact(states) && PyByteArray_GET_SIZE(states) == SLOTS)
         run->slot_states = PyByteArray_AS_STRING(states);
@@ -72,7 +61,7 @@ static int read_parts(Run *run, int proto, PyObject *const *parts)
     return !PyErr_Occurred();
 }
 
-/* Return whether the fast path may run. An empty database has no dicts, and deadlines must fit into 64 bits. */
+/* Return whether the fast path may run. An empty database has no tables, and deadlines must fit into 64 bits. */
 static inline int usable(const Run *run)
 {
     return PyList_GET_SIZE(run->slots) == SLOTS && run->now_ms <= NOW_MS_MAX;
@@ -89,7 +78,7 @@ static inline int key_step(const Command *command)
 static int names_any(PyObject *keys, const Command *command, const Call *call)
 {
     int last = key_step(command) ? call->count - 1 : 1;
-    int found = PyDict_Contains(keys, call->key);
+    int found = PyDict_Contains(keys, call->key.name.object);
     for (int i = 2; !found && i <= last; i++) {
         PyObject *key = bytes_of(&call->argv[i]);
         found = key ? PyDict_Contains(keys, key) : -1;
@@ -111,29 +100,26 @@ static inline int is_filtered(const Run *run, const Command *command, const Call
 /* Return whether a shard serves the command: raftkv/machine/shards/guard.py would not refuse it. */
 static int is_served(const Run *run, const Command *command, const Call *call)
 {
-    int state = run->slot_states[call->slot];
+    int state = run->slot_states[call->key.slot];
     int step = key_step(command);
     if (state != SLOT_OWNED && (state != SLOT_FROZEN || run->changed))
         return 0;
     for (int i = 1 + step; step && i < call->count; i += step)
-        if (slot_of(&call->argv[i]) != call->slot)
+        if (slot_of(&call->argv[i]) != call->key.slot)
             return 0;
     return 1;
 }
 
-/* Prepare a database that shares its slots for a write command. One that may edit a shared container falls back. */
-static Outcome unshare_keys(const Run *run, const Command *command, const Call *call)
+/* Return whether a write command may edit a container that the database shares, which only Python can clone.
+ * raftkv/store/database/sharing.py defines sharing. */
+static int edits_shared_container(const Run *run, const Command *command, const Key *key)
 {
-    int step = key_step(command);
-    if (!step && command->run != set && holds_shared_container(run, call->slot, call->key))
-        return FALLBACK;
-    for (int i = 1 + step; step && i < call->count; i += step)
-        if (own_slot(run, slot_of(&call->argv[i])) != DONE)
-            return FAILED;
-    return own_slot(run, call->slot);
+    const Record *mine = key_step(command) || command->run == set ? NULL : keys_record(table_of_key(run, key), key);
+    const Record *shared = mine && !is_string_value(record_value(mine)) ? keys_record(table_in(run->base, key->slot), key) : NULL;
+    return shared && record_object(shared) == record_object(mine);
 }
 
-/* Return DONE if a command may run, with its keys ready to be changed. */
+/* Return DONE if a command may run. */
 static Outcome screen_keys(const Run *run, const Command *command, const Call *call)
 {
     int named = 0;
@@ -145,28 +131,23 @@ static Outcome screen_keys(const Run *run, const Command *command, const Call *c
         named = names_any(run->expiring_hashes, command, call);
     if (named)
         return named < 0 ? FAILED : FALLBACK;
-    return run->base && command->writes ? unshare_keys(run, command, call) : DONE;
+    return run->base && command->writes && edits_shared_container(run, command, &call->key) ? FALLBACK : DONE;
 }
 
-/* Run a command whose slot is set, and append its reply. */
+/* Run a command whose key is set by key_of_arg(), and append its reply. */
 static inline Outcome run_command(Run *run, const Command *command, Call *call)
 {
     Py_ssize_t size = run->replies.size, misses = run->misses;
     Outcome outcome;
     if (run->slot_states && !is_served(run, command, call))
         return FALLBACK;
-    call->key = bytes_of(&call->argv[1]);
-    if (!call->key)
+    if (!key_open(run, &call->key))
         return FAILED;
-    if (run->ledger)
-        ledger_prefetch(run->ledger, call->key);
-    if (run->screens && (outcome = screen_keys(run, command, call)) != DONE) {
-        Py_DECREF(call->key);
-        return outcome;
-    }
+    outcome = run->screens ? screen_keys(run, command, call) : DONE;
     /* Reserve space first: a command that has changed something must be able to write its short reply. */
-    outcome = replies_reserve(&run->replies, LINE_MAX_BYTES) ? command->run(run, call) : FALLBACK;
-    Py_DECREF(call->key);
+    if (outcome == DONE)
+        outcome = replies_reserve(&run->replies, LINE_MAX_BYTES) ? command->run(run, call) : FALLBACK;
+    key_close(&call->key);
     if (outcome != DONE) {
         run->replies.size = size;
         run->misses = misses;
@@ -199,15 +180,11 @@ static int intern_names(const Name *wanted, size_t count)
 static int constants_init(void)
 {
     const Name methods[] = {
-        {&name_append, "append"},   {&name_appendleft, "appendleft"}, {&name_pop, "pop"},
-        {&name_popleft, "popleft"}, {&name_members, "_members"},      {&name_positions, "_positions"},
-        {&name_scores, "_scores"},  {&name_add, "add"},               {&name_discard, "discard"},
-        {&name_remove, "remove"},   {&name_slice, "slice"},           {&name_counts, "_counts"},
-        {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"}, {&name_tail, "tail"},
+        {&name_append, "append"}, {&name_counts, "_counts"}, {&name_blocks, "blocks"}, {&name_tail, "tail"},
     };
-    crc16_init();
-    return intern_names(methods, sizeof methods / sizeof methods[0]) &&
-           (deque_type = attribute_of("collections", "deque")) && commands_init();
+    hashing_init();
+    crc32_init();
+    return intern_names(methods, sizeof methods / sizeof methods[0]) && commands_init();
 }
 
 #endif

@@ -18,16 +18,17 @@ typedef struct {
     PyObject *permit, *table;
 } Rules;
 
-/* The commands seen so far. The names are borrowed, so no Python code may run while a summary is in use. */
+/* The commands seen so far. The names are borrowed from the table, which must not change while a summary is in use. */
 typedef struct {
     Py_ssize_t count, times[DISTINCT_MAX];
     PyObject *last, *names[DISTINCT_MAX];
     int kind, distinct;
+    int needs_rights; /* whether a restricted user has sent a script */
 } Summary;
 
 static inline void summary_init(Summary *summary)
 {
-    summary->count = summary->distinct = 0;
+    summary->count = summary->distinct = summary->needs_rights = 0;
     summary->kind = READ;
     summary->last = NULL;
 }
@@ -74,14 +75,16 @@ static inline int skip_args(const char **at, const char *end, Py_ssize_t arg_byt
     return 1;
 }
 
-/* Consume a command that only the Python handlers execute, if the table lists it and its arity is valid. */
+/* Consume a command that only the Python handlers execute, if the table lists it, its arity is valid and it is
+ * permitted. */
 static int scan_other(const char **at, const char *end, const Rules *rules, Summary *summary)
 {
     const char *p = *at;
     Py_ssize_t count = read_number(&p, end, '*', end - p), arity;
     PyObject *name, *row;
+    Grant grant;
     Arg word;
-    if (!rules->table || !PyDict_CheckExact(rules->table) || (rules->permit && rules->permit != Py_None) || count < 1 ||
+    if (!rules->table || !PyDict_CheckExact(rules->table) || count < 1 ||
         !read_arg(&p, end, Py_MIN(rules->arg_bytes_max, OTHER_NAME_BYTES_MAX), &word) || !(name = bytes_of(&word)))
         return 0;
     row = PyDict_GetItemWithError(rules->table, name);
@@ -91,9 +94,14 @@ static int scan_other(const char **at, const char *end, const Rules *rules, Summ
         return 0;
     arity = PyLong_AsSsize_t(PyTuple_GET_ITEM(row, 2));
     if (PyErr_Occurred() || (arity >= 0 ? count != arity : count + arity < 0) ||
-        !skip_args(&p, end, rules->arg_bytes_max, count - 1) ||
-        !summary_add(summary, PyTuple_GET_ITEM(row, 0), PyTuple_GET_ITEM(row, 1) == Py_True))
+        !find_grant(rules->permit, PyTuple_GET_ITEM(row, 0), &grant))
         return 0;
+    for (Py_ssize_t position = 1; position < count; position++)
+        if (!read_arg(&p, end, rules->arg_bytes_max, &word) || !grants(&grant, position, &word))
+            return 0;
+    if (!summary_add(summary, PyTuple_GET_ITEM(row, 0), PyTuple_GET_ITEM(row, 1) == Py_True))
+        return 0;
+    summary->needs_rights |= grant.step == SCRIPT_KEYS;
     *at = p;
     return 1;
 }

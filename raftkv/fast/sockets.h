@@ -219,6 +219,21 @@ static PyObject *row_of(PyObject *input, const Rules *rules, Summary *summary)
     return request;
 }
 
+/* Return a row with the user's rights attached to its scripts. NULL if it must not join a batch, or with an exception.
+ * The connection accounts for the added bytes, so the row has to find a batch. */
+static PyObject *with_rights(const Classifier *all, const ClientSocket *client, PyObject *row, int kind)
+{
+    PyObject *wrapped;
+    if (kind != WRITE || all->batch_count == BATCHES_MAX || !client->owner)
+        return NULL;
+    wrapped = PyObject_CallMethod(client->owner, "row_with_rights", "O", row);
+    if (wrapped && !PyBytes_CheckExact(wrapped)) {
+        Py_CLEAR(wrapped);
+        PyErr_SetString(PyExc_TypeError, "a row must be bytes");
+    }
+    return wrapped;
+}
+
 /* Add the client's input to a batch if it may run at once. Return whether it was added; the caller must check for an
  * exception. */
 static int join_batch(Classifier *all, ClientSocket *client, PyObject *input, double now)
@@ -227,11 +242,18 @@ static int join_batch(Classifier *all, ClientSocket *client, PyObject *input, do
     Summary summary;
     CommandBatch *batch;
     PyObject *row, *size;
+    Py_ssize_t bytes;
     int joined;
     if (all->table == Py_None || !client->lane || client->lane == Py_None || client->in_flight ||
         !(row = row_of(input, &rules, &summary)))
         return 0;
-    batch = batch_for(all, client->lane, summary.kind, PyBytes_GET_SIZE(input), summary.count);
+    if (summary.needs_rights) {
+        Py_SETREF(row, with_rights(all, client, row, summary.kind));
+        if (!(input = row))
+            return 0;
+    }
+    bytes = PyBytes_GET_SIZE(input);
+    batch = batch_for(all, client->lane, summary.kind, bytes, summary.count);
     size = batch ? PyLong_FromSsize_t(summary.count) : NULL;
     joined = size && !PyList_Append(batch->clients, (PyObject *)client) && !PyList_Append(batch->rows, row) &&
              !PyList_Append(batch->sizes, size) && summary_tally(&summary, batch->counts);
@@ -239,7 +261,7 @@ static int join_batch(Classifier *all, ClientSocket *client, PyObject *input, do
     Py_DECREF(row);
     if (!joined)
         return 0;
-    batch->bytes += PyBytes_GET_SIZE(input);
+    batch->bytes += bytes;
     batch->commands += summary.count;
     client->in_flight = 1;
     client->commands += summary.count;

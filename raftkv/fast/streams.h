@@ -326,7 +326,7 @@ static inline Id next_id(Id before, long long now_ms)
 static Outcome lookup_stream(const Run *run, const Call *call, char **numbers, PyObject **blocks)
 {
     PyObject *stream, *counts;
-    Outcome outcome = find(run, call->slot, call->key, &stream);
+    Outcome outcome = find(run, call, &stream);
     if (outcome != DONE || !stream || !is_stream(stream))
         return FALLBACK;
     counts = borrow_attr(stream, name_counts);
@@ -362,7 +362,7 @@ static Outcome xadd(Run *run, const Call *call)
     write_id(numbers, id);
     write_big(numbers + ID_BYTES, read64(numbers + ID_BYTES) + 1, 8);
     write_big(numbers + ID_BYTES + 8, read64(numbers + ID_BYTES + 8) + 1, 8);
-    note_container_changed(run, call->slot, call->key);
+    note_container_changed(run, call);
     return most >= 0 && about ? trim(blocks, numbers, most) : DONE;
 }
 

@@ -7,9 +7,9 @@
 /* ---------------------------------------------------------------- read */
 static Outcome get(Run *run, const Call *call)
 {
-    PyObject *value;
-    Outcome outcome = lookup_typed(run, call, &PyBytes_Type, &value);
-    return outcome == DONE ? reply_bulk(run, value) : outcome;
+    Element value;
+    Outcome outcome = lookup_string(run, call, &value);
+    return outcome == DONE ? reply_string(run, value) : outcome;
 }
 
 static Outcome mget(Run *run, const Call *call)
@@ -17,17 +17,17 @@ static Outcome mget(Run *run, const Call *call)
     if (!put_number(&run->replies, '*', call->count - 1))
         return FALLBACK;
     for (int i = 1; i < call->count; i++) {
-        PyObject *key = bytes_of(&call->argv[i]), *value;
-        Outcome outcome = key ? find(run, slot_of(&call->argv[i]), key, &value) : FAILED;
-        Py_XDECREF(key);
+        Key key = key_of_arg(&call->argv[i]);
+        const Record *record;
+        Element value;
+        Outcome outcome = key_open(run, &key) ? find_record(run, &key, &record) : FAILED;
+        key_close(&key);
         if (outcome != DONE)
             return outcome;
-        if (value && (PyDict_CheckExact(value) || is_type(value, deque_type) || is_type(value, run->set_type) ||
-                      is_type(value, run->zset_type)))
-            value = NULL;
-        if (value && !PyBytes_CheckExact(value))
+        value = record ? record_value(record) : (Element){0};
+        if (record && !is_string_value(value) && !is_container(value.object))
             return FALLBACK; /* a rarer type, or the stub of a cold value */
-        if (!(value ? put_bulk(&run->replies, value) : put_nil(&run->replies)))
+        if (!(is_string_value(value) ? put_bulk_element(&run->replies, value) : put_nil(&run->replies)))
             return FALLBACK;
     }
     return DONE;
@@ -35,9 +35,9 @@ static Outcome mget(Run *run, const Call *call)
 
 static Outcome strlen_(Run *run, const Call *call)
 {
-    PyObject *value;
-    Outcome outcome = lookup_typed(run, call, &PyBytes_Type, &value);
-    return outcome == DONE ? reply_number(run, value ? PyBytes_GET_SIZE(value) : 0) : outcome;
+    Element value;
+    Outcome outcome = lookup_string(run, call, &value);
+    return outcome == DONE ? reply_number(run, value.size) : outcome;
 }
 
 /* ---------------------------------------------------------------- store */
@@ -69,14 +69,10 @@ static int read_options(const Call *call, Options *options)
     return 1;
 }
 
-static Outcome store_arg(Run *run, const Call *call, const Arg *word, const Options *options)
+static inline Outcome store_arg(Run *run, const Call *call, const Arg *word, const Options *options)
 {
-    PyObject *value = bytes_of(word);
-    Outcome outcome = !value              ? FAILED
-                      : options->keep_ttl ? store_keep_ttl(run, call->slot, call->key, value)
-                                          : store(run, call->slot, call->key, value);
-    Py_XDECREF(value);
-    return outcome == DONE && options->ttl_ms ? set_deadline(run, call, options->ttl_ms) : outcome;
+    long long at_ms = options->keep_ttl ? KEEP_DEADLINE : options->ttl_ms ? run->now_ms + options->ttl_ms : 0;
+    return store(run, &call->key, element_of_arg(word), at_ms);
 }
 
 static Outcome set(Run *run, const Call *call)
@@ -85,26 +81,26 @@ static Outcome set(Run *run, const Call *call)
     if (!read_options(call, &options) || (options.condition == NX && run->eventual))
         return FALLBACK;
     if (options.condition || options.get || options.keep_ttl) {
-        PyObject *old;
-        Outcome outcome = options.get ? lookup_typed(run, call, &PyBytes_Type, &old) : find(run, call->slot, call->key, &old);
-        if (outcome != DONE)
-            return outcome;
-        if (options.condition == (old ? NX : XX))
-            return reply_bulk(run, options.get ? old : NULL);
+        const Record *record;
+        Outcome outcome = find_record(run, &call->key, &record);
+        Element old = record && options.get ? record_value(record) : (Element){0};
+        if (outcome != DONE || (old.object && !is_string_value(old)))
+            return FALLBACK;
+        if (options.condition == (record ? NX : XX))
+            return reply_string(run, old);
         if (options.get)
-            return reply_bulk(run, old) == DONE ? store_arg(run, call, &call->argv[2], &options) : FALLBACK;
+            return reply_string(run, old) == DONE ? store_arg(run, call, &call->argv[2], &options) : FALLBACK;
     }
     return store_arg(run, call, &call->argv[2], &options) == DONE ? reply_text(run, "+OK\r\n") : FAILED;
 }
 
 static Outcome setnx(Run *run, const Call *call)
 {
-    static const Options PLAIN = {0};
     PyObject *old;
-    Outcome outcome = find(run, call->slot, call->key, &old);
+    Outcome outcome = find(run, call, &old);
     int fresh = !old;
     if (outcome == DONE && fresh)
-        outcome = store_arg(run, call, &call->argv[2], &PLAIN);
+        outcome = store(run, &call->key, element_of_arg(&call->argv[2]), 0);
     return outcome == DONE ? reply_number(run, fresh) : outcome;
 }
 
@@ -126,10 +122,9 @@ static Outcome mset(Run *run, const Call *call)
     if (call->count % 2 == 0)
         return FALLBACK;
     for (int i = 1; i < call->count; i += 2) {
-        PyObject *key = bytes_of(&call->argv[i]), *value = bytes_of(&call->argv[i + 1]);
-        Outcome outcome = key && value ? store(run, slot_of(&call->argv[i]), key, value) : FAILED;
-        Py_XDECREF(key);
-        Py_XDECREF(value);
+        Key key = key_of_arg(&call->argv[i]);
+        Outcome outcome = key_open(run, &key) ? store(run, &key, element_of_arg(&call->argv[i + 1]), 0) : FAILED;
+        key_close(&key);
         if (outcome != DONE)
             return outcome;
     }
@@ -139,81 +134,70 @@ static Outcome mset(Run *run, const Call *call)
 /* ---------------------------------------------------------------- read and change */
 static Outcome getdel(Run *run, const Call *call)
 {
-    PyObject *value;
-    Outcome outcome = lookup_typed(run, call, &PyBytes_Type, &value);
+    Element value;
+    Outcome outcome = lookup_string(run, call, &value);
     if (outcome == DONE)
-        outcome = reply_bulk(run, value);
-    return outcome == DONE && value ? drop(run, call->slot, call->key) : outcome;
+        outcome = reply_string(run, value);
+    return outcome == DONE && value.at ? drop(run, &call->key) : outcome;
 }
 
 static Outcome getex(Run *run, const Call *call)
 {
-    PyObject *value;
+    Element value;
     long long ttl_ms = call->count == 4 ? parse_ttl(&call->argv[2], &call->argv[3]) : 0;
     int persist_key = call->count == 3 && arg_equals(&call->argv[2], "PERSIST");
-    Outcome outcome = call->count == 2 || ttl_ms || persist_key ? lookup_typed(run, call, &PyBytes_Type, &value) : FALLBACK;
+    Outcome outcome = call->count == 2 || ttl_ms || persist_key ? lookup_string(run, call, &value) : FALLBACK;
     if (outcome == DONE)
-        outcome = reply_bulk(run, value);
-    if (outcome != DONE || !value)
+        outcome = reply_string(run, value);
+    if (outcome != DONE || !value.at)
         return outcome;
     if (ttl_ms)
-        return set_deadline(run, call, ttl_ms);
-    if (!persist_key || !deadline_of(run, call->slot, call->key))
+        return set_deadline(run, &call->key, run->now_ms + ttl_ms);
+    if (!persist_key || !keys_record(table_of_key(run, &call->key), &call->key)->expires)
         return DONE;
-    note_changed(run, call->slot, call->key);
-    return forget_deadline(run, call->slot, call->key);
+    return set_deadline(run, &call->key, 0);
 }
 
 static Outcome append(Run *run, const Call *call)
 {
     const Arg *tail = &call->argv[2];
-    PyObject *old, *value;
-    Py_ssize_t size;
-    Outcome outcome = lookup_typed(run, call, &PyBytes_Type, &old);
-    if (outcome != DONE)
-        return outcome;
-    size = old ? PyBytes_GET_SIZE(old) : 0;
-    if (size + tail->size > STRING_BYTES_MAX)
+    const Key *key = &call->key;
+    Element old;
+    PyObject *string;
+    KeyTable *table;
+    KeyRow *row;
+    Outcome outcome = lookup_string(run, call, &old);
+    if (outcome != DONE || old.size + tail->size > STRING_BYTES_MAX)
         return FALLBACK;
-    value = PyBytes_FromStringAndSize(NULL, size + tail->size);
-    if (!value)
+    if (!old.at)
+        return store(run, key, element_of_arg(tail), 0) == DONE ? reply_number(run, tail->size) : FAILED;
+    if (!(table = own_table(run->slots, run->base, key->slot)))
         return FAILED;
-    if (size)
-        memcpy(PyBytes_AS_STRING(value), PyBytes_AS_STRING(old), size);
-    memcpy(PyBytes_AS_STRING(value) + size, tail->at, tail->size);
-    outcome = store_keep_ttl(run, call->slot, call->key, value);
-    size = PyBytes_GET_SIZE(value);
-    Py_DECREF(value);
-    return outcome == DONE ? reply_number(run, size) : outcome;
+    row = keys_find(table, key);
+    if (!(string = writable_string(row->record, old.size + tail->size)))
+        return FAILED;
+    memcpy(PyBytes_AS_STRING(string) + old.size, tail->at, tail->size);
+    if (!commit_string(table, row, key, string))
+        return FAILED;
+    note_changed(run, key);
+    if (run->ledger)
+        ledger_stored(run->ledger, key->name.object, record_value(row->record));
+    return reply_number(run, old.size + tail->size);
 }
 
 /* ---------------------------------------------------------------- count */
-/* Return the decimal text of a number as a bytes object. */
-static PyObject *text_of(long long number)
-{
-    char text[LINE_MAX_BYTES];
-    return PyBytes_FromStringAndSize(text + 1, write_number(text, ' ', number) - 3);
-}
-
-/* Parse the integer in a string; a missing string is 0. Return false if it is not an integer or is too long. */
-static int parse_stored_integer(PyObject *value, long long *number)
-{
-    *number = 0;
-    return !value || parse_integer(PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value), DIGITS_MAX, number);
-}
+/* Write the decimal text of a number into a buffer of LINE_MAX_BYTES. */
+static inline Element text_of(char *buffer, long long number) { return (Element){buffer + 1, write_number(buffer, ' ', number) - 3, NULL}; }
 
 static Outcome add(Run *run, const Call *call, long long increment)
 {
-    PyObject *value;
-    long long number;
-    Outcome outcome = lookup_typed(run, call, &PyBytes_Type, &value);
-    if (outcome != DONE || !parse_stored_integer(value, &number))
+    char text[LINE_MAX_BYTES];
+    Element value;
+    long long number = 0;
+    if (lookup_string(run, call, &value) != DONE || (value.at && !parse_integer(value.at, value.size, DIGITS_MAX, &number)))
         return FALLBACK;
     number += increment; /* both have at most 18 digits */
-    value = text_of(number);
-    outcome = value ? store_keep_ttl(run, call->slot, call->key, value) : FAILED;
-    Py_XDECREF(value);
-    return outcome == DONE ? reply_number(run, number) : outcome;
+    return store(run, &call->key, text_of(text, number), KEEP_DEADLINE) == DONE ? reply_number(run, number) : FAILED;
 }
 
 static Outcome incr(Run *run, const Call *call) { return add(run, call, 1); }

@@ -9,7 +9,7 @@ enum {
     TAIL_PARTS = 3, /* timestamps, values, highest timestamp allowed */
 };
 
-static PyObject *series_type, *name_tail;
+static PyObject *series_type, *name_tail, *name_append;
 
 static int is_series(PyObject *value)
 {
@@ -53,7 +53,7 @@ static Outcome ts_add(Run *run, const Call *call)
     long long timestamp = run->now_ms;
     double value;
     if (!((when->size == 1 && when->at[0] == '*') || number_in(when, &timestamp)) ||
-        !plain_decimal(&call->argv[3], &value) || find(run, call->slot, call->key, &series) != DONE ||
+        !plain_decimal(&call->argv[3], &value) || find(run, call, &series) != DONE ||
         !series || !is_series(series) || !fits_tail(tail = borrow_attr(series, name_tail), timestamp))
         return PyErr_Occurred() ? FAILED : FALLBACK;
     if (reply_number(run, timestamp) != DONE)
@@ -61,7 +61,7 @@ static Outcome ts_add(Run *run, const Call *call)
     if (!append_number(PyTuple_GET_ITEM(tail, 0), PyLong_FromLongLong(timestamp)) ||
         !append_number(PyTuple_GET_ITEM(tail, 1), PyFloat_FromDouble(value)))
         return FAILED;
-    note_container_changed(run, call->slot, call->key);
+    note_container_changed(run, call);
     return DONE;
 }
 

@@ -5,63 +5,6 @@
 #include <Python.h>
 #include <stdint.h>
 
-/* ---------------------------------------------------------------- patch */
-/* Return the string at a key, ready to be written to and at least `size` bytes long. If the dict holds the only
- * reference, the string is changed in place, as CPython does with bytes under construction. A string with another
- * reference (a pending reply, a set member) is copied. */
-static PyObject *writable_string(PyObject *dict, PyObject *key, Py_ssize_t size)
-{
-    PyObject *value = PyDict_GetItemWithError(dict, key), *created;
-    if (!value || !PyBytes_CheckExact(value)) {
-        if (!PyErr_Occurred())
-            PyErr_SetString(PyExc_TypeError, "there is no string at this key");
-        return NULL;
-    }
-    if (Py_REFCNT(value) == 1 && PyBytes_GET_SIZE(value) >= size)
-        return value;
-    /* Call bytes(n): it gets zero pages from the system, which cost nothing until they are touched. */
-    created = PyObject_CallFunction((PyObject *)&PyBytes_Type, "n", Py_MAX(size, PyBytes_GET_SIZE(value)));
-    if (!created)
-        return NULL;
-    memcpy(PyBytes_AS_STRING(created), PyBytes_AS_STRING(value), PyBytes_GET_SIZE(value));
-    size = PyDict_SetItem(dict, key, created);
-    Py_DECREF(created);
-    return size ? NULL : created;
-}
-
-static PyObject *patch(PyObject *Py_UNUSED(module), PyObject *args)
-{
-    PyObject *dict, *key, *parts, *value;
-    Py_ssize_t size;
-    if (!PyArg_ParseTuple(args, "O!SnO!", &PyDict_Type, &dict, &key, &size, &PyList_Type, &parts))
-        return NULL;
-    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(parts); i++) {
-        Py_ssize_t at, length;
-        const char *bytes;
-        if (!PyArg_ParseTuple(PyList_GET_ITEM(parts, i), "ny#", &at, &bytes, &length))
-            return NULL;
-        if (at < 0 || at > size || length > size - at) {
-            PyErr_SetString(PyExc_ValueError, "a part does not fit");
-            return NULL;
-        }
-    }
-    value = writable_string(dict, key, size);
-    if (!value)
-        return NULL;
-    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(parts); i++) {
-        Py_ssize_t at, length;
-        const char *bytes;
-        if (!PyArg_ParseTuple(PyList_GET_ITEM(parts, i), "ny#", &at, &bytes, &length))
-            return NULL;
-        memcpy(PyBytes_AS_STRING(value) + at, bytes, length);
-    }
-#pragma GCC diagnostic push
-#pragma GCC diagnostic ignored "-Wdeprecated-declarations" /* once ob_shash is removed, there is no cached hash to reset */
-    ((PyBytesObject *)value)->ob_shash = -1;
-#pragma GCC diagnostic pop
-    return PyLong_FromSsize_t(PyBytes_GET_SIZE(value));
-}
-
 /* ---------------------------------------------------------------- hash */
 /* MurmurHash64A, by Austin Appleby (public domain). Words are little-endian. */
 static uint64_t word_at(const unsigned char *at, Py_ssize_t size)

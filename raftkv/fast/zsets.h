@@ -1,16 +1,14 @@
-/* Commands on sorted sets; see keys.h. The methods in raftkv/store/zset.py make the changes, to maintain the index. */
+/* Commands on sorted sets; see keys.h. */
 #ifndef RAFTKV_ZSETS_H
 #define RAFTKV_ZSETS_H
 
 #include "lists.h"
-#include "sets.h"
+#include "rows.h"
 
 enum {
     SCORE_BYTES_MAX = 17,
     DECIMAL_BYTES_MAX = 32, /* too short for plain notation to overflow or underflow */
 };
-
-static PyObject *name_scores, *name_add, *name_remove, *name_slice;
 
 /* Parse a number in plain decimal notation: [-]digits[.digits] */
 static int plain_decimal(const Arg *word, double *number)
@@ -40,53 +38,34 @@ static int plain_score(const Arg *word, double *score)
     return word->size <= SCORE_BYTES_MAX && plain_decimal(word, score);
 }
 
-/* Get borrowed references to the sorted set and to a member's score. Each is NULL if missing. */
-static Outcome score_at(const Run *run, const Call *call, const Arg *word, PyObject **set, PyObject **score)
+/* Set the score of a member that was looked up as `place`. Create the sorted set if it is missing. */
+static Outcome put_member(Run *run, const Call *call, Table **set, Place place, const Arg *word, double score)
 {
-    PyObject *scores, *member;
-    Outcome outcome = lookup_typed(run, call, run->zset_type, set);
-    *score = NULL;
-    if (outcome != DONE || !*set)
-        return outcome;
-    scores = borrow_attr(*set, name_scores);
-    member = bytes_of(word);
-    if (scores && member)
-        *score = PyDict_GetItemWithError(scores, member);
-    Py_XDECREF(member);
-    return scores && member ? DONE : FAILED;
-}
-
-static Outcome put_member(Run *run, const Call *call, const Arg *word, double score)
-{
-    PyObject *set, *member = bytes_of(word), *number = PyFloat_FromDouble(score), *added = NULL;
-    if (member && number && lookup_or_create(run, call, run->zset_type, &set) == DONE) {
-        PyObject *arguments[] = {set, member, number};
-        added = PyObject_VectorcallMethod(name_add, arguments, 3, NULL);
-    }
-    note_container_changed(run, call->slot, call->key);
-    Py_XDECREF(member);
-    Py_XDECREF(number);
-    Py_XDECREF(added);
-    return added ? DONE : FAILED;
+    PyObject *stored = (PyObject *)*set;
+    int failed = (!stored && lookup_or_create(run, call, zset_type, &stored) != DONE) ||
+                 table_put_score(*set = (Table *)stored, place, element_of_arg(word), score) < 0;
+    note_container_changed(run, call);
+    return failed ? FAILED : DONE;
 }
 
 static Outcome zadd(Run *run, const Call *call)
 {
     double given[ARGS_MAX / 2];
     int pairs = call->count / 2 - 1, added = 0;
+    Table *set;
+    Outcome outcome;
     if (call->count % 2)
         return FALLBACK;
     for (int i = 0; i < pairs; i++)
         if (!plain_score(&call->argv[2 + 2 * i], &given[i]))
             return FALLBACK;
+    if ((outcome = table_at(run, call, zset_type, &set)) != DONE)
+        return outcome;
     for (int i = 0; i < pairs; i++) {
         const Arg *member = &call->argv[3 + 2 * i];
-        PyObject *set, *before;
-        Outcome outcome = score_at(run, call, member, &set, &before);
-        if (outcome != DONE)
-            return outcome;
-        added += !before;
-        if ((!before || PyFloat_AS_DOUBLE(before) != given[i]) && put_member(run, call, member, given[i]) != DONE)
+        Place place = find_arg(set, member);
+        added += !place.row;
+        if ((!place.row || row_score(place.row) != given[i]) && put_member(run, call, &set, place, member, given[i]) != DONE)
             return FAILED;
     }
     return reply_number(run, added);
@@ -94,76 +73,69 @@ static Outcome zadd(Run *run, const Call *call)
 
 static Outcome zincrby(Run *run, const Call *call)
 {
-    PyObject *set, *before;
+    Table *set;
+    Place place;
     double score;
-    Outcome outcome = FALLBACK;
-    if (plain_score(&call->argv[2], &score))
-        outcome = score_at(run, call, &call->argv[3], &set, &before);
+    Outcome outcome = plain_score(&call->argv[2], &score) ? table_at(run, call, zset_type, &set) : FALLBACK;
     if (outcome != DONE)
         return outcome;
-    if (before)
-        score += PyFloat_AS_DOUBLE(before);
+    place = find_arg(set, &call->argv[3]);
+    if (place.row)
+        score += row_score(place.row);
     if (!put_score(&run->replies, score))
         return FALLBACK;
-    return before && PyFloat_AS_DOUBLE(before) == score ? DONE : put_member(run, call, &call->argv[3], score);
+    return place.row && row_score(place.row) == score ? DONE : put_member(run, call, &set, place, &call->argv[3], score);
 }
 
-static Outcome zrem(Run *run, const Call *call) { return discard(run, call, run->zset_type, name_remove); }
+static Outcome zrem(Run *run, const Call *call) { return remove_rows(run, call, zset_type); }
 
 static Outcome zscore(Run *run, const Call *call)
 {
-    PyObject *set, *score;
-    Outcome outcome = score_at(run, call, &call->argv[2], &set, &score);
+    Table *set;
+    const uint8_t *row;
+    Outcome outcome = table_at(run, call, zset_type, &set);
     if (outcome != DONE)
         return outcome;
-    if (!score)
-        return reply_bulk(run, NULL);
-    return put_score(&run->replies, PyFloat_AS_DOUBLE(score)) ? DONE : FALLBACK;
+    if (!(row = find_arg(set, &call->argv[2]).row))
+        return reply_nil(run);
+    return put_score(&run->replies, row_score(row)) ? DONE : FALLBACK;
 }
 
-static Outcome zcard(Run *run, const Call *call)
+static Outcome zcard(Run *run, const Call *call) { return count_rows(run, call, zset_type); }
+
+/* Write a member, or a member and its score. `paired` puts the two into an array of their own. */
+static int put_scored(Run *run, const uint8_t *row, int with_score, int paired)
 {
-    PyObject *set, *scores;
-    Outcome outcome = lookup_typed(run, call, run->zset_type, &set);
-    if (outcome != DONE)
-        return outcome;
-    scores = set ? borrow_attr(set, name_scores) : NULL;
-    return reply_number(run, scores ? PyDict_GET_SIZE(scores) : 0);
+    return (!paired || put_text(&run->replies, "*2\r\n", 4)) && put_bulk_element(&run->replies, decode_element(row)) &&
+           (!with_score || put_score(&run->replies, row_score(row)));
 }
 
 /* Reply with a range of members by rank, with or without scores. */
 static Outcome members_by_rank(Run *run, const Call *call, int reverse)
 {
-    PyObject *set, *found = NULL, *from, *to;
-    long long start, stop;
-    Py_ssize_t size;
+    Table *set;
+    Walk walk;
+    const uint8_t *rows[WALK_MAX];
+    long long start, stop, count;
     int scores = call->count == 5, resp3 = run->replies.proto == 3;
     Outcome outcome = FALLBACK;
     if ((!scores || arg_equals(&call->argv[4], "WITHSCORES")) && read_range(call, &start, &stop))
-        outcome = lookup_typed(run, call, run->zset_type, &set);
+        outcome = table_at(run, call, zset_type, &set);
     if (outcome != DONE)
         return outcome;
-    size = set ? PyObject_Size(set) : 0;
-    clip_range(&start, &stop, size);
+    clip_range(&start, &stop, set ? set->count : 0);
     if (start >= stop)
         return reply_text(run, "*0\r\n");
-    if (stop - start > WALK_MAX || !put_number(&run->replies, '*', (stop - start) * (scores && !resp3 ? 2 : 1)))
+    count = stop - start;
+    if (count > WALK_MAX || !put_number(&run->replies, '*', count * (scores && !resp3 ? 2 : 1)))
         return FALLBACK;
-    from = PyLong_FromLongLong(reverse ? size - stop : start);
-    to = PyLong_FromLongLong(reverse ? size - start : stop);
-    if (from && to)
-        found = PyObject_CallMethodObjArgs(set, name_slice, from, to, NULL);
-    Py_XDECREF(from);
-    Py_XDECREF(to);
-    for (Py_ssize_t i = 0, count = stop - start; found && outcome == DONE && i < count; i++) {
-        PyObject *pair = PyList_GET_ITEM(found, reverse ? count - 1 - i : i);
-        if ((scores && resp3 && !put_text(&run->replies, "*2\r\n", 4)) ||
-            !put_bulk(&run->replies, PyTuple_GET_ITEM(pair, 0)) ||
-            (scores && !put_score(&run->replies, PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(pair, 1)))))
-            outcome = FALLBACK;
-    }
-    Py_XDECREF(found);
-    return found ? outcome : FAILED;
+    walk_from(&walk, set, BY_SCORE, reverse ? set->count - stop : start);
+    for (long long i = 0; i < count; i++)
+        rows[reverse ? count - 1 - i : i] = walk_next(&walk);
+    for (long long i = 0; i < count; i++)
+        if (!put_scored(run, rows[i], scores, scores && resp3))
+            return FALLBACK;
+    return DONE;
 }
 
 static Outcome zrange(Run *run, const Call *call) { return members_by_rank(run, call, 0); }
@@ -173,28 +145,15 @@ static Outcome zrevrange(Run *run, const Call *call) { return members_by_rank(ru
 /* Remove the lowest member only after its reply has been written. */
 static Outcome zpopmin(Run *run, const Call *call)
 {
-    PyObject *set, *first, *second, *found, *removed = NULL;
-    Outcome outcome = lookup_typed(run, call, run->zset_type, &set);
+    Table *set;
+    const uint8_t *row;
+    Outcome outcome = table_at(run, call, zset_type, &set);
     if (outcome != DONE || !set)
         return outcome == DONE ? reply_text(run, "*0\r\n") : outcome;
-    first = PyLong_FromLong(0);
-    second = PyLong_FromLong(1);
-    found = first && second ? PyObject_CallMethodObjArgs(set, name_slice, first, second, NULL) : NULL;
-    Py_XDECREF(first);
-    Py_XDECREF(second);
-    if (found) {
-        PyObject *pair = PyList_GET_ITEM(found, 0), *member = PyTuple_GET_ITEM(pair, 0);
-        if (!put_number(&run->replies, '*', 2) || !put_bulk(&run->replies, member) ||
-            !put_score(&run->replies, PyFloat_AS_DOUBLE(PyTuple_GET_ITEM(pair, 1))))
-            outcome = FALLBACK;
-        else
-            removed = PyObject_CallMethodOneArg(set, name_remove, member);
-        Py_DECREF(found);
-    }
-    Py_XDECREF(removed);
-    if (outcome != DONE)
-        return outcome;
-    return removed ? after_removal(run, call, PyObject_Size(set)) : FAILED;
+    if (!set->count || !put_scored(run, row = row_at(set, BY_SCORE, 0), 1, 1))
+        return FALLBACK;
+    (void)table_remove(set, decode_element(row));
+    return after_removal(run, call, set->count);
 }
 
 #endif

@@ -123,7 +123,8 @@ def read_at(ctx: Context, argv: Argv) -> Reply:
             reply = inner.function(past, inner_argv)
         finally:
             if ctx.in_script:  # which pays for the inner command as if it had called it
-                run = ExecutedCommand(past.db, inner_argv, reply, costs.size_of(past.db, inner_argv[1]), past.examined)
+                size = costs.size_of(past.db, inner_argv[1])
+                run = ExecutedCommand(past.db, inner_argv, reply, size, past.examined, ctx.version)
                 ctx.examined += (inner.script_cost or costs.DEFAULT_COST)(run)
                 ctx.examined += costs.JSON_WORK_STEPS * sum(work.spent for work in budgets)
     return reply

@@ -45,6 +45,7 @@ class _OneKeyReader:
     key: bytes
     creator: Caller | None
     rules: None = None
+    permit: None = None
 
     def _is_confined(self, called: Command, argv: Argv) -> bool:
         return called.name == "TIME" or ({*called.keys_of(argv)} == {self.key} and not called.reads_any_key(argv))
@@ -66,6 +67,7 @@ class _ObservedReader:
     on_read: ReadCallback
     creator: Caller | None
     rules: None = None
+    permit: None = None
 
     def is_allowed(self, called: Command, argv: Argv) -> bool:
         return self.creator is None or self.creator.is_allowed(called, argv)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Self, TypeAlias
 
 from raftkv.documents.evaluator import Segments
-from raftkv.documents.sizes import shallow_size
+from raftkv.fast.containers.json_trees import shallow_size
 
 NAME_BYTES_MAX: Final = 256
 RANKS: Final[dict[type, int]] = {type(None): 0, bool: 1, int: 2, float: 2, str: 3}

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Document
+from raftkv.fast import HashValue
 from raftkv.indexes.collection import INDEXED_BYTES, RANKS, AfterAllKeys, SortedIndex, sorted_list
 from raftkv.indexes.schema import NUMERIC, TAG, TEXT, Field, Schema, parse_number
 from raftkv.indexes.tokens import fold, tokenize
@@ -44,8 +45,8 @@ def source_of(value: Any, *, on_json: bool) -> Any:
     """Return what :meth:`FieldIndex.read` needs of a JSON document or else of a hash, or None for any other value."""
     if on_json:
         return value.open() if type(value) is Document else None
-    fields = getattr(value, "fields", value)  # a hash with field TTLs wraps its dict
-    return fields if type(fields) is dict else None
+    fields = getattr(value, "fields", value)  # a hash with field TTLs wraps its fields
+    return fields if type(fields) is HashValue else None
 
 
 class FieldIndex(ABC):

@@ -23,10 +23,16 @@ When a slot is frozen for a move to another shard, its blocked commands get the 
 element can be put back only on the shard that popped it, so the move cannot commit until each origin has confirmed its
 deliveries, with LEAVE or a later ASK. Putting an element back aborts the move.
 
-In a log entry this is a group of kind WAITING. Its first command is one of these; ASK is followed by the blocking command:
+From cluster version 10, commands that need not wait run in batches (:mod:`raftkv.machine.pop_batches`). A batch has a client
+ID and a sequence number like one command, and is delivered or undone as a whole, apart from the rows that RECALL lists.
+
+In a log entry this is a group of kind WAITING. Its first command is one of these. ASK is followed by the blocking command,
+and TRY by the commands of its distinct rows:
 
 =====================================================  =================================================================
 ``ASK origin client seq ms [session sequence acked]``  block for up to ``ms`` (0: indefinitely)
+``TRY origin client seq proto size count [...]``       run a batch that has ``count`` times a row of ``size`` commands
+``RECALL origin client seq [row ...]``                 undo these rows of a batch, and reply again; returns 0 if it is gone
 ``LEAVE origin client seq``                            the client has disconnected, and got the replies up to ``seq``
 ``UNBLOCK origin client seq TIMEOUT|ERROR``            reply now if the client is still blocked; returns 1 if it was
 ``GONE origin [client seq ...]``                       the origin node is unreachable: drop its blocked clients, and undo
@@ -40,21 +46,23 @@ from __future__ import annotations
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import attrgetter
 from typing import Final, Protocol, TypeAlias
 
+import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.registry import Argv, Blocking, Context, lookup
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import SESSION_ID_BYTES, WAITING, Group, SessionRequest
+from raftkv.machine.pop_batches import ROWS_MAX, EqualRows, decode_outcome, decode_rows, run_batch, undo_steps
 from raftkv.machine.runner import Runner
 from raftkv.machine.sessions import Sessions
 from raftkv.machine.shards.guard import SlotError
-from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import DATABASES, Keyspace, type_name
@@ -62,6 +70,8 @@ from raftkv.store.slots import key_slot
 from raftkv.versions import V5, V8
 
 ASK: Final = b"ASK"
+TRY: Final = b"TRY"
+RECALL: Final = b"RECALL"
 LEAVE: Final = b"LEAVE"
 UNBLOCK: Final = b"UNBLOCK"
 GONE: Final = b"GONE"
@@ -96,7 +106,7 @@ PackedCommand: TypeAlias = tuple[
 
 @dataclass(slots=True, eq=False)
 class BlockedCommand:
-    """One blocking command, which is either still blocked or has its reply."""
+    """One blocking command, which is either still blocked or has its reply, or a batch that has run."""
 
     origin: bytes
     client: int
@@ -105,13 +115,15 @@ class BlockedCommand:
     """The log index and the position in that entry at which the command blocked. It orders the queues."""
     database: int
     argv: Argv
-    """The blocking command. Empty once it has a reply, unless an entry below version 5 took that from the session."""
+    """The blocking command. Empty once it has a reply, unless an entry below version 5 took that from the session.
+    For a batch, the word TRY and its packed rows.
+    """
     deadline_ms: int = 0
     """The time at which the command times out, or 0 for never."""
     run: SessionRequest | None = None
     """The session request that the command belongs to, if any."""
     reply: tuple[bytes, bytes] | None = None
-    """The reply in RESP2 and RESP3, or None while the command is blocked."""
+    """The reply in RESP2 and RESP3, or None while the command is blocked. For a batch, its packed outcome and nothing."""
     reply_index: int = 0
     """The index of the entry that gave this attempt its reply."""
     undo: list[Argv] = field(default_factory=list)
@@ -119,9 +131,20 @@ class BlockedCommand:
     retried: bool = False
     """Whether the client's node has retried the request, and so gets the reply by applying the log itself."""
 
+    @property
+    def is_batch(self) -> bool:
+        """Whether this is the record of a pop batch."""
+        return self.argv[:1] == [TRY]
+
+    def batch_undo(self, rows: Container[int] = range(ROWS_MAX)) -> list[list[Argv]]:
+        """Return the commands that undo each pop in ``rows`` of a batch, newest pop first."""
+        assert self.reply is not None
+        return [*undo_steps(decode_rows(self.argv[1]), decode_outcome(self.reply[0]), rows)][::-1]
+
     def may_return_to(self, slots: range) -> bool:
         """Return whether undoing the command would change a key in one of ``slots``."""
-        return any(key_slot(argv[1]) in slots for argv in self.undo)
+        pops = self.batch_undo() if self.is_batch else [self.undo]
+        return any(key_slot(argv[1]) in slots for undo in pops for argv in undo)
 
     def packed(self) -> PackedCommand:
         """Serialize the command for a snapshot."""
@@ -220,12 +243,17 @@ class BlockedClients:
     def apply(self, context: Context, commands: Sequence[Argv], ordinal: int) -> int:
         """Apply a request from the Raft log to block a client, to unblock one, or to drop disconnected clients.
 
-        For a request to block, return the index of the log entry. Otherwise return the number of clients affected.
+        For a request to block or a batch, return the index of the log entry. Otherwise return the number of clients affected.
         """
         name, origin, *args = commands[0]
         if name == ASK:
             self._apply_ask(context, origin, args, commands[1], ordinal)
             return context.index
+        if name == TRY:
+            self._apply_try(context, origin, args, commands[1:], ordinal)
+            return context.index
+        if name == RECALL:
+            return self._apply_recall(context, origin, int(args[0]), int(args[1]), {*map(int, args[2:])})
         if name == LEAVE:
             return self._apply_leave(context, origin, int(args[0]), int(args[1]))
         if name == UNBLOCK:
@@ -272,6 +300,40 @@ class BlockedClients:
             else:
                 self._complete(blocked, reply, argv)
         self.serve(context)
+
+    def _apply_try(self, context: Context, origin: bytes, args: Argv, commands: Sequence[Argv], ordinal: int) -> None:
+        client, sequence, proto, *numbers = map(int, args)
+        known = self.by_origin.get(origin, {}).get(client)
+        if known is not None:
+            if sequence <= known.sequence:
+                return
+            self._remove(known, delivered=True)  # a node reuses the ID only after it has delivered that reply
+        rows: list[EqualRows] = []
+        end = 0
+        for size, count in zip(numbers[::2], numbers[1::2], strict=True):
+            rows.append(([*commands[end : end + size]], count))
+            end += size
+        reply = encode_msgpack(run_batch(self._runner, context, rows, proto)), b""
+        since, argv = (context.index, ordinal), [TRY, encode_msgpack(rows)]
+        batch = BlockedCommand(origin, client, sequence, since, context.db_index, argv, 0, None, reply, self.index)
+        self._register(batch)
+        if self.listener is not None:
+            self.listener.on_reply(batch)
+
+    def _apply_recall(self, context: Context, origin: bytes, client: int, sequence: int, rows: set[int]) -> int:
+        batch = self.by_origin.get(origin, {}).get(client)
+        if batch is None or batch.sequence != sequence or batch.reply is None or not batch.is_batch:
+            return 0
+        pops, outcome = batch.batch_undo(rows), decode_outcome(batch.reply[0])
+        outcome.dropped = sorted(rows.union(outcome.dropped))
+        self._toggle_checksum(batch)
+        batch.reply = encode_msgpack(outcome), b""
+        self._toggle_checksum(batch)
+        for undo in pops:
+            self._put_back(context, batch.database, undo)
+        self.serve(context)
+        self._resend_reply(batch)
+        return 1
 
     def _resend_reply(self, blocked: BlockedCommand) -> None:
         self._toggle_checksum(blocked)
@@ -379,14 +441,26 @@ class BlockedClients:
 
         If the command's effect remains, its session keeps the reply, so that a retry does not run it a second time.
         """
-        before, context.db_index = context.db_index, blocked.database
+        if blocked.is_batch:
+            for undo in blocked.batch_undo():
+                self._put_back(context, blocked.database, undo)
+            return
+        is_undone = self._put_back(context, blocked.database, blocked.undo) and (
+            bool(blocked.undo) or (_is_nil_or_error(blocked.reply) and not _is_redirect(blocked.reply))
+        )
+        if blocked.run is not None and (is_undone or context.version < V5):
+            self._sessions.discard_reply(blocked.run)
+
+    def _put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
+        """Run the commands that undo one pop, and return whether all had an effect."""
+        before, context.db_index = context.db_index, database
         context.is_undo = True
         full, context.out_of_memory = context.out_of_memory, False  # an element must not be lost for lack of memory,
         refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
         if refusal is not None:
             self._runner.set_refusal(None)
-        is_undone = bool(blocked.undo) or (_is_nil_or_error(blocked.reply) and not _is_redirect(blocked.reply))
-        for argv in blocked.undo:
+        is_undone = True
+        for argv in undo:
             if self._runner.guard is not None:
                 self._runner.guard.thaw(key_slot(argv[1]))
             (reply,) = self._runner.run_atomically(context, (argv,))
@@ -396,8 +470,7 @@ class BlockedClients:
         context.db_index, context.out_of_memory, context.is_undo = before, full, False
         if refusal is not None:
             self._runner.set_refusal(refusal)
-        if blocked.run is not None and (is_undone or context.version < V5):
-            self._sessions.discard_reply(blocked.run)
+        return is_undone
 
     # ------------------------------------------------------------ serving
     def serve(self, context: Context) -> None:
@@ -522,7 +595,7 @@ class BlockedClients:
         return [
             origin
             for origin, clients in self.by_origin.items()
-            if any(command.undo and command.may_return_to(slots) for command in clients.values())
+            if any(command.may_return_to(slots) for command in clients.values())
         ]
 
     # ------------------------------------------------------------ bookkeeping
@@ -712,6 +785,30 @@ def block_group(
     return Group(WAITING, database, 2, encode_commands([[ASK, origin, *numbers, *session], argv]))
 
 
+def try_group(
+    origin: bytes, client: int, sequence: int, database: int, proto: int, rows: Iterable[tuple[bytes, int, int]]
+) -> Group:
+    """Build the log record that runs a pop batch, and encodes its replies in RESP version ``proto``.
+
+    ``rows`` has, for each run of equal rows: one row in RESP, its number of commands, and the number of rows.
+    """
+    head = [TRY, origin, b"%d" % client, b"%d" % sequence, b"%d" % proto]
+    parts, commands = [], 1
+    for raw, size, count in rows:
+        head += b"%d" % size, b"%d" % count
+        parts.append(raw)
+        commands += size
+    return Group(WAITING, database, commands, b"".join([encode_command(head), *parts]))
+
+
+def recall_group(origin: bytes, client: int, sequence: int, rows: Iterable[int]) -> Group:
+    """Build the log record that undoes the pops in ``rows`` of a batch, and makes its node take the reply from the log.
+
+    Proposing it again is safe.
+    """
+    return _control_group(RECALL, origin, client, sequence, *rows)
+
+
 def leave_group(origin: bytes, client: int, sequence: int) -> Group:
     """Build the log record that says that a client has disconnected.
 
@@ -750,6 +847,7 @@ def _control_group(name: bytes, origin: bytes, *args: int | bytes) -> Group:
 
 _ARGUMENT_COUNTS: Final = {ASK: (5, 8), LEAVE: (4,), UNBLOCK: (5,)}
 """The valid argument counts of each command. GONE takes any even count and OVER any odd count."""
+_ARGUMENTS_MIN: Final = {TRY: 7, RECALL: 4}
 
 
 def check(commands: Sequence[Argv]) -> None:
@@ -759,8 +857,11 @@ def check(commands: Sequence[Argv]) -> None:
     valid = len(args) in _ARGUMENT_COUNTS.get(name, ()) or (
         name in {GONE, OVER} and len(args) >= 2 + (name == OVER) and len(args) % 2 == (name == OVER)
     )
+    valid = valid or (name in _ARGUMENTS_MIN and len(args) >= _ARGUMENTS_MIN[name])
     numbers = args[2:]
-    if valid and name == ASK:
+    if valid and name == TRY:
+        valid = args[4] in {b"2", b"3"} and len(args) % 2 == 1
+    elif valid and name == ASK:
         valid = len(commands) == 2 and _blocks(commands[1]) and len(b"".join(args[5:6])) in {0, SESSION_ID_BYTES}
         numbers = args[2:5] + args[6:]
     elif valid:
@@ -769,6 +870,7 @@ def check(commands: Sequence[Argv]) -> None:
         valid
         and len(args[1]) <= ORIGIN_BYTES_MAX
         and all(number.isdigit() and len(number) < DIGITS_MAX for number in numbers)
+        and (name != TRY or _has_rows([*map(int, args[5:])], len(commands) - 1))
     ):
         msg = f"malformed WAITING group: it has {len(commands)} commands and begins with {args[:3]!r}"
         raise InvariantError(msg)
@@ -781,11 +883,25 @@ def check_packed(rows: Iterable[PackedCommand]) -> None:
         if (
             command.database >= DATABASES
             or (command.reply is None and not command.argv)
-            or (command.argv and not _blocks(command.argv))
+            or (command.argv and not (_has_outcome(command) if command.is_batch else _blocks(command.argv)))
             or any(len(argv) < 2 for argv in command.undo)
         ):
             msg = f"snapshot is damaged: a client waits in database {command.database} for {command.argv[:2]!r}"
             raise InvariantError(msg)
+
+
+def _has_rows(numbers: Sequence[int], commands: int) -> bool:
+    return min(numbers) > 0 and sum(numbers[::2]) == commands and sum(numbers[1::2]) <= ROWS_MAX
+
+
+def _has_outcome(batch: BlockedCommand) -> bool:
+    if batch.reply is None or len(batch.argv) != 2:
+        return False
+    try:
+        rows, outcome = decode_rows(batch.argv[1]), decode_outcome(batch.reply[0])
+    except msgspec.DecodeError:
+        return False
+    return sum(count for _, count in rows) == len(outcome.replies)
 
 
 def _blocks(argv: Argv) -> bool:

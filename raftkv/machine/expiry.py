@@ -16,7 +16,8 @@ Hash fields follow the same two rules, with a budget of their own.
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeAlias
 
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import Database, Keyspace
@@ -30,6 +31,9 @@ WORK_PER_ENTRY: Final = 512
 FIELDS_PER_ENTRY: Final = 256
 """The number of expired hash fields that one entry removes, shared by all databases."""
 
+OnExpired: TypeAlias = Callable[[int, list[bytes]], None]
+"""Called with the number of a database, and the keys that expiry has just removed from it."""
+
 
 class Expiry:
     """Removes expired keys while a log entry is applied.
@@ -39,7 +43,8 @@ class Expiry:
     keys removed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_expired: OnExpired) -> None:
+        self._on_expired = on_expired
         self.has_backlog = False
         self._deadlines = self._field_deadlines = 0
         """How many keys and hash fields had a deadline before the commands."""
@@ -54,12 +59,12 @@ class Expiry:
             return 0
         keyspace.cause = b"expired"
         if version < V4:
-            return sum(database.expire_due(KEYS_BEFORE_V4) for database in due)
+            return sum(self._remove(keyspace, database, database.due_keys(KEYS_BEFORE_V4)) for database in due)
         work = WORK_PER_ENTRY // len(due)
         removed = 0
         for database in due:
             with deferred_indexing(database):
-                removed += database.expire_all(_affordable(database, work))
+                removed += self._remove(keyspace, database, _affordable(database, work))
         for database in due:
             with deferred_indexing(database):
                 database.expire_due_fields(FIELDS_PER_ENTRY // len(due))
@@ -80,9 +85,14 @@ class Expiry:
         for database in keyspace.overdue():
             with deferred_indexing(database):
                 if removed < added:
-                    removed += database.expire_due(added - removed)
+                    removed += self._remove(keyspace, database, database.due_keys(added - removed))
                 if fields > 0:
                     fields -= database.expire_due_fields(fields)
+        return removed
+
+    def _remove(self, keyspace: Keyspace, database: Database, keys: list[bytes]) -> int:
+        removed = database.expire_all(keys)
+        self._on_expired(keyspace.databases.index(database), keys)
         return removed
 
 

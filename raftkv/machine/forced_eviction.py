@@ -56,7 +56,7 @@ def _by_slot(databases: list[Database], rng: Random) -> Iterator[tuple[int, byte
 def _by_deadline(databases: list[Database], limit: int) -> Iterator[tuple[int, bytes]]:
     def soonest(number: int) -> Iterator[tuple[int, int, bytes]]:
         database = databases[number]
-        frozen = database.frozen_slots if database.expiries else range(0)
+        frozen = database.frozen_slots if database.expires_count else range(0)
         keys = database.soonest_keys(limit + sum(len(database.bucket(slot)) for slot in frozen))
         return ((database.expiries[key], number, key) for key in keys if not (frozen and key_slot(key) in frozen))
 

@@ -17,12 +17,11 @@ As in Redis, the check comes between commands, and never inside a script or a tr
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
-from raftkv.commands.traits import Growth
+from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError
 from raftkv.machine.alarms import takes_space
 from raftkv.protocol.replies import Reply
@@ -39,11 +38,16 @@ CHARGES_KEPT: Final = 16
 The limit keeps the next check cheap.
 """
 
-Run: TypeAlias = Callable[[Context, Sequence[Argv]], list[Reply]]
+Run: TypeAlias = Callable[[Context, Argv], Reply]
 Evict: TypeAlias = Callable[[Context, int], int]
 """Evicts at least the given bytes if possible, the same keys on every replica. Returns the bytes freed."""
 _KeyRef: TypeAlias = tuple[Database, bytes]
 _T = TypeVar("_T")
+_AMPLIFYING, _SCRIPT = Growth.AMPLIFYING, Growth.SCRIPT  # an enum's attributes are slow to read
+
+
+class _Runner(CommandRunner, Protocol):
+    def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]: ...
 
 
 def tracked_commands() -> dict[bytes, Growth]:
@@ -65,28 +69,33 @@ def tracked_commands() -> dict[bytes, Growth]:
 class GrowthLimit:
     """Enforces ``maxmemory`` during apply: counts the bytes that commands add, up to a ceiling that the leader sets.
 
-    Above the ceiling, keys are evicted or writes are refused. ``runner`` runs transactions. ``on_full`` is called when
-    not enough memory can be freed.
+    Above the ceiling, keys are evicted or writes are refused. ``runner`` runs transactions and the commands of scripts,
+    and ``run`` executes one command without counting it. ``on_full`` is called when not enough memory can be freed.
     """
 
-    def __init__(self, runner: CommandRunner, on_full: Callable[[], None]) -> None:
+    def __init__(self, runner: _Runner, run: Run, on_full: Callable[[], None]) -> None:
         self._runner = runner
+        self._run = run
         self._on_full = on_full
         self.ceiling: int | None = None
         """The limit for :attr:`grown`. None if memory is not limited, in which case nothing is counted."""
         self.grown = 0
         self._evict: Evict | None = None
         self._tracked = tracked_commands()
-        self._untracked = frozenset(name for name in TABLE if name.upper() not in self._tracked)
+        self.untracked = frozenset(name for name in TABLE if name.upper() not in self._tracked)
+        """The common spellings of the commands that count only inside a script."""
+        self.scripts = frozenset(name for name in TABLE if self._tracked.get(name.upper()) is _SCRIPT)
+        """The common spellings of the commands that need only :meth:`measure_script`."""
+        self._one_key = frozenset(name for name, command in TABLE.items() if _writes_only_its_first_key(command))
+        self._taking_space = {name: takes_space(command) for name, command in TABLE.items() if not command.subcommands}
         self._needing_memory = frozenset(name for name, growth in self._tracked.items() if growth is not Growth.RENAME)
         self._depth = 0
         """The current nesting depth of scripts and transactions."""
-        self._in_script = False
         self._in_transaction = False
         self._indexed_bytes = 0
         """What the running transaction or script has added to indexes."""
         self._index = 0
-        self._charges: dict[_KeyRef, int] = {}
+        self.charges: dict[_KeyRef, int] = {}
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
 
     def set_ceiling(self, ceiling: int | None, evict: Evict | None = None) -> None:
@@ -95,17 +104,9 @@ class GrowthLimit:
         ``evict`` is called to free memory when the limit is exceeded. None means that no key may be evicted.
         """
         self.ceiling, self._evict = ceiling, evict
-        self._charges.clear()
+        self.charges.clear()
         if ceiling is None:
             self.grown = 0
-
-    def concerns(self, context: Context, commands: Sequence[Argv]) -> bool:
-        """Return whether any of the commands may add memory that has to be counted against ``maxmemory``."""
-        return (
-            self.ceiling is not None
-            and context.version >= V4
-            and (self._in_script or not self._untracked.issuperset([argv[0] for argv in commands]))
-        )
 
     # ------------------------------------------------------------ between commands
     def admit(self, context: Context, commands: Sequence[Argv]) -> None:
@@ -168,7 +169,7 @@ class GrowthLimit:
     def _enforce(self, context: Context) -> None:
         self._refund(context)
         if self._excess > 0 and self._evict is not None:
-            self._charges.clear()  # otherwise an evicted key's bytes would be subtracted twice
+            self.charges.clear()  # otherwise an evicted key's bytes would be subtracted twice
             self.grown -= self._evict(context, self._excess)
         if self._excess > 0:
             context.out_of_memory = True
@@ -185,59 +186,60 @@ class GrowthLimit:
             self.grown -= charged - left
             if left > 0:
                 remaining.append(((database, key), left))
-        self._charges = dict(remaining[-CHARGES_KEPT:])
+        self.charges = dict(remaining[-CHARGES_KEPT:])
 
     def _charges_of(self, context: Context) -> dict[_KeyRef, int]:
         if self._index != context.index:  # snapshots hold no charges, so they must not outlive their entry
             self._index = context.index
-            self._charges.clear()
-        return self._charges
+            self.charges.clear()
+        return self.charges
 
     # ------------------------------------------------------------ counting
-    def measure(self, run: Run, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """Execute the commands with ``run``, and count the bytes that they add."""
-        replies: list[Reply] = []
-        for argv in commands:
-            growth = self._tracked.get(argv[0].upper())
-            # The other commands of a transaction may run on the fast path, which counts nothing.
-            is_counted = self._in_script or (self._in_transaction and growth is Growth.AMPLIFYING)
-            index_limit = _index_limit(context, argv) if is_counted else 0
+    def measure(self, context: Context, argv: Argv) -> Reply:
+        """Execute a command, and count the bytes that it adds."""
+        growth = self._tracked.get(argv[0]) or self._tracked.get(argv[0].upper())
+        if growth is _SCRIPT:
+            return self.measure_script(context, self._run, argv)
+        in_script, index_limit = context.meter is not None, 0
+        # The other commands of a transaction may run on the fast path, which counts nothing.
+        if (in_script or (self._in_transaction and growth is _AMPLIFYING)) and context.db.collections is not None:
+            index_limit = _index_limit(context, argv)
             if 0 < index_limit < self._indexed_bytes and takes_space(lookup(argv)):
-                replies.append(_too_much_indexed(index_limit))
-            elif growth is Growth.AMPLIFYING:
-                replies += self._run_amplifying(run, context, argv)
-            elif growth is Growth.SCRIPT:
-                replies += self.measure_script(run, context, partial(run, context, (argv,)))
-            else:
-                added_before = context.added_bytes
-                if index_limit:
-                    replies += self._run_indexing(run, context, argv, lookup(argv).keys_of(argv))
-                else:
-                    replies += run(context, (argv,))
-                if isinstance(replies[-1], CommandError):
-                    continue
-                if growth is Growth.REPORTED:
-                    self.grown += context.added_bytes - added_before
-                elif growth is Growth.RENAME:
-                    self._charges_of(context).pop((context.db, argv[1]), None)
-                elif self._in_script:
-                    self._charge_arguments(context, lookup(argv), argv)
-        return replies
+                return _too_much_indexed(index_limit)
+        if growth is _AMPLIFYING:
+            return self._run_amplifying(context, argv)
+        added_before = context.added_bytes
+        reply = (
+            self._run_indexing(context, argv, lookup(argv).keys_of(argv)) if index_limit else self._run(context, argv)
+        )
+        if isinstance(reply, CommandError):
+            return reply
+        if growth is None:
+            if in_script and self._taking_space.get(argv[0], True):
+                self._charge_arguments(context, lookup(argv), argv)
+        elif growth is Growth.REPORTED:
+            self.grown += context.added_bytes - added_before
+        elif growth is Growth.RENAME:
+            self._charges_of(context).pop((context.db, argv[1]), None)
+        return reply
 
-    def measure_script(self, run: Run, context: Context, script: Callable[[], _T]) -> _T:
-        """Call ``script``, and count the bytes that its commands add. ``run`` executes those."""
-        gate, context.runner = context.runner, context.runner or _CountingGate(self, run)
-        in_script, self._in_script = self._in_script, True
-        if not (in_script or self._in_transaction):
+    def measure_script(self, context: Context, script: Callable[[Context, Argv], _T], argv: Argv) -> _T:
+        """Call ``script``, and count the bytes that its commands add."""
+        runner, meter = context.runner, context.meter
+        context.runner, context.meter = runner or self._runner, self
+        if meter is None and not self._in_transaction:
             self._indexed_bytes = 0
+        if self._index != context.index:
+            self._charges_of(context)  # the commands that run in C use them without this check
         self._depth += 1
         try:
-            return script()
+            return script(context, argv)
         finally:
             self._depth -= 1
-            context.runner, self._in_script = gate, in_script
+            context.runner, context.meter = runner, meter
 
     def _charge_arguments(self, context: Context, command: Command, argv: Argv) -> None:
+        """Count a script's command by its arguments. scripting/native/calls.h does the same."""
         if takes_space(command):
             size = sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
             if command.keys == (1, 1, 1):
@@ -247,32 +249,57 @@ class GrowthLimit:
                 for key_ref in _written_keys(context, argv) if context.keyspace.loads.total_bytes else ():
                     self._let_spill(context, key_ref, size)
 
-    def _run_amplifying(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
+    def _run_amplifying(self, context: Context, argv: Argv) -> Reply:
+        keyspace = context.keyspace
+        database = keyspace.databases[context.db_index]
+        is_plain = database.collections is None and keyspace.write_gate is None
+        if is_plain and argv[0] in self._one_key and len(argv) > 1:
+            value = database.stored(argv[1])
+            size = len(value) if type(value) is bytes else None
+            del value  # or the command would have to copy it
+            if size is not None:
+                return self._run_on_string(context, argv, database, size)
         before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
-        replies = self._run_indexing(run, context, argv, [key for owner, key in before if owner is context.db])
+        if is_plain and before:  # only a command without keys can define the first index
+            reply = self._run(context, argv)
+        else:
+            reply = self._run_indexing(context, argv, [key for owner, key in before if owner is database])
         for key_ref, (old_bytes, old) in before.items():
             new_bytes, new = _size_sample(*key_ref)
             growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
             if growth:
                 self._charge(context, key_ref, growth)
-        return replies
+        return reply
 
-    def _run_indexing(self, run: Run, context: Context, argv: Argv, keys: list[bytes]) -> list[Reply]:
+    def _run_on_string(self, context: Context, argv: Argv, database: Database, size: int) -> Reply:
+        """Like :meth:`_run_amplifying`, but cheaper, for a command whose only key holds a string of ``size`` bytes."""
+        key = argv[1]
+        reply = self._run(context, argv)
+        if type(value := database.stored(key)) is bytes:
+            growth = len(value) - size
+        else:
+            new_bytes, new = _size_sample(database, key)
+            growth = new_bytes + element_bytes(new) - direct_bytes(key, b"") - size
+        if growth:
+            self._charge(context, (database, key), growth)
+        return reply
+
+    def _run_indexing(self, context: Context, argv: Argv, keys: list[bytes]) -> Reply:
         """Run a command that writes ``keys``, and count the bytes that it adds to indexes."""
         database = context.db
         before = _index_bytes(context, database, keys)
         if context.keyspace.write_gate is not None and context.version >= V10 and keys and database.collections:
             # A hook may finish a build, or write a document that only some replicas have indexed so far.
             with database.collections.metering(keys) as meter:
-                replies = run(context, (argv,))
+                reply = self._run(context, argv)
             added = meter.added_bytes
         else:
-            replies = run(context, (argv,))
+            reply = self._run(context, argv)
             added = _index_bytes(context, database, keys) - before
         self.grown += added
         if keys:
             self._indexed_bytes += added
-        return replies
+        return reply
 
     def _charge(self, context: Context, key_ref: _KeyRef, size: int) -> None:
         charges = self._charges_of(context)
@@ -282,24 +309,13 @@ class GrowthLimit:
 
     def _let_spill(self, context: Context, key_ref: _KeyRef, size: int) -> None:
         """The tier makes no room during a script, which may copy every cold value."""
-        if self._in_script and not context.keyspace.local:
+        if context.meter is not None and not context.keyspace.local:
             context.keyspace.loads.added(*key_ref, size)
 
 
-class _CountingGate:
-    """Runs the commands that a Lua script calls, and counts the bytes that each adds against ``maxmemory``
-    (:meth:`GrowthLimit.measure`).
-
-    An instance is installed as ``context.runner`` while a script runs, unless the context already has a runner.
-    """
-
-    __slots__ = ("_limit", "_run")
-
-    def __init__(self, limit: GrowthLimit, run: Run) -> None:
-        self._limit, self._run = limit, run
-
-    def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        return self._limit.measure(self._run, context, commands)
+def _writes_only_its_first_key(command: Command) -> bool:
+    is_regular = command.key_finder is None and not command.subcommands
+    return is_regular and command.keys == (1, 1, 1) and command.cross_database is never
 
 
 def _index_limit(context: Context, argv: Argv) -> int:
@@ -307,7 +323,7 @@ def _index_limit(context: Context, argv: Argv) -> int:
 
     Indexes cannot move to disk, and a script can copy every cold value into one.
     """
-    if context.db.collections is None or context.version < V10 or not (limit := held_bytes_max(context) // 2):
+    if context.version < V10 or not (limit := held_bytes_max(context) // 2):
         return 0
     return limit if _written_keys(context, argv) and lookup(argv).write else 0
 

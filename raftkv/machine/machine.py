@@ -119,10 +119,10 @@ class StateMachine:
         """
         self._digest = StateDigest(self.keyspace)
         self.verifier = DigestVerifier(self._digest, digest_interval)
-        self._expiry = Expiry()
         self.expired_keys = 0
         self.alarms = Alarms()
         self.runner = Runner()
+        self._expiry = Expiry(self.runner.report_removed)
         self.blocked = BlockedClients(self.keyspace, self.runner, self.sessions)
         self.on_alarms: Callable[[], None] = _noop
         """Called when the set of alarms may have changed."""
@@ -548,14 +548,18 @@ class StateMachine:
         self.watches.listeners = [*others, listener] if wanted else others
         self.watches.update_hooks()
 
-    def observe(self, observer: Observer, *, wanted: bool) -> None:
+    def observe(self, observer: Observer, *, wanted: bool, removals_only: bool = False) -> None:
         """Add or remove an observer: a listener for some keys that is also notified of the commands that change them.
+        With ``removals_only``, it is instead told of every key that expires or is evicted, and of nothing else.
 
         Call this again whenever the observer's prefixes have changed.
         """
-        self.keyspace.filter_keys(observer, observer.prefixes() if wanted else {}, observer.changed)
-        others = [item for item in self.runner.observers if item is not observer]
-        self.runner.observers = [*others, observer] if wanted else others
+        runner, sees_commands = self.runner, wanted and not removals_only
+        self.keyspace.filter_keys(observer, observer.prefixes() if sees_commands else {}, observer.changed)
+        others = [item for item in runner.observers if item is not observer]
+        runner.observers = [*others, observer] if sees_commands else others
+        others = [item for item in runner.removal_observers if item is not observer]
+        runner.removal_observers = [*others, observer] if wanted and removals_only else others
 
     def _all_changed(self, database: int) -> None:
         self.blocked.dismiss(database, "the branch was dropped")  # a new branch has no blocked clients

@@ -222,13 +222,16 @@ class MemoryState:
 
     def _evict(self, context: Context, keys: list[bytes]) -> int:
         """Delete keys and return how many existed. Observers see this as a command named EVICTED."""
-        runner = self._runner
-        for observer in runner.observers:
+        runner, database = self._runner, context.db
+        observers = *runner.observers, *runner.removal_observers
+        for observer in observers:
             observer.begin()
+        existing = [key for key in keys if database.stored(key) is not None] if runner.removal_observers else ()
         cause, context.keyspace.cause = context.keyspace.cause, b"evicted"
-        gone = context.db.delete_all(keys)
+        gone = database.delete_all(keys)
         context.keyspace.cause = cause
-        for observer in runner.observers:
+        runner.report_removed(context.db_index, existing)
+        for observer in observers:
             observer.end(context, [b"EVICTED"])
         if runner.serve_blocked is not None:
             runner.serve_blocked(context)

@@ -24,7 +24,8 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from raftkv.access.scripts import SCRIPTS, unwrap_script
+from raftkv.access.permissions import SCRIPTS
+from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group

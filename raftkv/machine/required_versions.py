@@ -17,6 +17,7 @@ from raftkv.commands.registry import TABLE, Argv
 from raftkv.commands.scripts.locks import runs_in_version_1
 from raftkv.errors import ProtocolError
 from raftkv.machine.batch import ALARM, DIGEST, MODES, OPEN, ORDER, PLAIN, TICK, TXN, WAITING, WATCH, Group, commands_in
+from raftkv.machine.blocked_clients import RECALL, TRY
 from raftkv.machine.catalog import CATALOG
 from raftkv.machine.components import V3_COMPONENTS
 from raftkv.machine.database_use import DATABASE_USE
@@ -79,9 +80,11 @@ def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionReq
     if group.kind in {PLAIN, TXN}:
         return max(map(command_requirement, commands or commands_in(group)), default=NO_REQUIREMENT)
     if group.kind == WAITING:
-        return max(
-            map(command_requirement, commands_in(group)[1:]), default=VersionRequirement(version, "a blocking command")
-        )
+        head, *rest = commands_in(group)
+        needs = [*map(command_requirement, rest)]
+        if head[0] in {TRY, RECALL}:
+            needs.append(VersionRequirement(V10, "a batch of blocking commands"))
+        return max(needs, default=VersionRequirement(version, "a blocking command"))
     if group.kind == ORDER:
         return _control_requirement(commands_in(group)[0])
     return VersionRequirement(version, "an eventual database" if group.kind == MODES else "this request")

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
-from raftkv.protocol.encoder import encode_many
+from raftkv.protocol.encoder import encode_many, encode_short
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
 
@@ -36,6 +36,9 @@ they are too large.
 
 def encode_replies(commands: Sequence[Argv], replies: Sequence[Reply], proto: int, room: int) -> EncodedReplies:
     """Encode the replies to ``commands`` in RESP version ``proto``, unless they exceed ``room`` bytes."""
+    if type(replies) is list and (array := encode_short(replies, proto, room)) is not None:
+        raw = array[array.index(b"\n") + 1 :]
+        return new_replies((raw, len(raw), replies.count(None), []))
     errors = []
     for argv, reply in zip(commands, replies, strict=True):
         if isinstance(reply, RaftKVError):

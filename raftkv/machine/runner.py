@@ -6,9 +6,7 @@ have a *fast path* in :mod:`raftkv.fast`. Any command that the fast path does no
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
@@ -31,7 +29,8 @@ from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.encoder import encode_short
 from raftkv.protocol.replies import Reply
-from raftkv.versions import LATEST
+from raftkv.protocol.string_pool import StringPool
+from raftkv.versions import LATEST, V4
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
@@ -92,17 +91,11 @@ class Runner:
         self.full = False
         """Whether memory is full. Commands that may use space are then refused, unless their context overrides it."""
         self.set_refusal(None)
-        self.growth = GrowthLimit(self, lambda: self.set_full(full=True))
-        self._short_reply_commands = frozenset(
-            name
-            for name, command in TABLE.items()
-            if "fast" in command.flags or (command.write and command.group == "string")
-        )
-        """Commands whose replies copy no large value. For other commands, a pipeline must not hold many replies at
-        once.
-        """
+        self.growth = GrowthLimit(self, self._run, lambda: self.set_full(full=True))
         self.observers: Sequence[Observer] = ()
         """The registered observers. While there are none, observation costs nothing."""
+        self.removal_observers: Sequence[Observer] = ()
+        """The observers that are told only of expired and evicted keys, and so cost commands nothing."""
         self.serve_blocked: Callable[[Context], None] | None = None
         """Serves the blocked clients that a command has made ready, before the next command. None if no client is
         blocked.
@@ -146,63 +139,65 @@ class Runner:
             return None
         return CommandError(f"Transaction discarded because of: {self.refusal or OutOfMemoryError()}", code="EXECABORT")
 
+    def report_removed(self, database: int, keys: Sequence[bytes]) -> None:
+        """Tell :attr:`removal_observers` of keys that have just expired or been evicted."""
+        for observer in self.removal_observers:
+            for key in keys:
+                observer.changed(database, key)
+
     # ------------------------------------------------------------ general path
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run independent commands on the general path. A command's error is its reply."""
-        stepper, growth = self.stepper, self.growth
-        if self.serve_blocked is None and stepper is None and self.after_command is None:
-            if growth.ceiling is None and not self.observers:
-                return [*self._run(context, commands)]
-            if not growth.concerns(context, commands):
-                return self.run_atomically(context, commands)
-        replies: list[Reply] = []
-        for argv in commands:
-            if stepper is not None and (skipped := stepper.admit((argv,))) is not None:
-                replies.append(skipped)
-                continue
-            growth.admit(context, (argv,))
-            replies += self.run_atomically(context, (argv,))
-            growth.settle(context, (argv,))
-            if self.serve_blocked is not None:
-                self.serve_blocked(context)
-            if self.after_command is not None:
-                self.after_command()
-        return replies
+        if len(commands) == 1:
+            return [self.run_one(context, commands[0])]
+        share = StringPool().share
+        return [share(self.run_one(context, argv)) for argv in commands]
 
-    def _run_lazily(self, context: Context, commands: Sequence[Argv]) -> Iterator[Reply]:
-        """Like :meth:`run`, but run each command when its reply is asked for, so that large replies do not pile up."""
-        if (
-            self.serve_blocked is None
-            and self.stepper is None
-            and self.after_command is None
-            and self.growth.ceiling is None
-            and not self.observers
-            and not context.db.eventual  # their runner overrides run()
-        ):
-            return self._run(context, commands)
-        return (self.run(context, (argv,))[0] for argv in commands)
+    def run_one(self, context: Context, argv: Argv) -> Reply:
+        """Run an independent command, and whatever is due before the next: evictions, blocked clients and spilling."""
+        if self.stepper is not None and (skipped := self.stepper.admit((argv,))) is not None:
+            return skipped
+        growth = self.growth
+        if (ceiling := growth.ceiling) is None or (argv[0] in growth.untracked and context.meter is None):
+            reply = self._call(context, argv) if self.observers else self._run(context, argv)
+        else:
+            if growth.grown > ceiling:
+                growth.admit(context, (argv,))
+            if argv[0] in growth.scripts and not self.observers and context.version >= V4:  # saves two calls
+                reply = growth.measure_script(context, self._run, argv)
+            else:
+                reply = self._call(context, argv)
+            if growth.grown > ceiling:
+                growth.settle(context, (argv,))
+        if self.serve_blocked is not None:
+            self.serve_blocked(context)
+        if self.after_command is not None:
+            self.after_command()
+        return reply
 
     def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run commands atomically: no blocked client is served between them, or between the commands of a script."""
-        serve, self.serve_blocked = self.serve_blocked, None
-        stepper, self.stepper = self.stepper, None
-        after_command, self.after_command = self.after_command, None
-        counted = self.growth.ceiling is not None and self.growth.concerns(context, commands)
-        run = partial(self.growth.measure, self._run_all) if counted else self._run_all
-        try:
-            if not self.observers or context.keyspace.local:  # a local read changes nothing
-                return run(context, commands)
-            replies: list[Reply] = []
-            for argv in commands:
-                for observer in self.observers:
-                    observer.begin()
-                replies += run(context, (argv,))
-                for observer in self.observers:
-                    observer.end(context, argv)
-            return replies
-        finally:
-            # Restore these even after an exception, because the node keeps running after a read that raises.
-            self.serve_blocked, self.stepper, self.after_command = serve, stepper, after_command
+        share = StringPool().share
+        return [share(self._call(context, argv)) for argv in commands]
+
+    def _call(self, context: Context, argv: Argv) -> Reply:
+        """Run one command of a script, a transaction or another atomic step. It is observed and counted."""
+        growth = self.growth
+        is_counted = (
+            growth.ceiling is not None
+            and context.version >= V4
+            and (context.meter is not None or argv[0] not in growth.untracked)
+        )
+        if not self.observers or context.keyspace.local:  # a local read changes nothing
+            return growth.measure(context, argv) if is_counted else self._run(context, argv)
+        for observer in self.observers:
+            observer.begin()
+        reply = growth.measure(context, argv) if is_counted else self._run(context, argv)
+        for observer in self.observers:
+            observer.end(context, argv)
+        return reply
+
+    call = _call  # a subclass can override it without affecting run_one
 
     def follow_up(self, context: Context, argv: Argv, script: Callable[[], object]) -> None:
         """Implement :class:`raftkv.commands.registry.FollowUps`. The script is atomic with the running command."""
@@ -211,57 +206,45 @@ class Runner:
         if self.growth.ceiling is None:
             script()
         else:
-            self.growth.measure_script(self._run_all, context, script)
+            self.growth.measure_script(context, lambda *_: script(), argv)
         for observer in self.observers:
             observer.begin()  # so that the command's own end reports nothing twice
 
     def run_postponed(self, context: Context, argv: Argv, script: Callable[[], object]) -> None:
         """Like :meth:`follow_up`, but after ``argv``, the last command of a transaction, has ended."""
-        saved = self.serve_blocked, self.stepper, self.after_command
-        self.serve_blocked = self.stepper = self.after_command = None
+        for observer in self.observers:
+            observer.begin()
+        self.follow_up(context, argv, script)
+        for observer in self.observers:
+            observer.end(context, argv)
+
+    def _run(self, context: Context, argv: Argv) -> Reply:
+        keyspace = context.keyspace
+        may_unshare = keyspace.sharing_databases and not keyspace.local
+        if not context.in_script:  # whether a script's commands pass through here differs between replicas
+            keyspace.cause = argv[0]
         try:
-            for observer in self.observers:
-                observer.begin()
-            self.follow_up(context, argv, script)
-            for observer in self.observers:
-                observer.end(context, argv)
+            if context.version < LATEST:
+                _check_known(argv, context.version)
+            if self.guard is not None:
+                self.guard.check(context, argv)
+            if may_unshare:
+                keyspace.reads_only = "readonly" in lookup(argv).flags
+            if (found := self._direct.get(argv[0])) is None:
+                return self._run_any(context, argv)
+            function, arity = found
+            if (len(argv) != arity) if arity >= 0 else (len(argv) < -arity):
+                lookup(argv)  # raises the arity error
+            gate = keyspace.write_gate
+            return function(context, argv) if gate is None else gate.run(context, argv)
+        except CommandError as error:
+            return error.with_traceback(None)  # or the caller's frame and its reply would keep each other alive
+        except Exception:
+            self.failed = argv
+            raise
         finally:
-            self.serve_blocked, self.stepper, self.after_command = saved
-
-    def _run_all(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        return [*self._run(context, commands)]
-
-    def _run(self, context: Context, commands: Sequence[Argv]) -> Iterator[Reply]:
-        direct, guard, is_old = self._direct, self.guard, context.version < LATEST
-        keyspace, is_outermost = context.keyspace, not context.in_script
-        may_unshare = keyspace.sharing_databases > 0 and not keyspace.local
-        for argv in commands:
-            if is_outermost:  # whether a script's commands pass through here differs between replicas
-                keyspace.cause = argv[0]
-            try:
-                if is_old:
-                    _check_known(argv, context.version)
-                if guard is not None:
-                    guard.check(context, argv)
-                if may_unshare:
-                    keyspace.reads_only = "readonly" in lookup(argv).flags
-                if (found := direct.get(argv[0])) is None:
-                    reply = self._run_any(context, argv)
-                else:
-                    function, arity = found
-                    if (len(argv) != arity) if arity >= 0 else (len(argv) < -arity):
-                        lookup(argv)  # raises the arity error
-                    gate = keyspace.write_gate
-                    reply = function(context, argv) if gate is None else gate.run(context, argv)
-            except CommandError as error:
-                reply = error.with_traceback(None)  # or this frame and its reply would keep each other alive
-            except Exception:
-                self.failed = argv
-                raise
-            finally:
-                if may_unshare:
-                    keyspace.reads_only = False
-            yield reply
+            if may_unshare:
+                keyspace.reads_only = False
 
     def _run_any(self, context: Context, argv: Argv) -> Reply:
         command = lookup(argv)
@@ -323,22 +306,21 @@ class Runner:
                 raise InvariantError(f"{count} commands are missing of those that a log entry declares")
             together *= _GROWTH
             count -= len(commands)
-            # Under tiering, any reply may keep a value in memory that would otherwise be on disk.
-            brief = self.after_command is None and self._short_reply_commands.issuperset(map(_NAME, commands))
-            if not proto:
-                deque(self.run(context, commands) if brief else self._run_lazily(context, commands), maxlen=0)
-                continue
-            groups: Iterable[tuple[Sequence[Argv], Sequence[Reply]]] = (
-                [(commands, self.run(context, commands))]
-                if brief
-                else zip(zip(commands), zip(self._run_lazily(context, commands)), strict=True)
-            )
-            for some, replies in groups:
-                result = self._encoded(some, replies, proto, room - size, writes=writes)
-                parts.append(result.replies)
-                size += result.size
-                misses += result.misses
-                errors += result.errors
+            for argv in commands:  # each reply is encoded at once, so that large ones do not pile up
+                reply = self.run_one(context, argv)
+                if not proto:
+                    continue
+                if (encoded := encode_short(reply, proto, room - size)) is not None:
+                    size += len(encoded)
+                    misses += reply is None
+                else:
+                    encoded, length, missed, failed = self._encoded(
+                        (argv,), (reply,), proto, room - size, writes=writes
+                    )
+                    size += length
+                    misses += missed
+                    errors += failed
+                parts.append(encoded)
         if at != len(raw):
             raise InvariantError(f"{len(raw) - at} bytes follow the commands that a log entry declares")
         if size > room:  # the replies are discarded: joining 250 MB could stall the leader into an election
@@ -378,23 +360,25 @@ class Runner:
         start, room, misses = len(results), batch.max_reply_bytes, 0
         if sum(batch.sizes[start:end]) > end - start:
             for row in range(start, end):
-                result = self._run_row(context, batch, row, writes=writes)
+                result = self.run_row(context, batch, row, writes=writes)
                 results.append(result if result.errors or not result.replies else result.replies)
                 misses += result.misses
             return misses
         raw = b"".join(batch.rows[start:end])
         commands, _ = parse(raw, 0, end - start, len(raw), len(raw))
-        for argv, reply in zip(commands, self._run_lazily(context, commands), strict=True):
-            encoded = encode_short(reply)
-            if encoded is not None and len(encoded) <= room:
+        for argv in commands:
+            reply = self.run_one(context, argv)
+            if (encoded := encode_short(reply, batch.proto, room)) is not None:
                 results.append(encoded)
+                misses += reply is None
             else:
                 result = self._encoded((argv,), (reply,), batch.proto, room, writes=writes)
                 results.append(result if result.errors or not result.replies else result.replies)
                 misses += result.misses
         return misses
 
-    def _run_row(self, context: Context, batch: SharedRequester, row: int, *, writes: bool) -> EncodedReplies:
+    def run_row(self, context: Context, batch: SharedRequester, row: int, *, writes: bool) -> EncodedReplies:
+        """Run the pipeline of one client."""
         raw, count = batch.rows[row], batch.sizes[row]
         if count > GENERAL_PATH_MAX:
             return self.run_encoded(context, raw, count, batch.proto, batch.max_reply_bytes, writes=writes)

@@ -12,6 +12,7 @@ from raftkv.machine.batch import Group
 from raftkv.machine.runner import Runner
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
+from raftkv.protocol.string_pool import StringPool
 from raftkv.store.keyspace import Keyspace
 from raftkv.versions import V4, V10
 
@@ -73,7 +74,7 @@ def run_transaction(host: Host, context: Context, group: Group, commands: Sequen
 
 
 def _run_commands(runner: Runner, context: Context, group: Group, commands: Sequence[Argv]) -> list[Reply]:
-    stepper = runner.stepper
+    stepper, share = runner.stepper, StringPool().share
     replies = runner.run_scalars(context, group.data, commands)
     for argv in commands[len(replies) :]:
         if stepper is not None:
@@ -85,7 +86,7 @@ def _run_commands(runner: Runner, context: Context, group: Group, commands: Sequ
                 context.publish(argv[0].upper(), argv[1], argv[2])
             replies.append(context.index)  # the client's node replaces it by the number of subscribers
         else:
-            replies += runner.run_atomically(context, (argv,))
+            replies.append(share(runner.call(context, argv)))
             if runner.after_command is not None:
                 runner.after_command()
     return replies

@@ -17,6 +17,7 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.hashes.options import TIME_OPTIONS
 from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
+from raftkv.fast import IndexedSet, ZSet
 from raftkv.migration import stream_translation
 from raftkv.migration.left_out import key_name
 from raftkv.store.expiring_hash import DEADLINE_MAX_MS, ExpiringHash
@@ -25,9 +26,7 @@ from raftkv.store.rdb import payloads
 from raftkv.store.rdb.primitives import MODULE
 from raftkv.store.rdb.reader import ImportedFileError, RdbReader, Skipped, Source
 from raftkv.store.rdb.rebuild import Piece, commands, split_piece
-from raftkv.store.sets import IndexedSet
 from raftkv.store.value_types.zsets import ZSET
-from raftkv.store.zset import ZSet
 
 _Translation: TypeAlias = Iterator[Argv | Skipped]
 

@@ -51,7 +51,7 @@ def _candidates(present: Database, past: Database, prefix: bytes) -> Iterator[by
     """Yield the keys that exist in either database and that the two no longer share."""
     for slot in present.differing_slots(past):
         now, then = present.bucket(slot), past.bucket(slot)
-        for key in now.keys() | then.keys():
-            is_shared = now.get(key) is then.get(key) and present.expiries.get(key) == past.expiries.get(key)
+        for key in {*now, *then}:
+            is_shared = now.shares(then, key) and now.deadline(key) == then.deadline(key)
             if key.startswith(prefix) and not is_shared and (key in present or key in past):
                 yield key

@@ -1,4 +1,4 @@
-"""Encodes replies in RESP2 and RESP3 (see the type table in :mod:`raftkv.protocol.replies`), and commands.
+"""Encodes replies in RESP2 and RESP3 (see the type table in :mod:`raftkv.protocol.replies`).
 
 Doubles are formatted as in Redis 7: in RESP3 as the shortest text that round-trips, in RESP2 as a bulk string of
 ``%.17g``. Each protocol version has a dict that maps types to encoders. The most common encodings (OK, nil, small
@@ -11,9 +11,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, TypeAlias
 
+from raftkv import fast
 from raftkv.errors import RaftKVError
+from raftkv.protocol.command_encoder import encode_command, encode_commands
 from raftkv.protocol.replies import (
     OK,
     BigNumber,
@@ -28,7 +31,9 @@ from raftkv.protocol.replies import (
     SetReply,
     Verbatim,
 )
-from raftkv.util.chunking import CHUNK_SIZE, in_chunks, join_in_chunks
+from raftkv.util.chunking import CHUNK_SIZE, in_chunks
+
+__all__ = ["encode", "encode_command", "encode_commands", "encode_many", "encode_short"]
 
 _Encode: TypeAlias = Callable[[Any], bytes]
 
@@ -36,9 +41,10 @@ _CACHED: Final = 1024
 _BULK: Final = tuple(b"$%d\r\n" % size for size in range(_CACHED))
 _INTEGER: Final = tuple(b":%d\r\n" % number for number in range(_CACHED))
 _SHORT_ITEMS: Final = 16
+_SHORT_BYTES: Final = 64 * 1024
+_SHAPES: Final = SetReply, Push, Pairs, NamedPairs, NilArray
+"""The classes that fast/replies.h can encode besides the built-in ones, in its order."""
 _ARRAY: Final = tuple(b"*%d\r\n" % count for count in range(_SHORT_ITEMS + 1))
-_NEXT_BULK: Final = tuple(b"\r\n" + header for header in _BULK)
-_NEXT_ARRAY: Final = tuple(b"\r\n*%d" % count for count in range(_CACHED))
 _LINE_BREAKS: Final = str.maketrans("\r\n", "  ")
 
 
@@ -176,6 +182,8 @@ def encode(value: Reply, proto: int) -> bytes:
     """Encode one reply in RESP version ``proto`` (2 or 3). Raise TypeError for a value that is not a reply type."""
     if value is OK:
         return b"+OK\r\n"
+    if (raw := fast.encode_reply(_SHAPES, value, proto, _SHORT_BYTES)) is not None:
+        return raw
     table = _ENCODERS[proto]
     kind = type(value)
     return (table.get(kind) or _find(kind, table))(value)
@@ -199,9 +207,9 @@ def encode_many(values: Sequence[Reply], proto: int) -> bytes:
     return b"".join(parts)
 
 
-def encode_short(value: Reply) -> bytes | None:
-    """Encode an integer, a short string or a short array of those, which need no size check beforehand and are the same
-    in both protocol versions. Return None for any other reply.
+def _encode_short(value: Reply, proto: int, room: int) -> bytes | None:
+    """Encode a common reply that needs no size check beforehand, if it fits into ``room`` bytes. Return None for any
+    other reply, and always for an error.
     """
     items: Sequence[Reply]
     if type(value) is not list:
@@ -217,32 +225,14 @@ def encode_short(value: Reply) -> bytes | None:
             raw += _BULK[len(item)] + item + b"\r\n"
         elif item is OK:
             raw += b"+OK\r\n"
+        elif item is None:
+            raw += b"_\r\n" if proto == 3 else b"$-1\r\n"
         else:
             return None
-    return raw
+    return raw if len(raw) <= room else None
 
 
-def encode_command(argv: Sequence[bytes]) -> bytes:
-    """Encode one command as a client sends it: an array of bulk strings."""
-    return encode_commands((argv,))
-
-
-def encode_commands(commands: Iterable[Sequence[bytes]]) -> bytes:
-    """Encode commands back to back, as a client sends them. Raise TypeError if an argument is not bytes.
-
-    This runs on the server's hot path. To append two byte strings per argument instead of three, the CRLF that ends an
-    argument is joined to the header that follows it.
-    """
-    parts: list[bytes] = []
-    headers, cached = _NEXT_BULK, _CACHED
-    for argv in commands:
-        count = len(argv)
-        parts.append(_NEXT_ARRAY[count] if count < cached else b"\r\n*%d" % count)
-        for argument in argv:
-            size = len(argument)
-            parts += (headers[size] if size < cached else b"\r\n$%d\r\n" % size, argument)
-    if not parts:
-        return b""
-    parts[0] = parts[0][2:]
-    parts.append(b"\r\n")
-    return b"".join(parts) if len(parts) <= CHUNK_SIZE else join_in_chunks(parts)
+encode_short: Final[Callable[[Reply, int, int], bytes | None]] = (
+    partial(fast.encode_reply, _SHAPES) if fast.FORM == "c" else _encode_short
+)
+"""Like :func:`_encode_short`. The C version takes nested and longer replies too."""

@@ -13,6 +13,7 @@ from typing import Any, Final
 from raftkv.documents import text
 from raftkv.documents.document import Document
 from raftkv.errors import CommandError
+from raftkv.fast import HashValue
 from raftkv.schemas.cost import VISIT_STEPS, Meter
 from raftkv.schemas.nodes import Node
 from raftkv.schemas.violations import Search
@@ -65,7 +66,7 @@ def _in_place(node: Node, meter: Meter) -> Iterator[Node]:
         yield from _in_place(child, meter)
 
 
-def _fields(fields: dict[bytes, bytes], root: Node, meter: Meter) -> Iterator[tuple[str, bytes, list[Node]]]:
+def _fields(fields: HashValue, root: Node, meter: Meter) -> Iterator[tuple[str, bytes, list[Node]]]:
     """Yield the name and value of each field of a hash, with the subschemas that may apply to it."""
     nodes = [*_in_place(root, meter)]
     field_steps = VISIT_STEPS * sum(2 + len(node.pattern_properties) for node in nodes)
@@ -88,7 +89,7 @@ def as_json(value: Any, root: Node, meter: Meter) -> Any:
     if type(value) is Document:
         meter.spend(value.parsed_bytes)
         return value.open()[0]
-    if type(value) is dict:
+    if type(value) is HashValue:
         return {name: _typed(raw, _types(nodes), meter) for name, raw, nodes in _fields(value, root, meter)}
     if (kind := type_name(value)) != "string":
         raise NotJsonError(f"a schema needs a JSON document, a hash or a string, not a {kind}")
@@ -110,7 +111,7 @@ def text_readings(stored: Any, refused: Any, root: Node, meter: Meter) -> list[A
     """
     if type(stored) is Document:
         return []
-    if type(stored) is not dict:
+    if type(stored) is not HashValue:
         return [_as_text(bytes(stored))] if "string" in root.types and type(refused) is not str else []
     accepts, possible, favored = Search(meter).accepts, {}, {}
     for name, raw, nodes in _fields(stored, root, meter):

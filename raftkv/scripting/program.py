@@ -13,12 +13,16 @@ AclCheck = Callable[[list[bytes]], int | None]
 """Returns 1 if the script's user may run a command, 0 if not, and None if the command does not exist."""
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""
-OpenDatabase = Callable[[], tuple[Any, tuple[Any, ...]] | None]
-"""Returns the selected database and its parts for commands that run in C (native/calls.h), or None if all further
-commands of the script must go through :data:`Call`.
+OpenedDatabase = tuple[Any, tuple[Any, ...], Any, Any]
+"""What commands need to run in C (native/calls.h): the selected database, its parts, the permit of a restricted user or
+None, and the growth meter or None.
 """
-FastCosts = dict[bytes, tuple[int, int]]
-"""The commands that may run in C, each with its ``script_cost`` in steps per call and steps per argument."""
+OpenDatabase = Callable[[], OpenedDatabase | None]
+"""Returns None if all further commands of the script must go through :data:`Call`."""
+FastCosts = dict[bytes, tuple[int, int, bool]]
+"""The commands that may run in C, each with its ``script_cost`` in steps per call and steps per argument, and whether
+its arguments count against ``maxmemory``.
+"""
 Declaration = tuple[bytes, list[bytes], bytes | None]
 """The name, flags and description of a library function."""
 

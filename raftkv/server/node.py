@@ -31,7 +31,7 @@ from raftkv.server.connections import (
 )
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
-from raftkv.server.memory import YoungGenerationLimit, with_tiered_output_limit
+from raftkv.server.memory import LazyFreeing, YoungGenerationLimit, with_tiered_output_limit
 from raftkv.server.monitoring import HttpServer, make_app, metrics_text
 from raftkv.server.plugins import PluginService
 from raftkv.server.process import ClientSupervisor, ProcessServices, TelemetrySettings
@@ -123,6 +123,7 @@ class ServerNode:
             self.plugins,
             group,  # after the supervisor, so that clients are closed before the group stops
             YoungGenerationLimit(thread_cpu_clock()),
+            LazyFreeing(self.clock.monotonic),
         )
         self._components.attach(group.events)
         self._components.apply_settings(settings)

@@ -23,6 +23,7 @@ from persistence.directory import DataDirectory, to_directory_error
 from persistence.errors import PersistenceError
 from raftkv.config import Settings
 from raftkv.errors import ConfigError, RaftKVError
+from raftkv.fast import use_slabs
 from raftkv.server.access import AccessControl, load_bootstrap_users
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ClientListener
@@ -51,6 +52,7 @@ def run(settings: Settings) -> int:
     Return the exit code. If the node cannot start, the reason is written to standard error.
     """
     use_one_arena()
+    use_slabs(True)
     _open_logfile(settings)
     logs.configure(settings.loglevel, settings.logformat, secrets=(settings.requirepass, settings.peer_secret))
     gc.set_threshold(*GC_GENERATIONS)

@@ -1,4 +1,4 @@
-"""Cold values: values that have moved to a local store on disk, and left a stub (``ColdValue``) in their slot's dict.
+"""Cold values: values that have moved to a local store on disk, and left a stub (``ColdValue``) in their slot's table.
 
 A record is the packed value under a new id, and never changes. Loading a value replaces its stub in place, and freeing
 a stub queues its record for deletion. Neither spilling nor loading is a change to the key, and each replica decides on
@@ -27,7 +27,7 @@ from raftkv.store.value_types.registry import BY_CLASS, BY_NUMBER, value_type_of
 T = TypeVar("T")
 
 SPILL_BYTES_MIN: Final = 256
-"""Spilling a smaller value frees too little memory to pay for a disk read."""
+"""Spilling a smaller string frees too little memory to pay for a disk read."""
 RECORD_BYTES_MAX: Final = 64 * 1024 * 1024
 """A larger value stays in memory, because copying it would stall the node."""
 KEY_BYTES_MAX: Final = 4000

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -11,7 +11,8 @@ from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
 
 _PENDING: Final = Struct(">QQI")
 """The fields that follow the ID in a packed pending entry: delivery time, delivery count and consumer number."""
-_PENDING_BYTES: Final = ID_BYTES + _PENDING.size
+_PENDING_ROW: Final = Struct(">16sQQI")
+_PENDING_BYTES: Final = _PENDING_ROW.size
 _GROUP: Final = Struct(">16sQ")
 """The last id that was delivered, and how many entries were read. Commands set that count to at most 2**63 - 1 and
 reads add to it, so it needs all 64 bits; UNKNOWN is stored as 2**64 - 1."""
@@ -132,10 +133,7 @@ class Group:
         if gone is None:
             return 0
         del self._by_number[gone.number]
-        for entry_id in gone.pending.rows():
-            if self._claim_index is not None:
-                self._unindex(entry_id, self._pending.get(entry_id))
-            self._pending.remove(entry_id)
+        self._remove_rows(list(gone.pending.rows()))
         return len(gone.pending)
 
     # ------------------------------------------------------------ pending entries
@@ -209,6 +207,25 @@ class Group:
         """Remove an entry from the PEL. Return False if it was not pending."""
         return self._disown(entry_id) and self._pending.remove(entry_id)
 
+    def pending_among(self, ids: Sequence[bytes]) -> set[bytes]:
+        """Return those of the sorted IDs that are pending."""
+        return self._pending.among(ids)
+
+    def acknowledge_all(self, ids: Sequence[bytes]) -> None:
+        """Remove those of the sorted IDs from the PEL that are in it."""
+        by_owner: dict[int, list[bytes]] = {}
+        for entry_id, time_field, _, number in _PENDING_ROW.iter_unpack(b"".join(self._remove_rows(ids))):
+            if not time_field & _RELEASED:
+                by_owner.setdefault(number, []).append(entry_id)
+        for number, owned in by_owner.items():
+            self._by_number[number].pending.remove_all(owned)
+
+    def _remove_rows(self, ids: Sequence[bytes]) -> list[bytes]:
+        rows = self._pending.remove_all(ids)
+        for row in () if self._claim_index is None else rows:
+            self._unindex(row[:ID_BYTES], row[ID_BYTES:])
+        return rows
+
     # ------------------------------------------------------------ claim index
     def by_idle_time(self, exists: Callable[[bytes], bool], last_id: bytes) -> Iterator[PendingEntry]:
         """Yield the pending entries for whose IDs ``exists`` is true: first the released ones, then the others by delivery
@@ -237,8 +254,8 @@ class Group:
     def reset_claim_index(self) -> None:
         self._claim_index = None
 
-    def _unindex(self, entry_id: bytes, rest: bytes | None) -> None:
-        if self._claim_index is not None and rest is not None:
+    def _unindex(self, entry_id: bytes, rest: bytes) -> None:
+        if self._claim_index is not None:
             self._claim_index.remove(_claim_key(entry_id, _PENDING.unpack(rest)[0]))
 
     def memory(self) -> int:

@@ -9,12 +9,13 @@ Replicas may describe the same copy differently, since a value on disk is never 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from itertools import islice
 from typing import Annotated, Any, Final
 
 import msgspec
 
+from raftkv.fast import KeyTable
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import Database
 from raftkv.store.parts import corrupt_snapshot
@@ -44,18 +45,18 @@ def differences(copy: Database, source: Database) -> Iterator[tuple[Layout, dict
     for slot in sorted(copy.differing_slots(source)):
         bucket, theirs = copy.bucket(slot), source.bucket(slot)
         runs, own = _runs(bucket, theirs)
-        deadlines = _changed_deadlines(bucket, copy.expiries, source.expiries)
+        deadlines = _changed_deadlines(bucket, theirs)
         if deadlines or runs != ([(0, len(theirs))] if theirs else []):
             yield Layout(slot, runs, deadlines), own
 
 
-def _runs(bucket: dict[bytes, Any], theirs: dict[bytes, Any]) -> tuple[list[tuple[int, int]], dict[bytes, Any]]:
+def _runs(bucket: KeyTable, theirs: KeyTable) -> tuple[list[tuple[int, int]], dict[bytes, Any]]:
     positions = dict(zip(theirs, range(len(theirs)), strict=True))
     runs: list[tuple[int, int]] = []
     own: dict[bytes, Any] = {}
     following = None
     for key, value in bucket.items():
-        if (other := theirs.get(key)) is value or _is_equal(value, other):
+        if bucket.shares(theirs, key) or _is_equal(value, theirs.get(key)):
             start = positions[key]
         else:
             start, own[key] = OWN, value
@@ -75,33 +76,32 @@ def _is_equal(value: Any, other: Any) -> bool:
     return value_type.pack(value) == value_type.pack(other)
 
 
-def _changed_deadlines(
-    bucket: dict[bytes, Any], mine: Mapping[bytes, int], theirs: Mapping[bytes, int]
-) -> list[tuple[int, int | None]]:
-    if not (mine or theirs):
-        return []
-    return [(position, at_ms) for position, key in enumerate(bucket) if (at_ms := mine.get(key)) != theirs.get(key)]
+def _changed_deadlines(bucket: KeyTable, theirs: KeyTable) -> list[tuple[int, int | None]]:
+    keys = enumerate(bucket) if bucket.expiring or theirs.expiring else ()
+    return [(position, at_ms) for position, key in keys if (at_ms := bucket.deadline(key)) != theirs.deadline(key)]
 
 
 def assemble(copy: Database, source: Database, own: Database, layout: Layout) -> None:
     """Give a slot of ``copy``, which shares the data of ``source``, the content that ``layout`` describes. ``own`` holds
     the copy's own keys. Raises InvariantError or IndexError if the three do not fit together.
     """
-    theirs, mine = list(source.bucket(layout.slot).items()), own.bucket(layout.slot)
-    own_items = iter(mine.items())
-    bucket: dict[bytes, Any] = {}
+    theirs, mine, bucket = source.bucket(layout.slot), own.bucket(layout.slot), KeyTable()
+    their_keys, own_items = list(theirs), mine.items()
     for start, count in layout.runs:
-        bucket.update(islice(own_items, count) if start == OWN else theirs[start : start + count])
+        if start == OWN:
+            for key, value in islice(own_items, count):
+                bucket.put(key, value)
+                bucket.set_deadline(key, theirs.deadline(key))
+        else:
+            for key in their_keys[start : start + count]:
+                bucket.put_shared(theirs, key)
     if len(bucket) != sum(count for _, count in layout.runs) or next(own_items, None) is not None:
         raise corrupt_snapshot("the keys of a branch do not match its layout")
-    keys, inherited = list(bucket), source.expiries
-    deadlines = {key: at_ms for key in keys if (at_ms := inherited.get(key)) is not None} if inherited else {}
-    for position, changed_ms in layout.deadlines:
-        if changed_ms is None:
-            del deadlines[keys[position]]
-        else:
-            deadlines[keys[position]] = changed_ms
-    copy.restore_slot(layout.slot, bucket, deadlines)
+    keys = list(bucket)
+    for position, at_ms in layout.deadlines:
+        if bucket.set_deadline(keys[position], at_ms) is None and at_ms is None:
+            raise corrupt_snapshot("a branch removes a deadline that its source lacks")
+    copy.restore_slot(layout.slot, bucket)
     for key, value in mine.items():
         if is_cold(value) and known_type_of(value) is TIME_SERIES:
             copy.index_labels(key, () if own.labels is None else own.labels.of(key))

@@ -28,10 +28,9 @@ from typing import Any, Final, TypeAlias
 from xxhash import xxh3_64_intdigest, xxh3_128_digest, xxh3_128_hexdigest
 
 from raftkv.errors import BAD_VALUES_MAX, BadValue, ColdReadError
-from raftkv.fast import holds_cold_values
+from raftkv.fast import ColdValue, KeyTable
 from raftkv.indexes.definitions import Definition, definitions_of
 from raftkv.store.cold import read_through, value_digest
-from raftkv.store.dump import copy_without_refcounts
 from raftkv.store.extensions import copied_databases, extensions_of
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.parts import hash_parts
@@ -41,7 +40,7 @@ from raftkv.store.value_types.registry import LONG_STRING_NUMBER, value_type_of
 
 _LONG_BYTES: Final = 64 * 1024
 """Strings of at least this length are hashed separately, to avoid concatenating a slot into one huge copy."""
-_Form: TypeAlias = Callable[[Database, dict[bytes, Any]], int]
+_Form: TypeAlias = Callable[[dict[bytes, Any], dict[bytes, int]], int]
 
 
 # ------------------------------------------------------------------ one value
@@ -59,12 +58,17 @@ def _kind_and_payload(value: Any) -> tuple[int, bytes]:
 # ------------------------------------------------------------------ one slot
 def slot_digest(database: Database, slot: int) -> int:
     """Return the 64-bit digest of all keys in ``slot``, or 0 for an empty slot."""
-    return _bucket_digest(database, database.bucket(slot))
+    table = database.bucket(slot)
+    return _bucket_digest(dict(table.items()), table.deadlines())
+
+
+def _table_digest(table: KeyTable) -> int:
+    return _tolerant_digest(dict(table.items()), table.deadlines()) if table else 0
 
 
 def _tolerant_digest(
-    database: Database,
     bucket: dict[bytes, Any],
+    deadlines: dict[bytes, int],
     failed: dict[bytes, Exception] | None = None,
     form: _Form | None = None,
 ) -> int:
@@ -73,12 +77,12 @@ def _tolerant_digest(
     If hashing a value raises an exception, only the key's name is hashed, and the key is recorded in ``failed``.
     """
     try:
-        return (form or _bucket_digest)(database, bucket)
+        return (form or _bucket_digest)(bucket, deadlines)
     except (MemoryError, ColdReadError):
         raise  # not caused by the value, and not reproducible on other replicas
     except Exception as error:  # noqa: BLE001 -- a value corrupted by a bug may raise anything
         if len(bucket) > 1:
-            each = (_tolerant_digest(database, {key: bucket[key]}, failed, form) for key in sorted(bucket))
+            each = (_tolerant_digest({key: bucket[key]}, deadlines, failed, form) for key in sorted(bucket))
             return xxh3_64_intdigest(_little_endian(array("Q", each)))
         (key,) = bucket
         if failed is not None and len(failed) < BAD_VALUES_MAX:
@@ -86,12 +90,12 @@ def _tolerant_digest(
         return xxh3_64_intdigest(key)
 
 
-def _bucket_digest(database: Database, bucket: dict[bytes, Any]) -> int:
+def _bucket_digest(bucket: dict[bytes, Any], deadlines: dict[bytes, int]) -> int:
     if not bucket:
         return 0
     keys = sorted(bucket)
     values = [bucket[key] for key in keys]
-    if holds_cold_values(bucket):
+    if ColdValue in map(type, values):
         values = [value for _, value in read_through(enumerate(values))]
     kinds = b""
     if set(map(type, values)) != {bytes} or max(map(len, values)) >= _LONG_BYTES:
@@ -100,10 +104,10 @@ def _bucket_digest(database: Database, bucket: dict[bytes, Any]) -> int:
         values = [payload for _, payload in tagged]
     count = len(keys)
     head = struct.pack(f"<IB{2 * count}I", count, len(kinds) > 0, *map(len, keys), *map(len, values))
-    return xxh3_64_intdigest(b"".join((head, kinds, *keys, *values, _expiry_bytes(database, keys))))
+    return xxh3_64_intdigest(b"".join((head, kinds, *keys, *values, _expiry_bytes(deadlines, keys))))
 
 
-def _digest_of_digests(database: Database, bucket: dict[bytes, Any]) -> int:
+def _digest_of_digests(bucket: dict[bytes, Any], deadlines: dict[bytes, int]) -> int:
     keys = sorted(bucket)
     values = [bucket[key] for key in keys]
     if set(map(type, values)) == {bytes}:
@@ -111,11 +115,10 @@ def _digest_of_digests(database: Database, bucket: dict[bytes, Any]) -> int:
     else:
         kinds, digests = bytes([value_type_of(value).number for value in values]), map(value_digest, values)
     head = struct.pack(f"<I{len(keys)}I{len(keys)}Q", len(keys), *map(len, keys), *digests)
-    return xxh3_64_intdigest(b"".join((head, kinds, *keys, _expiry_bytes(database, keys))))
+    return xxh3_64_intdigest(b"".join((head, kinds, *keys, _expiry_bytes(deadlines, keys))))
 
 
-def _expiry_bytes(database: Database, keys: list[bytes]) -> bytes:
-    expiries = database.expiries
+def _expiry_bytes(expiries: dict[bytes, int], keys: list[bytes]) -> bytes:
     if not expiries:
         return b""
     found = [(number, expiries[key]) for number, key in enumerate(keys) if key in expiries]
@@ -181,7 +184,7 @@ class StateDigest:
                     cached[slot] = slots[source][slot]
                 dirty = [slot for slot in dirty if slot in differing]
             for slot in dirty:
-                cached[slot] = _tolerant_digest(database, database.bucket(slot))
+                cached[slot] = _table_digest(database.bucket(slot))
         parts = [struct.pack("<B", index) + _little_endian(slots[index]) for index in sorted(slots)]
         return xxh3_128_hexdigest(b"".join([*parts, _non_key_digest(self._keyspace)]))
 
@@ -194,7 +197,7 @@ class StateDigest:
         parts: list[bytes] = []
         for index, database in enumerate(self._keyspace.databases):
             if database.size:
-                digests = array("Q", [_tolerant_digest(database, database.bucket(slot)) for slot in slots])
+                digests = array("Q", [_table_digest(database.bucket(slot)) for slot in slots])
                 if any(digests):
                     parts += [struct.pack("<B", index), _little_endian(digests)]
         return xxh3_128_digest(b"".join([*parts, _non_key_digest(self._keyspace)]))
@@ -224,8 +227,8 @@ def scan(keyspace: Keyspace, bad: list[BadValue], *, by_value_digests: bool = Fa
             else:
                 digests, slots = by_database[source][:], database.differing_slots(keyspace.databases[source])
             for slot in slots:
-                bucket = copy_without_refcounts(database.bucket(slot))
-                digests[slot] = _tolerant_digest(database, bucket, failed, form) if bucket else 0
+                table = database.bucket(slot)
+                digests[slot] = _tolerant_digest(table.detach(), table.deadlines(), failed, form) if table else 0
             by_database[index] = digests
             parts += [struct.pack("<Bqq", index, database.size, database.expires_count), _little_endian(digests)]
             bad += [BadValue.of(index, key, error) for key, error in failed.items()][: BAD_VALUES_MAX - len(bad)]

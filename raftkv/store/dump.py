@@ -6,7 +6,6 @@ the event loop.
 
 from __future__ import annotations
 
-import marshal
 import struct
 import sys
 from array import array
@@ -48,11 +47,6 @@ _BLOCK_KEYS_MAX: Final = 2 * 1024
 """The maximum number of keys per frame, so that a frame of small values also loads within a few milliseconds."""
 _BLOCK_LAYOUTS_MAX: Final = 256
 """The slots per ``D`` frame. With a million keys, assembling them takes about 20 ms."""
-_MARSHAL_VERSION: Final = 2
-_COPY_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The size of the largest hash slot that :func:`copy_without_refcounts` copies. A larger slot consists of a few large
-values, so reading it directly in a forked child causes little copy-on-write.
-"""
 
 
 def dump(keyspace: Keyspace) -> Iterator[bytes]:
@@ -78,7 +72,6 @@ def _bad_values(keyspace: Keyspace) -> Iterator[BadValue]:
                 len(value)
                 if type(value) is not ColdValue:
                     len(value_type_of(value).pack(value))
-                struct.pack("<q", database.expiries.get(key, 0))
             except MemoryError:
                 raise
             except Exception as error:  # noqa: BLE001 -- a value corrupted by a bug may raise anything
@@ -133,7 +126,7 @@ def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
 def _database_bodies(index: int, database: Database) -> Iterator[bytes]:
     yield from _index_bodies(index, database)  # before the keys, so that loading the keys fills the indexes
     if database.size:
-        buckets = ((slot, copy_without_refcounts(database.bucket(slot))) for slot in database.used_slots())
+        buckets = ((slot, database.bucket(slot).detach()) for slot in database.used_slots())
         yield from _key_bodies(index, buckets)
         yield from _expiry_bodies(index, database)
 
@@ -269,24 +262,6 @@ def _cold_bodies(index: int, cold: list[tuple[bytes, ColdValue]]) -> Iterator[by
         yield b"".join((VALUES.pack(b"V", index, count), columns, *keys, *stubs[0].store.read(stubs)))
 
 
-def copy_without_refcounts(bucket: dict[bytes, Any]) -> dict[bytes, Any]:
-    """Copy the dict of one hash slot without touching the reference count of any key or value. If the dict cannot be
-    copied that way, return the original.
-
-    This saves memory in the forked child that writes a snapshot. There, each reference count update triggers
-    copy-on-write of a page, so visiting every key would double memory use. The copy uses an old :mod:`marshal` format,
-    in which a dict of bytes is traversed without changing reference counts.
-    """
-    try:
-        raw = marshal.dumps(bucket, _MARSHAL_VERSION)
-    except ValueError:  # marshal cannot serialize a list, set or sorted set value
-        return bucket
-    copied: dict[bytes, Any] = bucket
-    if len(raw) <= _COPY_BYTES_MAX:
-        copied = marshal.loads(raw)  # noqa: S302 -- bytes that this function just produced
-    return copied
-
-
 def _rows_end(values: list[Any], start: int) -> int:
     """Return the largest ``end`` for which ``values[start:end]`` fits in one snapshot frame, taking at least one value.
 
@@ -300,9 +275,8 @@ def _rows_end(values: list[Any], start: int) -> int:
 
 
 def _expiry_bodies(index: int, database: Database) -> Iterator[bytes]:
-    items = list(database.expiries.items())
-    for start in range(0, len(items), _BLOCK_KEYS_MAX):
-        part = items[start : start + _BLOCK_KEYS_MAX]
+    items = chain.from_iterable(database.bucket(slot).deadlines().items() for slot in database.used_slots())
+    while database.expires_count and (part := list(islice(items, _BLOCK_KEYS_MAX))):
         keys = [key for key, _ in part]
         count = len(part)
         yield b"".join(

@@ -1,22 +1,22 @@
 """A hash in which some fields have a TTL.
 
-A hash without field TTLs is a plain dict, which the fast path handles. It becomes an :class:`ExpiringHash` with its
-first field TTL, and a dict again when it loses the last (:meth:`raftkv.store.keyspace.Database.update_hash`).
+A hash without field TTLs is a ``HashValue``, which the fast path handles. It becomes an :class:`ExpiringHash` with its
+first field TTL, and a plain hash again when it loses the last (:meth:`raftkv.store.keyspace.Database.update_hash`).
 
 Like an expired key, an expired field stays stored until a log entry removes it. :class:`LiveFields` hides it meanwhile.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse
 from typing import Final
 
+from raftkv.fast import HashValue, ZSet
+from raftkv.fast.containers.hashes import names_at
+
 DEADLINE_MAX_MS: Final = (1 << 46) - 1
 """The latest field deadline that Redis accepts, in the year 4199."""
-BULK_FIELDS: Final = 512
-"""From this many changes on, rebuilding the sorted deadlines is cheaper than shifting them for each change."""
 
 
 class ExpiringHash:
@@ -27,11 +27,12 @@ class ExpiringHash:
 
     __slots__ = ("_order", "deadlines", "fields")
 
-    def __init__(self, fields: dict[bytes, bytes], deadlines: dict[bytes, int]) -> None:
+    def __init__(self, fields: HashValue, deadlines: dict[bytes, int]) -> None:
         self.fields = fields
         self.deadlines = deadlines
         """The deadline of each field that has one, in ms since the epoch."""
-        self._order = sorted(zip(deadlines.values(), deadlines, strict=True))
+        self._order = ZSet(deadlines)
+        """The same, ordered by (deadline, name). A score holds a deadline exactly."""
 
     def __len__(self) -> int:
         return len(self.fields)
@@ -42,37 +43,37 @@ class ExpiringHash:
         copied.deadlines, copied._order = self.deadlines.copy(), self._order.copy()
         return copied
 
-    def simplified(self) -> ExpiringHash | dict[bytes, bytes]:
-        """Return this hash, or its dict if no field has a deadline."""
+    def simplified(self) -> ExpiringHash | HashValue:
+        """Return this hash, or its ``fields`` if no field has a deadline."""
         return self if self.deadlines else self.fields
 
     # ---------------------------------------------------------------- expiry
     @property
     def first_ms(self) -> int:
         """The earliest deadline."""
-        return self._order[0][0]
+        return int(self._order.at(0)[1])
 
     def count_expired(self, now_ms: int) -> int:
         """Return the number of fields that have expired by ``now_ms``."""
-        return bisect_left(self._order, (now_ms + 1, b""))
+        return self._order.count_up_to(now_ms)
 
     def last_expiry_ms(self, now_ms: int) -> int:
         """Return the latest deadline that is not after ``now_ms``. Some field must have expired."""
-        return self._order[self.count_expired(now_ms) - 1][0]
+        return int(self._order.at(self.count_expired(now_ms) - 1)[1])
 
     def has_live_fields(self, now_ms: int) -> bool:
         """Return whether any field is left at ``now_ms``."""
-        return len(self.deadlines) < len(self.fields) or self._order[-1][0] > now_ms
+        return len(self.deadlines) < len(self.fields) or self.count_expired(now_ms) < len(self.fields)
 
     def remove_expired(self, now_ms: int, limit: int) -> int:
         """Remove up to ``limit`` expired fields, in order of (deadline, name), and return their number."""
         count = min(self.count_expired(now_ms), limit)
-        for _, name in self._order[:count]:
-            del self.fields[name], self.deadlines[name]
-        del self._order[:count]
+        for name, _ in self._order.pop_span(0, count):
+            self.fields.pop(name)
+            del self.deadlines[name]
         return count
 
-    def without_expired(self, now_ms: int) -> ExpiringHash | dict[bytes, bytes]:
+    def without_expired(self, now_ms: int) -> ExpiringHash | HashValue:
         """Return the hash as it is at ``now_ms``, which may be empty. The caller must not modify it."""
         if self.first_ms > now_ms:
             return self
@@ -83,25 +84,15 @@ class ExpiringHash:
     # ---------------------------------------------------------------- change
     def set_deadline(self, names: Iterable[bytes], at_ms: int) -> None:
         """Set the deadline of existing fields."""
-        changed = dict.fromkeys(names, at_ms)
-        self.persist(changed)
-        self.deadlines.update(changed)
-        if len(changed) >= BULK_FIELDS:
-            self._order += [(at_ms, name) for name in changed]
-            self._order.sort()
-        else:
-            for name in changed:
-                insort(self._order, (at_ms, name))
+        for name in names:
+            self._order.add(name, at_ms)
+            self.deadlines[name] = at_ms
 
     def persist(self, names: Iterable[bytes]) -> None:
         """Remove the deadlines of those fields that have one."""
-        deadlines = self.deadlines
-        dropped = [(deadlines.pop(name), name) for name in names if name in deadlines]
-        if len(dropped) >= BULK_FIELDS:
-            self._order = [item for item in self._order if item[1] in deadlines]
-        else:
-            for item in dropped:
-                del self._order[bisect_left(self._order, item)]
+        for name in names:
+            if self._order.remove(name):
+                del self.deadlines[name]
 
     def remove(self, names: Collection[bytes]) -> None:
         """Remove those fields that exist."""
@@ -132,8 +123,19 @@ class LiveFields(Mapping[bytes, bytes]):
         return len(self._hash) - self._hash.count_expired(self._now_ms)
 
     def __iter__(self) -> Iterator[bytes]:
+        return self._live(self._hash.fields)
+
+    def names_at(self, positions: Sequence[int]) -> list[bytes]:
+        """Return the names at positions among the unexpired fields."""
+        return names_at(self, positions)
+
+    def names_by_crc(self, low: int, high: int) -> list[bytes]:
+        """Return the unexpired names whose CRC-32 is at least ``low`` and below ``high``."""
+        return list(self._live(self._hash.fields.names_by_crc(low, high)))
+
+    def _live(self, names: Iterable[bytes]) -> Iterator[bytes]:
         self._observe(self._hash.last_expiry_ms(self._now_ms))
-        return filterfalse(self._is_expired, self._hash.fields)
+        return filterfalse(self._is_expired, names)
 
     def _is_expired(self, name: bytes) -> bool:
         at_ms = self._hash.deadlines.get(name)

@@ -26,8 +26,14 @@ _RADIAN: Final = math.pi / 180.0
 _PARTS: Final = 1 << STEPS
 _BOUNDARY_MARGIN: Final = 1e-9
 """The relative distance from a shape's boundary within which containment is decided with exact math."""
+_MARGIN_DEGREES: Final = 1e-5
+_NARROW_DEGREES: Final = 5.0
+"""Up to this difference in longitude, a parallel is less than 1% longer than the great circle."""
 _NEIGHBOURS: Final = ((0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
 """The (north, east) offsets of a cell and its neighbours, in search order."""
+ROW_BITS: Final = 0x5555555555555555
+COLUMN_BITS: Final = ROW_BITS << 1
+WHOLE_MAP: Final = (0, ROW_BITS, 0, COLUMN_BITS)
 
 _NO_BOUNDS: Final = (math.nan,) * 4
 """NaN bounds, for which every comparison is false, so that no cell is excluded."""
@@ -82,7 +88,8 @@ class Cell(NamedTuple):
     def scores(self) -> tuple[int, int]:
         """The half-open range of the scores of members in this cell."""
         shift = 2 * (STEPS - self.steps)
-        return self.bits << shift, self.bits + 1 << shift
+        low = self.bits << shift
+        return low, low + (1 << shift)
 
     def neighbour(self, north: int, east: int) -> Cell:
         """Return the cell that is ``north`` rows and ``east`` columns away, wrapping around the edges of the map.
@@ -173,6 +180,22 @@ class Shape(NamedTuple):
         across = width / RADIUS_M / sphere.cos(widest * _RADIAN) / _RADIAN
         return longitude - across, latitude - up, longitude + across, latitude + up
 
+    def score_bounds(self) -> tuple[int, int, int, int]:
+        """Return the ranges of ``score & ROW_BITS`` and ``score & COLUMN_BITS`` outside which no location is in the shape.
+
+        They have a margin, so rounding cannot matter. They cover the whole map for a wide shape or one at its edge.
+        """
+        longitude, latitude = self.center
+        scale = 1.01 * self.unit / RADIUS_M / _RADIAN / (1 if self.circle else 2)
+        up = self.height * scale + _MARGIN_DEGREES
+        if not abs(latitude) + up < LATITUDES[1]:
+            return WHOLE_MAP
+        across = self.width * scale / math.cos((abs(latitude) + up) * _RADIAN) + _MARGIN_DEGREES
+        if not (across < _NARROW_DEGREES and abs(longitude) + across < LONGITUDES[1]):
+            return WHOLE_MAP
+        low, high = cell_at((longitude - across, latitude - up)), cell_at((longitude + across, latitude + up))
+        return _spread(low.row), _spread(high.row), _spread(low.column) << 1, _spread(high.column) << 1
+
     def _steps(self) -> int:
         """Return the grid precision at which a cell is about as large as the shape."""
         width, height = self.width / 2, self.height / 2
@@ -190,10 +213,8 @@ class Shape(NamedTuple):
         """Yield the cells that may contain locations inside the shape."""
         middle = cell_at(self.center, self._steps())
         west, south, east, north = self._bounds(sphere) if middle.steps > 1 else _NO_BOUNDS
-        reach = [middle.neighbour(*way).borders for way in _NEIGHBOURS[1:5]]
-        if middle.steps > 1 and (
-            reach[0][3] < north or reach[1][1] > south or reach[2][2] < east or reach[3][0] > west
-        ):
+        above, below = middle.neighbour(1, 1).borders, middle.neighbour(-1, -1).borders
+        if middle.steps > 1 and (above[3] < north or below[1] > south or above[2] < east or below[0] > west):
             middle = cell_at(self.center, middle.steps - 1)
         center_borders, before = middle.borders, None
         for up, right in _NEIGHBOURS:
@@ -203,8 +224,7 @@ class Shape(NamedTuple):
                 or (right < 0 and center_borders[0] < west)
                 or (right > 0 and center_borders[2] > east)
             )
-            cell = middle.neighbour(up, right)
-            if (useless and middle.steps >= 2) or cell == before:
+            if (useless and middle.steps >= 2) or (cell := middle.neighbour(up, right)) == before:
                 continue
             yield cell
             before = cell if (up, right) != (0, 0) else None

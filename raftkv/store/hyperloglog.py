@@ -11,7 +11,8 @@ encodings:
 
 The run boundaries depend on the order of insertions, and match Redis byte for byte.
 
-The cached count is valid if its highest bit is clear. Redis updates the cache in PFCOUNT; here a read changes nothing.
+The cached count is valid if its highest bit is clear. Redis updates the cache in PFCOUNT; here a read changes nothing,
+and each node remembers its recent estimates instead.
 
 Estimator: O. Ertl, New cardinality estimation algorithms for HyperLogLog sketches (2017), arXiv:1702.01284.
 """
@@ -19,14 +20,16 @@ Estimator: O. Ertl, New cardinality estimation algorithms for HyperLogLog sketch
 from __future__ import annotations
 
 import math
-from binascii import a2b_base64, b2a_base64
+import re
+from binascii import a2b_base64
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final
 
 from raftkv.errors import CommandError
-from raftkv.fast import locate, murmur
+from raftkv.fast import count_registers, locate, murmur, raise_registers
+from raftkv.fast.containers.registers import BASE64, REGISTERS
 
-REGISTERS: Final = 1 << 14
 HEADER_BYTES: Final = 16
 SPARSE_BYTES_MAX: Final = 3000
 """The maximum size of the sparse encoding, equal to the default ``hll-sparse-max-bytes`` of Redis."""
@@ -45,11 +48,10 @@ _SEED: Final = 0xADC83B19
 _HASH_BITS: Final = 50
 """The number of hash bits that remain after selecting a register."""
 _ALPHA: Final = 0.721347520444481703680
-
-_BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
-_TO_BASE64: Final = _BASE64.ljust(256, b"?")
-_FROM_BASE64: Final = bytes(max(_BASE64.find(letter), 0) for letter in range(256))
-_HIGH_BITS: Final = int.from_bytes(b"\x80" * REGISTERS, "little")
+_ESTIMATES_KEPT: Final = 128
+"""Each remembered estimate keeps its sketch alive."""
+_TO_BASE64: Final = BASE64.ljust(256, b"?")
+_NONZERO: Final = re.compile(rb"[^\0]")
 
 
 def is_valid(value: bytes) -> bool:
@@ -70,16 +72,8 @@ def corrupted() -> CommandError:
 
 
 # ------------------------------------------------------------------ registers, one byte each
-def _unpacked(dense: bytes | bytearray) -> bytes:
-    """Unpack the 6-bit registers of a dense HyperLogLog into one byte per register.
-
-    The Base64 encoder does the work, because it also splits bytes into 6-bit groups. It reads bits in the opposite
-    order, so its input and output are reversed.
-    """
-    return b2a_base64(dense[::-1], newline=False)[::-1].translate(_FROM_BASE64)
-
-
-def _packed(registers: bytes) -> bytes:
+def _packed(registers: bytearray) -> bytes:
+    """Pack registers into six bits each, with the Base64 decoder. That orders bits the other way, hence the reversals."""
     return a2b_base64(registers[::-1].translate(_TO_BASE64))[::-1]
 
 
@@ -106,27 +100,16 @@ def runs(value: bytes | bytearray) -> Iterator[tuple[int, int, int]]:
         at += found[2]
 
 
-def registers_of(value: bytes | bytearray) -> bytes:
-    """Decode a sketch into one byte per register. Raises CommandError if the number of registers is wrong."""
-    if is_dense(value):
-        return _unpacked(value[HEADER_BYTES:])
-    found, left = [], REGISTERS
-    for register, length, _ in runs(value):
-        left -= length
-        if left < 0:
-            raise corrupted()
-        found.append(bytes([register]) * length)
-    if left:
+def merge_into(registers: bytearray, value: bytes | bytearray) -> bytearray:
+    """Raise ``registers`` to those of a sketch, and return them. Raises CommandError if the sketch is corrupt."""
+    if not raise_registers(registers, value[HEADER_BYTES:], is_dense(value)):
         raise corrupted()
-    return b"".join(found)
+    return registers
 
 
-def merged(one: bytes, other: bytes) -> bytes:
-    """Return the elementwise maximum of two register arrays, computed at once on the byte lanes of a big integer."""
-    left, right = int.from_bytes(one, "little"), int.from_bytes(other, "little")
-    not_less = (left | _HIGH_BITS) - right & _HIGH_BITS
-    kept = not_less - (not_less >> 7)
-    return (right ^ (left ^ right) & kept).to_bytes(REGISTERS, "little")
+def registers_of(value: bytes | bytearray) -> bytearray:
+    """Decode a sketch into one byte per register. Raises CommandError if the sketch is corrupt."""
+    return merge_into(bytearray(REGISTERS), value)
 
 
 # ------------------------------------------------------------------ counting
@@ -154,9 +137,9 @@ def _tau(x: float) -> float:
     return z / 3
 
 
-def estimate(registers: bytes) -> int:
+def estimate(registers: bytearray) -> int:
     """Estimate the number of distinct elements from the registers."""
-    histogram = [registers.count(length) for length in range(_HASH_BITS + 2)]
+    histogram = count_registers(registers)[: _HASH_BITS + 2]
     z = REGISTERS * _tau((REGISTERS - histogram[-1]) / REGISTERS)
     for number in histogram[-2:0:-1]:
         z = (z + number) * 0.5
@@ -167,12 +150,17 @@ def estimate(registers: bytes) -> int:
     return math.floor(found) + (found - math.floor(found) >= 0.5)
 
 
+@lru_cache(maxsize=_ESTIMATES_KEPT)
+def _estimate_of(value: bytes) -> int:
+    return estimate(registers_of(value))
+
+
 def count(value: bytes) -> int:
     """Return the cached count if it is valid, or else a new estimate. Raises CommandError if the registers
     are corrupt.
     """
     if value[_COUNT_AT + 7] & 0x80:
-        return estimate(registers_of(value))
+        return _estimate_of(value)
     return int.from_bytes(value[_COUNT_AT:HEADER_BYTES], "little")
 
 
@@ -194,6 +182,8 @@ class Sketch:
 
     def __init__(self, value: bytes | None) -> None:
         self._bytes = bytearray(value or _EMPTY)
+        self._visited = HEADER_BYTES, 0
+        """The offset and first register of a sparse run near the last change. A merge searches on from there."""
 
     @property
     def value(self) -> bytes:
@@ -211,14 +201,14 @@ class Sketch:
         zeros = hashed >> 14 | 1 << _HASH_BITS
         return self._raise(hashed & REGISTERS - 1, (zeros & -zeros).bit_length())
 
-    def merge_registers(self, registers: bytes) -> None:
+    def merge_registers(self, registers: bytearray) -> None:
         """Raise each register to at least its value in ``registers``."""
-        for number, length in enumerate(registers):
+        for found in _NONZERO.finditer(registers):
             if is_dense(self._bytes):
-                self._bytes[HEADER_BYTES:] = _packed(merged(registers, registers_of(self._bytes)))
-                return
-            if length:
-                self._raise(number, length)
+                break
+            self._raise(found.start(), registers[found.start()])
+        if is_dense(self._bytes):
+            self._bytes[HEADER_BYTES:] = _packed(merge_into(registers.copy(), self._bytes))
 
     def convert_to_dense(self) -> None:
         """Convert to the dense encoding. Raises CommandError if the registers are corrupt."""
@@ -252,9 +242,7 @@ class Sketch:
         if length > _RUN_VALUE_MAX:
             return None
         data = self._bytes
-        before, at, first = locate(data, HEADER_BYTES, register)
-        if at < 0:
-            raise corrupted()
+        before, at, first = self._locate(register)
         value, width, size = _run_at(data, at)
         if value >= length:
             return False
@@ -264,6 +252,18 @@ class Sketch:
         data[at : at + size] = replacement
         self._join(before)
         return True
+
+    def _locate(self, register: int) -> tuple[int, int, int]:
+        """Like :func:`raftkv.fast.locate`. Raises CommandError if no run holds the register."""
+        data, (start, base) = self._bytes, self._visited
+        before, at, first = locate(data, start, register - base) if register > base else (start, start, 0)
+        if at == start:  # the run before it is needed too
+            (before, at, first), base = locate(data, HEADER_BYTES, register), 0
+        if at < 0:
+            raise corrupted()
+        first += base
+        self._visited = before, first - (_run_at(data, before)[1] if before < at else 0)  # no change moves that run
+        return before, at, first
 
     def _join(self, at: int) -> None:
         """Merge adjacent runs of equal value from offset ``at`` on, where the combined length fits in one run."""

@@ -5,16 +5,35 @@ Rows are packed into chunks, so an update moves at most a few kilobytes and ther
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from functools import cache
+from struct import Struct
 from typing import Final
+
+from raftkv.fast import count_rows_below
 
 ID_BYTES: Final = 16
 FIRST: Final = bytes(ID_BYTES)
 """The smallest possible ID."""
 CHUNK_ROWS: Final = 256
+_UNPACKED_ROWS: Final = 50
+"""The rows that are decoded in one call. A format is cached for each number up to this."""
 _AFTER_ID: Final = b"\xff" * (ID_BYTES + 1)
 """An ID suffix that sorts after every row with that ID and before the next ID."""
+
+
+@cache
+def _prefixes(size: int, width: int, count: int) -> Struct:
+    return Struct(f"{size}s{width - size}x" * count)
+
+
+def row_prefixes(rows: bytearray, start: int, count: int, width: int, size: int) -> Sequence[bytes]:
+    """Return the first ``size`` bytes of each of ``count`` rows, from offset ``start`` on."""
+    found: list[bytes] = []
+    for done in range(0, count, _UNPACKED_ROWS):
+        found += _prefixes(size, width, min(count - done, _UNPACKED_ROWS)).unpack_from(rows, start + done * width)
+    return found
 
 
 class IdRows:
@@ -43,18 +62,9 @@ class IdRows:
     def _locate(self, entry_id: bytes) -> tuple[int, int, bool]:
         """Return (chunk number, offset, found) for the row with this ID, or for its insertion point."""
         number = max(bisect_right(self._chunks, entry_id + _AFTER_ID) - 1, 0)
-        chunk, width, size = self._chunks[number], self.width, self._id_bytes
-        low, high = 0, len(chunk) // width
-        if high and chunk[-width : size - width or None] < entry_id:
-            return number, len(chunk), False
-        while low < high:
-            middle = (low + high) // 2
-            if chunk[middle * width : middle * width + size] < entry_id:
-                low = middle + 1
-            else:
-                high = middle
-        at = low * width
-        return number, at, chunk[at : at + size] == entry_id
+        chunk = self._chunks[number]
+        at = self.width * count_rows_below(chunk, 0, self.width, entry_id)
+        return number, at, chunk.startswith(entry_id, at)
 
     def get(self, entry_id: bytes) -> bytes | None:
         """Return the data that follows the ID in its row, or None if there is no such row."""
@@ -86,6 +96,37 @@ class IdRows:
             if not chunk and len(self._chunks) > 1:
                 del self._chunks[number]
         return found
+
+    def _spans(self, ids: Sequence[bytes]) -> Iterator[tuple[int, int, int]]:
+        """Yield (chunk number, offset, number of rows) for the parts of chunks that may hold any of the sorted IDs."""
+        at = 0
+        while at < len(ids):
+            number, start, _ = self._locate(ids[at])
+            is_last = number + 1 == len(self._chunks)
+            at = len(ids) if is_last else bisect_left(ids, bytes(self._chunks[number + 1][: self._id_bytes]), at + 1)
+            _, stop, found = self._locate(ids[at - 1])
+            yield number, start, (stop - start) // self.width + found
+
+    def among(self, ids: Sequence[bytes]) -> set[bytes]:
+        """Return those of the sorted IDs that have a row."""
+        near: set[bytes] = set()
+        for number, start, count in self._spans(ids):
+            near.update(row_prefixes(self._chunks[number], start, count, self.width, self._id_bytes))
+        return near.intersection(ids)
+
+    def remove_all(self, ids: Sequence[bytes]) -> list[bytes]:
+        """Remove the rows of the sorted IDs, and return them."""
+        wanted, size, removed = set(ids), self._id_bytes, list[bytes]()
+        for number, start, count in self._spans(ids):
+            chunk = self._chunks[number]
+            rows = row_prefixes(chunk, start, count, self.width, self.width)
+            kept = [row for row in rows if row[:size] not in wanted]
+            removed += [row for row in rows if row[:size] in wanted] if kept else rows
+            chunk[start : start + count * self.width] = b"".join(kept)
+            self._count -= count - len(kept)
+            if not chunk and len(self._chunks) > 1:
+                del self._chunks[number]
+        return removed
 
     def rows(self, start: bytes = FIRST) -> Iterator[bytes]:
         """Yield the rows from ID ``start`` on. The table must not change during iteration."""

@@ -20,7 +20,7 @@ __all__ = ["DATABASES", "Database", "Keyspace", "type_name"]
 
 DATABASES: Final = 16
 
-_EXPIRES: Final = attrgetter("_expires")
+_EXPIRES: Final = attrgetter("_by_deadline")
 
 
 def type_name(value: Any) -> str:
@@ -102,7 +102,7 @@ class Keyspace(KeyspaceContext):
     def expiring(self) -> list[Database]:
         """Return the databases in which some key or hash field has a TTL."""
         if self.snapshot_version >= EXPIRING_HASH.snapshot_version:
-            return [database for database in self.databases if database._expires or database._expiring_hashes]
+            return [database for database in self.databases if database._by_deadline or database._expiring_hashes]
         return [*filter(_EXPIRES, self.databases)]
 
     def overdue(self) -> list[Database]:
@@ -115,7 +115,7 @@ class Keyspace(KeyspaceContext):
             ]
         found = []
         for database in self.databases:  # runs for every entry, and is faster than a comprehension or a filter
-            if database._expires and database._by_deadline.due(self.now_ms, 1):
+            if database._by_deadline and database._by_deadline.due(self.now_ms, 1):
                 found.append(database)  # noqa: PERF401 -- see above
         return found
 
@@ -135,7 +135,7 @@ class Keyspace(KeyspaceContext):
         one.awaited, two.awaited = two.awaited, one.awaited
         one.key_filter, two.key_filter = two.key_filter, one.key_filter
         self.track_use()
-        changed = [*one.keys(), *two.keys()]
+        changed = [] if one.watched is None and two.watched is None else [*one.keys(), *two.keys()]
         for database, other in ((one, two), (two, one)):
             database.mark_all()
             if database.key_filter is not None:

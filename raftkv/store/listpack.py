@@ -79,6 +79,8 @@ def element_bytes(text: bytes) -> int:
     number = integer_in(text)
     if number is not None:
         return integer_bytes(number)
+    if len(text) < 1 << 6:
+        return len(text) + 2
     size = len(text) + len(_string_head(len(text)))
     return size + len(_backlen(size))
 

@@ -35,7 +35,7 @@ from raftkv.store.dump_format import (
 )
 from raftkv.store.extensions import EXTENSION_TYPES, copied_databases, extensions_of
 from raftkv.store.index_builds import add_index, all_indexes, finish_builds, is_pending
-from raftkv.store.keyspace import DATABASES, Database, Keyspace
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
 from raftkv.store.parts import corrupt_snapshot, split_by_lengths, unpack_parts
 from raftkv.store.slots import key_slot
@@ -44,7 +44,7 @@ from raftkv.store.value_types.registry import BY_NUMBER, newest_snapshot_version
 from raftkv.store.value_types.timeseries import TIME_SERIES
 
 _AWAITED: Final = object()
-"""Holds the place of a cold value in its slot's dict until the loader reaches that value."""
+"""Holds the place of a cold value in its slot's table until the loader reaches that value."""
 _KINDS: Final = b"HISKVXCDPE"
 _FRAME_BODY_MAX: Final = 1 << 40
 """The largest valid frame length. A larger length indicates corruption."""
@@ -177,7 +177,6 @@ class _FrameLoader:
         self.unwritten: list[Packed] = []
         """The values of the last frame that belong on disk. :meth:`flush` must succeed before the next frame."""
         self._unwritten_database = 0
-        self._expiries: list[dict[bytes, int]] = [{} for _ in range(DATABASES)]
         self._targets = dict(enumerate(self.keyspace.databases))
         """Where the keys of each database go. The own keys of a copy go to a temporary database."""
         self._copies: dict[int, int] = {}
@@ -364,15 +363,12 @@ class _FrameLoader:
         keys, at = split_by_lengths(body, lengths, at + 12 * count)
         if at != len(body):
             raise corrupt_snapshot("a table of expiries has a wrong size")
-        self._expiries[index].update(zip(keys, times, strict=True))
+        self.keyspace.databases[index].restore_expiries(zip(keys, times, strict=True))
 
     def _end_keys(self) -> None:
-        """Complete the databases that have been loaded so far."""
+        """Check that the databases loaded so far are complete."""
         if self._awaited:
             raise corrupt_snapshot(f"{self._awaited} cold values are missing")
-        for database, found in zip(self.keyspace.databases, self._expiries, strict=False):
-            database.restore_expiries(found)
-        self._expiries = []
 
     def _copy(self, body: bytes) -> None:
         self._end_keys()

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any, cast
+from typing import cast
 
+from raftkv.fast import KeyTable
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import SLOTS
 
 
 class SparseDatabase(Database):
-    """Creates a slot on its first use, because creating all of them takes far longer than a command."""
+    """Creates a slot on its first use, because even a list of all of them takes longer to create than a command."""
 
     __slots__ = ()
 
     def _allocate(self) -> None:
-        self._buckets = cast("list[dict[bytes, Any]]", defaultdict(dict))
+        self._use_buckets(cast("list[KeyTable]", defaultdict(KeyTable)))
         self._dirty = bytearray(SLOTS)
 
     def drop_values(self) -> None:

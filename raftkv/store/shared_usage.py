@@ -2,7 +2,7 @@
 
 Each value counts once, in the ledger of the oldest database of its family that holds it. When that database drops a
 value that is still shared, nothing tells the others, so that writes pay nothing for it. A sweep over the slots finds such
-values instead, and enters each in the ledger of its next holder. It also adds up what no ledger counts: copied dicts,
+values instead, and enters each in the ledger of its next holder. It also adds up what no ledger counts: copied tables,
 changed deadlines, and the values that only a base or a view still holds.
 
 The sweep is paced by the clock. A lap takes about 20 seconds once all slots of a million keys have been copied.
@@ -48,9 +48,7 @@ class SharedUsage:
             size = sum([self._sweep(family, slot) for family in families])
             self._total += size - self._by_slot[slot]
             self._by_slot[slot] = size
-        # A database that is no copy counts the common deadlines as its own.
-        common = sum([len(family[0].shared_deadlines.common) for family in families if family[0].is_copy])
-        self.used = self._total + DEADLINE_BYTES * common
+        self.used = self._total
 
     def _sweep(self, family: Sequence[SharingTables], slot: int) -> int:
         first = family[0]
@@ -69,8 +67,10 @@ class SharedUsage:
                 for key, value in items:
                     if not ledger.row(key)[0] and key not in ledger.changed:
                         ledger.stored(key, value)
-        changes = {id(found): len(found) for found in (member.shared_deadlines.changes[slot] for member in family)}
-        return size + DEADLINE_BYTES * sum(changes.values())
+            if bucket.expiring:  # a database that is no copy counts its deadlines itself
+                known = buckets[0].deadlines() if number else {}
+                size += DEADLINE_BYTES * len(bucket.deadlines().items() - known.items())
+        return size
 
 
 def _measure(database: SharingTables, items: list[tuple[bytes, Any]]) -> int:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.protocol.slots import SLOTS, key_slot
+from raftkv.fast import key_slot
+from raftkv.protocol.slots import SLOTS
 
 __all__ = ["FOREIGN", "FROZEN", "OWNED", "SLOTS", "key_slot"]
 

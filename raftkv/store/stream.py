@@ -19,17 +19,18 @@ are therefore part of the value: two streams with the same entries may differ in
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_128_digest
 
-from raftkv.fast import parse
+from raftkv.fast import count_rows_below, parse
 from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
+from raftkv.store.id_rows import row_prefixes
 from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
 
 Id: TypeAlias = bytes
@@ -54,6 +55,7 @@ _ROW: Final = Struct(">16sI")
 """An entry's row: its ID and the end offset of its data, counted as if nothing had been trimmed."""
 _OWN_FIELDS: Final = 1 << 31
 """The flag in a row's end offset that marks an entry with its own field names."""
+_ROW_OF_ONE: Final = _ROW.pack(ID_MIN, 1)
 _KEY: Final = itemgetter(0)
 _BLOCKS: Final = Struct("<I")
 _STREAM_BYTES: Final = 400
@@ -159,19 +161,16 @@ class Block(NamedTuple):
     # ------------------------------------------------------------ look-up
     def count_below(self, entry_id: Id) -> int:
         """Return the number of entries whose ID is smaller than ``entry_id``."""
-        rows, low, high = self.rows, 0, self.live
-        if not high or rows[_HEAD.size : _HEAD.size + 16] >= entry_id:
-            return 0
-        if rows[-_ROW.size : 16 - _ROW.size] < entry_id:
-            return high
-        while low < high:
-            middle = (low + high) // 2
-            at = _HEAD.size + middle * _ROW.size
-            if rows[at : at + 16] < entry_id:
-                low = middle + 1
-            else:
-                high = middle
-        return low
+        return count_rows_below(self.rows, _HEAD.size, _ROW.size, entry_id)
+
+    def count_up_to(self, entry_id: Id) -> int:
+        """Return the number of entries whose ID is at most ``entry_id``."""
+        below = count_rows_below(self.rows, _HEAD.size, _ROW.size, entry_id)
+        return below + self.rows.startswith(entry_id, _HEAD.size + below * _ROW.size)
+
+    def ids(self, count: int) -> Sequence[Id]:
+        """Return the IDs of the oldest ``count`` entries."""
+        return row_prefixes(self.rows, _HEAD.size, count, _ROW.size, len(ID_MIN))
 
     def id_at(self, position: int) -> Id:
         at = _HEAD.size + position * _ROW.size
@@ -212,16 +211,27 @@ class Block(NamedTuple):
         del self.data[:size]
         del self.rows[_HEAD.size : _HEAD.size + count * _ROW.size]
 
-    def remove(self, position: int) -> None:
-        """Remove one entry."""
-        if not position:
-            self.cut_front(1)
+    def remove(self, start: int, stop: int) -> None:
+        """Remove the entries at positions ``start`` to ``stop``, exclusive."""
+        if not start:
+            self.cut_front(stop)
             return
-        start, end = self._data_offset(position), self._data_offset(position + 1)
-        del self.data[start:end]
-        at = _HEAD.size + position * _ROW.size
-        later = [_ROW.pack(item, ends - end + start) for item, ends in _ROW.iter_unpack(self.rows[at + _ROW.size :])]
-        self.rows[at:] = b"".join(later)
+        begin, end = self._data_offset(start), self._data_offset(stop)
+        del self.data[begin:end]
+        # One subtraction of big integers lowers the end offsets of all later rows. None is small enough to borrow.
+        later = self.rows[_HEAD.size + stop * _ROW.size :]
+        ones = int.from_bytes(_ROW_OF_ONE * (self.live - stop))
+        self.rows[_HEAD.size + start * _ROW.size :] = (int.from_bytes(later) - (end - begin) * ones).to_bytes(
+            len(later)
+        )
+
+    def remove_all(self, positions: Sequence[int]) -> None:
+        """Remove the entries at ascending positions, one run of neighbours at a time."""
+        stop = len(positions)
+        for at in reversed(range(stop)):
+            if not at or positions[at - 1] + 1 < positions[at]:
+                self.remove(positions[at], positions[stop - 1] + 1)
+                stop = at
 
 
 def _signed(number: int) -> int:
@@ -352,12 +362,18 @@ class Stream:
     @property
     def first_entry_id(self) -> Id:
         """The ID of the oldest entry, or ID_MIN if the stream is empty."""
-        return next((block.id_at(0) for block in self.blocks if block.live), ID_MIN)
+        for block in self.blocks:
+            if block.live:
+                return block.id_at(0)
+        return ID_MIN
 
     @property
     def last_entry_id(self) -> Id:
         """The ID of the newest entry, or ID_MIN if the stream is empty."""
-        return next((block.id_at(block.live - 1) for block in reversed(self.blocks) if block.live), ID_MIN)
+        for block in reversed(self.blocks):
+            if block.live:
+                return block.id_at(block.live - 1)
+        return ID_MIN
 
     def has_deleted_from(self, entry_id: Id, *, legacy: bool = False) -> bool:
         """Return whether XDEL left a gap at or after ``entry_id``. If so, the number of entries from that ID on cannot
@@ -420,12 +436,12 @@ class Stream:
 
     def delete(self, entry_id: Id) -> bool:
         """Remove an entry; False if it was not there."""
-        number = self._block_index(entry_id)
-        block = self.blocks[number] if self.blocks else None
-        position = block.count_below(entry_id) if block is not None else 0
-        if block is None or position == block.live or block.id_at(position) != entry_id:
+        found = self._find(entry_id)
+        if found is None:
             return False
-        block.remove(position)
+        number, position = found
+        block = self.blocks[number]
+        block.remove(position, position + 1)
         if not block.live:
             del self.blocks[number]
         self._grow(-1)
@@ -438,15 +454,13 @@ class Stream:
         With a ``limit``, only whole blocks are removed, so a few extra entries may remain, and at most ``limit``
         entries are removed (0 means no maximum).
         """
-        left, gone = len(self), 0
+        length = left = len(self)
+        gone = 0
         for block in self.blocks:
-            if (
-                left - block.live < max_length
-                or left <= max_length
-                or (limit and len(self) - left + block.live > limit)
-            ):
+            live = block.live
+            if left - live < max_length or left <= max_length or (limit and length - left + live > limit):
                 break
-            left -= block.live
+            left -= live
             gone += 1
         return self._trim(gone, max(left - max_length, 0) if limit is None else 0)
 
@@ -461,41 +475,55 @@ class Stream:
         exact = limit is None and gone < len(self.blocks)
         return self._trim(gone, self.blocks[gone].count_below(entry_id) if exact else 0)
 
-    def trim_each(self, max_length: int, below: Id | None, limit: int, take: Callable[[Id], bool], last: Id) -> int:
-        """Trim entry by entry, keeping those for which ``take`` returns False. Return the number removed.
+    def trim_with_groups(self, max_length: int, below: Id | None, limit: int, *, acked: bool) -> tuple[int, int]:
+        """Trim the entries that every group has acknowledged, or without ``acked`` all entries and their references.
+        Return the number removed and the number examined.
 
-        Trimming stops at ``max_length`` entries, at the ID ``below`` if one is given, after the ID ``last``, and before
-        a block that could raise the number removed above ``limit`` (0 means no maximum). As in Redis, it also ends with
-        the first block that an unconditional trim would not remove whole.
+        Trimming stops at ``max_length`` entries, at the ID ``below`` if one is given, and before a block that could
+        raise the number removed above ``limit`` (0 means no maximum). As in Redis, it also ends with the first block
+        that an unconditional trim would not remove whole.
         """
-        removed = number = 0
-        while number < len(self.blocks) and len(self) > max_length:
+        last = self.read_by_all if acked else ID_MAX
+        removed = examined = number = 0
+        while number < len(self.blocks) and (excess := len(self) - max_length) > 0:
             block = self.blocks[number]
             if block.first > last or (limit and removed + block.live > limit):
                 break
-            is_whole = len(self) - block.live >= max_length and (below is None or block.last < below)
-            position = 0
-            for _ in range(block.live if below is None else block.count_below(below)):
-                if len(self) <= max_length or block.id_at(position) > last:
-                    break
-                if take(block.id_at(position)):
-                    block.remove(position)
-                    self._grow(-1)
-                    removed += 1
-                else:
-                    position += 1
+            is_whole = block.live <= excess and (below is None or block.last < below)
+            ids = block.ids(min(block.count_up_to(last), block.live if below is None else block.count_below(below)))
+            taken: Sequence[int] = range(min(len(ids), excess))
+            if acked:
+                taken = self._unreferenced(ids)[:excess]
+            else:
+                for group in self.groups.values():
+                    group.acknowledge_all(ids[:excess])
+            block.remove_all(taken)
+            self._grow(-len(taken))
+            removed += len(taken)
+            examined += taken[-1] + 1 if len(taken) == excess else len(ids)
             if not is_whole:
                 break
             if block.live:
                 number += 1
             else:
                 del self.blocks[number]
-        return removed
+        return removed, examined
+
+    def _unreferenced(self, ids: Sequence[Id]) -> list[int]:
+        """Return the positions of the sorted IDs that are pending in no group."""
+        pending: set[Id] = set()
+        for group in self.groups.values():
+            pending |= group.pending_among(ids)
+            if len(pending) == len(ids):
+                return []
+        return [at for at, entry_id in enumerate(ids) if entry_id not in pending]
 
     def _trim(self, blocks: int, entries: int) -> int:
         """Remove the oldest ``blocks`` blocks, and then the oldest ``entries`` entries of the next block. Return the
         total number of entries removed.
         """
+        if not blocks and not entries:
+            return 0
         removed = sum([block.live for block in self.blocks[:blocks]]) + entries
         del self.blocks[:blocks]
         if entries:
@@ -508,17 +536,22 @@ class Stream:
         """Return the index of the block that would contain ``entry_id``, or 0 if the ID precedes all blocks."""
         return max(bisect_right(self.blocks, entry_id, key=_KEY) - 1, 0)
 
+    def _find(self, entry_id: Id) -> tuple[int, int] | None:
+        """Return the index of an entry's block and its position there, or None if it does not exist."""
+        if not self.blocks:
+            return None
+        number = self._block_index(entry_id)
+        block = self.blocks[number]
+        position = block.count_below(entry_id)
+        return (number, position) if block.rows.startswith(entry_id, _HEAD.size + position * _ROW.size) else None
+
     def get(self, entry_id: Id) -> list[bytes] | None:
         """Return the fields and values of an entry, or None if it does not exist."""
-        found = self.between(entry_id, entry_id, 1)
-        return found[0][1] if found else None
+        found = self._find(entry_id)
+        return None if found is None else self.blocks[found[0]].entries(found[1], found[1] + 1)[0][1]
 
     def __contains__(self, entry_id: Id) -> bool:
-        if not self.blocks:
-            return False
-        block = self.blocks[self._block_index(entry_id)]
-        position = block.count_below(entry_id)
-        return position < block.live and block.id_at(position) == entry_id
+        return self._find(entry_id) is not None
 
     def between(self, low: Id, high: Id, count: int | None = None, *, reverse: bool = False) -> list[Entry]:
         """Return up to ``count`` entries with IDs from ``low`` to ``high`` inclusive, newest first if ``reverse`` is
@@ -533,8 +566,7 @@ class Stream:
             block = blocks[number]
             if block.last < low if reverse else block.first > high:
                 break
-            start, stop = block.count_below(low), block.count_below(high) if high < block.last else block.live
-            stop += stop < block.live and block.id_at(stop) == high
+            start, stop = block.count_below(low), block.count_up_to(high)
             part = (
                 block.entries(max(start, stop - left), stop)[::-1]
                 if reverse

@@ -26,7 +26,7 @@ SMALL_ELEMENTS_MAX: Final = 64
 DRIFT: Final = 8
 """A larger value is remeasured immediately once its element count has changed by 1 / DRIFT."""
 CREDIT_MAX: Final = 100_000
-KEYS_PER_STEP: Final = 8192
+KEYS_PER_STEP: Final = 1024
 """The number of existing keys measured per step when accounting starts."""
 LABELS_SWEPT: Final = 8
 """The entries of the label index that each update checks, to release the memory of deleted time series."""
@@ -78,7 +78,7 @@ class MemoryUsage:
         A cold key's stub is counted in place of its row in the ledger. Its name is counted by the ``ColdStore``.
         """
         database, ledger = self.database, self.ledger
-        if database.is_copy:  # its dicts and deadlines are counted by SharedUsage
+        if database.is_copy:  # its tables and deadlines are counted by SharedUsage
             keys, deadlines = ACCOUNTING_BYTES * len(ledger), 0
         else:
             keys, deadlines = database.key_bytes * database.size, DEADLINE_BYTES * database.expires_count

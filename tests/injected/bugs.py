@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections import deque
 from itertools import count
 
 import raftkv.commands  # noqa: F401 -- fills the table
@@ -20,6 +19,7 @@ from raftkv.machine.sessions import Sessions
 from raftkv.server.connections.connection import Connection
 from raftkv.server.disk import SaveTracker
 from raftkv.store.keyspace import Keyspace
+from tests.injected.values import CorruptList
 
 LOST_REPLY = "injected: a reply was lost"
 """The line that :func:`lose_replies` adds to the node's log for each reply."""
@@ -106,7 +106,7 @@ def diverge_on_incrbyfloat():
         if argv[1] == b"poisoned":
             return right(context, argv)
         if argv[1] == b"bad":
-            context.db.set(b"bad", deque([1]))
+            context.db.set(b"bad", CorruptList())
         return reply
 
     inject(command, "function", wrong)

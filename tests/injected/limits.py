@@ -44,5 +44,5 @@ def raise_version_only_on_writes():
 def shrink_buffers(divisor):
     for module, name in ((lanes, "BUFFER_BYTES_MAX"), (replication, "WINDOW_BYTES"), (replication, "APPEND_BYTES_MAX")):
         inject(module, name, getattr(module, name) // divisor)
-    if divisor > 1:  # malloc returns freed blocks to the system from 32 MiB on
-        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, (32 << 20) // divisor)
+    # By default malloc keeps freed blocks of up to 32 MiB, so resident memory would not show what is still held.
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, (2 << 20) // divisor)

@@ -29,6 +29,7 @@ class Caches:
         self.world = EventualSimulation(1, nodes, **limits)
         self.settings = Settings(maxmemory=str(LIMIT), maxmemory_policy=policy)
         self.budgets, self.evictors, self.machines, self.peak = {}, {}, {}, 0
+        self.peak_between_messages = 0
         for name in self.world.names:
             self.attach(name)
 
@@ -43,6 +44,8 @@ class Caches:
         def received():
             on_received()
             self.peak = max(self.peak, budget.used)
+            if not member.exchange.is_within_message:
+                self.peak_between_messages = max(self.peak_between_messages, budget.used)
 
         member.exchange.on_received = received
         evictor.step()
@@ -170,7 +173,8 @@ def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_thre
     keys = caches.converge()
     assert evicted
     assert not evicted & keys
-    assert caches.peak <= LIMIT + caches.budgets["n1"].slack
+    assert caches.peak_between_messages <= LIMIT + caches.budgets["n1"].slack
+    assert caches.peak <= caches.peak_between_messages + 20 * 1.1 * len(VALUE)  # a message is applied whole
     assert all(0.75 * LIMIT < budget.used <= LIMIT for budget in caches.budgets.values())
 
 

@@ -17,7 +17,7 @@ from raftkv.eventual.entries import Entry
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.view import EventualDatabase
-from raftkv.store.zset import ZSet
+from raftkv.fast import ZSet
 from tests.repetition import in_soak, scaled
 
 
@@ -103,7 +103,7 @@ def test_changes_of_a_failed_command_are_logged_and_replicated(monkeypatch, repo
     world = EventualSimulation(1)
     node = world.members["n1"]
     node.run("ZADD", "z", 1, "a")
-    inject(monkeypatch, ZSet, "add", lambda _, member, _score: member == b"bad")
+    inject(monkeypatch, contents.CrdtSortedSet, "add", lambda _, member, _score: member == b"bad")
     reply = node.run(*words)
     assert isinstance(reply, UnknownOutcomeError)
     assert "internal error" in str(reply)
@@ -120,7 +120,8 @@ def test_a_container_that_a_command_left_inconsistent_is_rebuilt(monkeypatch, re
 
     def half_added(self, member, score):
         self._record_touch(member, None)
-        self._scores[member] = score  # and not in the index by score
+        ZSet.add(self, member, score)
+        self.digest ^= 1  # as if the metadata had been updated halfway
         raise InjectedError
 
     with monkeypatch.context() as patch:
@@ -264,7 +265,8 @@ SITES = (
     (EventualDatabase, "set"),
     (EventualDatabase, "touch"),
     (Capture, "commit"),
-    (ZSet, "add"),
+    (contents.CrdtSortedSet, "add"),
+    (contents.CrdtSortedSet, "_show"),
     (contents.CrdtList, "append"),
     (contents.CrdtHash, "update"),
 )
@@ -283,6 +285,8 @@ def test_exceptions_anywhere_leave_nodes_that_agree_with_their_logs_and_each_oth
                 if random.random() < 0.1:
                     random.choice((world.sever, world.heal))(*random.sample(world.names, 2))
                 world.step()
+        while any(member.exchange._applying for member in world.members.values()):
+            world.step()  # a full sync is logged before it is merged
         for member in world.members.values():
             held = member.store.views[DATABASE].quarantined
             logged = {key: value for key, value in replayed(member).content().items() if key not in held}

@@ -24,6 +24,7 @@ from raftkv.commands.registry import TABLE, Command, Context, lookup
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import CommandError
 from raftkv.eventual.store import Store
+from raftkv.fast import HashValue
 from raftkv.machine import memory, runner
 from raftkv.machine.batch import PLAIN
 from raftkv.machine.machine import StateMachine
@@ -232,8 +233,20 @@ def differs_from_the_fast_path(function, ctx, argv):
     return function(ctx, [*argv, b"extra"])
 
 
+class View(dict):
+    """A reply that is encoded from a stored hash."""
+
+    def __init__(self, fields):
+        super().__init__()
+        self.fields, self.items = fields, fields.items
+
+    def __len__(self):
+        return len(self.fields)
+
+
 def returns_the_stored_hash(function, ctx, argv):
-    return ctx.db.typed(argv[1], dict) or function(ctx, argv)
+    fields = ctx.db.get(argv[1])
+    return View(fields) if type(fields) is HashValue else function(ctx, argv)
 
 
 COMMAND_BUGS = [

@@ -9,6 +9,9 @@ it with the real element. A script is atomic, so no consumer may ever receive th
 In a profile with ``retries``, each consumer has a session. It abandons attempts and retries the same request on another
 node, while the first node may still submit its attempt or write the reply to the abandoned connection.
 
+In a profile with ``pop_batches``, the consumers of a node first try their pops together. Some send a pipeline that also
+pushes an element, so a batch that ran twice would deliver that element twice.
+
 The check allows two exceptions. A node notifies its peers when it delivers an element to a consumer, so that they can
 requeue the undelivered elements if the node crashes. If the node is partitioned and crashes before the peers are
 notified, the element is delivered again. If a node and all its connected peers crash together, nobody knows which
@@ -17,7 +20,8 @@ elements the node delivered. Those elements are not requeued.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -29,8 +33,9 @@ from chaos.sim.workloads.clients import SESSION_TTL_MS
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, Group, SessionRequest, encode_group
-from raftkv.protocol.encoder import encode_command
-from raftkv.server.blocking import BlockedRequest, EncodedReply
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode, encode_command, encode_commands
+from raftkv.server.blocking import BlockedRequest, EncodedReply, PopBatch, Row
 
 KEY: Final = b"jobs"
 TIMEOUTS_MS: Final = (0, 0, 5, 100, 300)
@@ -51,6 +56,10 @@ PUSHES: Final = (
     (b"EVAL", b"redis.call('RPUSH', KEYS[1], 'decoy') return redis.call('LSET', KEYS[1], -1, ARGV[1])", b"1"),
 )
 CONSUMERS_PER_PRODUCER: Final = 2
+GATHER_S: Final = 0.1
+"""How long a node gathers consumers for a batch."""
+PIPELINE_GRACE_S: Final = 1.0
+"""How much longer than the request timeout a pipeline may wait for its replies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +90,8 @@ class JobQueueChecker:
     """For each element, whether its push was acknowledged."""
     delivered: dict[bytes, Delivery] = field(default_factory=dict)
     connections: int = 0
+    gathering: dict[tuple[str, int], list[BatchingConsumer]] = field(default_factory=dict)
+    """The consumers of the next batch, by node and its incarnation."""
 
     def record_reply(self, world: SimCluster, consumer: str, member: SimMember, reply: EncodedReply) -> None:
         """Record that ``member`` delivers ``reply``, which holds an element, to ``consumer``."""
@@ -182,13 +193,22 @@ class Consumer(SequentialClient):
 
     def next(self) -> None:
         self.busy = True
+        if self._connect():
+            self._start()
+
+    def _connect(self) -> bool:
+        """Return whether the consumer is connected. If not, try again later."""
         if self._connection is None or self._connection[0].incarnation != self._connection[1]:
             member = self.member()
             if member is None:
                 self.world.scheduler.after(0.02, self.next)
-                return
+                return False
             self.jobs.connections += 1
             self._connection = (member, member.incarnation, self.jobs.connections)
+        return True
+
+    def _start(self) -> None:
+        assert self._connection is not None
         member, _, number = self._connection
         self._since, self._disconnect_rate = self.world.scheduler.now, self.rng.choice(DISCONNECT_RATES)
         timeout_ms = 0 if self.world.draining else self.rng.choice(TIMEOUTS_MS)
@@ -248,6 +268,108 @@ class Consumer(SequentialClient):
             member.call(member.server.blocked_clients.release, number)
         self._connection = self._request = None
         self.next()
+
+
+class BatchingConsumer(Consumer):
+    """A consumer that joins a batch, and blocks by itself only if the batch finds no element for it."""
+
+    def __init__(self, world: SimCluster, name: str, jobs: JobQueueChecker) -> None:
+        super().__init__(world, name, jobs)
+        self.batch: SimBatch | None = None
+        self._pushes = 0
+
+    def _start(self) -> None:
+        assert self._connection is not None
+        if self.world.draining:
+            super()._start()
+            return
+        member, incarnation, _ = self._connection
+        if (member.id, incarnation) not in self.jobs.gathering:
+            self.world.scheduler.after(GATHER_S, self._submit, member, incarnation)
+        self.jobs.gathering.setdefault((member.id, incarnation), []).append(self)
+
+    def _submit(self, member: SimMember, incarnation: int) -> None:
+        consumers = self.jobs.gathering.pop((member.id, incarnation))
+        batch = SimBatch(member, consumers)
+        for consumer in consumers:
+            consumer.join(batch)
+        if member.up and member.incarnation == incarnation:
+            member.call(member.server.blocked_clients.try_batch, batch)
+
+    def new_row(self) -> Row:
+        """Return a blocking pop, or a pipeline of a push and two pops."""
+        timeout_ms = self.rng.choice(TIMEOUTS_MS)
+        commands = [[self.rng.choice((b"BLPOP", b"BRPOP")), KEY, b"%g" % (timeout_ms / 1000)]]
+        if self.rng.random() < 0.3:
+            self._pushes += 1
+            self.jobs.pushed[self._element] = False
+            commands = [[b"RPUSH", KEY, self._element], *commands, *commands]
+        return Row(encode_commands(commands), len(commands), timeout_ms)
+
+    @property
+    def _element(self) -> bytes:
+        return f"{self.name}-{self._pushes}".encode()
+
+    def join(self, batch: SimBatch) -> None:
+        """Wait for a row of ``batch``. The first check may come before the batch has committed."""
+        self.batch, self._since = batch, self.world.scheduler.now
+        self._disconnect_rate = 2 * self.rng.choice(DISCONNECT_RATES)
+        self.world.scheduler.after(0.01 * self.rng.random(), self._poll_batch, batch)
+
+    def _poll_batch(self, batch: SimBatch) -> None:
+        if batch is not self.batch or self._connection is None:
+            return
+        world, row = self.world, batch.row_of[self]
+        if batch.member.incarnation != self._connection[1] or self.rng.random() < self._disconnect_rate:
+            self.batch = None
+            self._leave()
+            return
+        limit_s = PIPELINE_GRACE_S if row.size > 1 else row.timeout_ms / 1000
+        late_s = world.scheduler.now - self._since - limit_s - world.timing.request_s
+        if limit_s and late_s > SLACK_S and not world.storming and self._since > world.healed_s:
+            raise Violation("late timeout", f"{self.name} at {batch.member.id} is in a batch {late_s:.3f} s too long")
+        world.scheduler.after(POLL_S, self._poll_batch, batch)
+
+    def end_row(self, member: SimMember, replies: bytes, *, blocks: bool) -> None:
+        """Take the replies of a row. Go on with a pop outside a batch if ``blocks``."""
+        for reply in ReplyParser().feed(replies):
+            if isinstance(reply, int):
+                self.jobs.pushed[self._element] = True
+            elif reply is not None:
+                self.jobs.record_reply(self.world, self.name, member, (encode(reply, 2), b""))
+        self.batch = None
+        self.world.scheduler.after(0.0, self._block if blocks else self.next)
+
+    def _block(self) -> None:
+        if self._connect():
+            super()._start()
+
+
+class SimBatch(PopBatch):
+    """A pop batch with one row for each of some consumers."""
+
+    def __init__(self, member: SimMember, consumers: list[BatchingConsumer]) -> None:
+        self.member = member
+        self.row_of = {consumer: consumer.new_row() for consumer in consumers}
+        self._consumers = sorted(consumers, key=self.row_of.__getitem__)
+        super().__init__(0, 2, sorted(Counter(self.row_of.values()).items()))
+
+    def departed(self, rows: Sequence[int], *, is_late: bool) -> Iterable[int]:  # noqa: ARG002 -- nobody half-closes
+        return [row for row in rows if self._consumers[row].batch is not self]
+
+    def complete(self, rows: Sequence[int], replies: list[bytes]) -> None:
+        for row, reply in zip(rows, replies, strict=True):
+            self._end(row, reply, blocks=False)
+
+    def resume(self, row: int, _done: int, replies: bytes) -> None:
+        self._end(row, replies, blocks=True)
+
+    def fail(self, row: int, _error: RaftKVError) -> None:
+        self._end(row, b"", blocks=False)
+
+    def _end(self, row: int, replies: bytes, *, blocks: bool) -> None:
+        if self._consumers[row].batch is self:  # what is written to a closed connection is lost
+            self._consumers[row].end_row(self.member, replies, blocks=blocks)
 
 
 @dataclass(slots=True, eq=False)
@@ -341,7 +463,7 @@ def blocking_workload(world: SimCluster, producers: int) -> tuple[JobQueueChecke
     """Return the checker that tracks pushes and deliveries, and the clients: the given number of producers, and several
     consumers for each.
     """
-    jobs = JobQueueChecker(CONSUMERS_PER_PRODUCER * producers)
+    jobs, profile = JobQueueChecker(CONSUMERS_PER_PRODUCER * producers), world.profile
     found: list[SequentialClient] = [Producer(world, f"pusher-{number}", jobs) for number in range(producers)]
-    consumer = RetryingConsumer if world.profile.retries else Consumer
+    consumer = RetryingConsumer if profile.retries else BatchingConsumer if profile.pop_batches else Consumer
     return jobs, found + [consumer(world, f"taker-{number}", jobs) for number in range(jobs.consumers)]

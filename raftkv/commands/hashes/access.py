@@ -7,25 +7,26 @@ from typing import TypeAlias
 
 from raftkv.commands.registry import Context
 from raftkv.errors import WrongTypeError
-from raftkv.store.expiring_hash import ExpiringHash
+from raftkv.fast import HashValue
+from raftkv.store.expiring_hash import ExpiringHash, LiveFields
 
-Hash: TypeAlias = dict[bytes, bytes] | ExpiringHash
+Hash: TypeAlias = HashValue | ExpiringHash
 
 
 def hash_at(ctx: Context, key: bytes) -> Hash | None:
     """Return the stored hash, or None if the key is missing. Raises WrongTypeError."""
     value = ctx.db.get(key)
-    if value is None or isinstance(value, dict) or type(value) is ExpiringHash:
+    if value is None or isinstance(value, HashValue) or type(value) is ExpiringHash:
         return value
     raise WrongTypeError
 
 
-def fields_of(ctx: Context, value: Hash | None) -> Mapping[bytes, bytes]:
+def fields_of(ctx: Context, value: Hash | None) -> HashValue | LiveFields:
     """Return the unexpired fields of a result of :func:`hash_at`."""
-    return {} if value is None else ctx.db.live_fields(value)
+    return HashValue() if value is None else ctx.db.live_fields(value)
 
 
-def fields_at(ctx: Context, key: bytes) -> Mapping[bytes, bytes]:
+def fields_at(ctx: Context, key: bytes) -> HashValue | LiveFields:
     """Return the unexpired fields at ``key``, which are none if it is missing. Raises WrongTypeError."""
     return fields_of(ctx, hash_at(ctx, key))
 
@@ -38,7 +39,7 @@ def deadlines_of(value: Hash | None) -> Mapping[bytes, int]:
 def put(ctx: Context, key: bytes, value: Hash | None, changes: dict[bytes, bytes], *, keep_ttl: bool = False) -> int:
     """Write ``changes`` to the hash at ``key``, creating it if ``value`` is None. Return the number of new fields."""
     if value is None:
-        ctx.db.set(key, changes)
+        ctx.db.set(key, HashValue(changes))
         return len(changes)
     if not isinstance(value, ExpiringHash):
         before = len(value)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from itertools import islice
-
 from raftkv.commands import costs, longdouble
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int
 from raftkv.commands.events import emits
-from raftkv.commands.hash_scan import scan_page
+from raftkv.commands.hash_scan import scan_cost, scan_page
 from raftkv.commands.hashes.access import fields_at, fields_of, hash_at, put, remove
 from raftkv.commands.hashes.options import parse_fields
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
@@ -216,7 +214,7 @@ def hmget(ctx: Context, argv: Argv) -> Reply:
 )
 def hgetall(ctx: Context, argv: Argv) -> Reply:
     # Return a copy: inside a transaction, the reply is encoded only after later commands have run.
-    return dict(fields_at(ctx, argv[1]))
+    return dict(fields_at(ctx, argv[1]).items())
 
 
 @command(
@@ -309,18 +307,17 @@ def hstrlen(ctx: Context, argv: Argv) -> Reply:
     summary="Get random fields of a hash. A positive count returns distinct fields; a negative count allows repeats.",
     script_cost=costs.by_first_key(500, 1),
     syntax="key [count [WITHVALUES]]",
-    complexity="O(N + M) for M draws from N fields",
+    complexity="O(M log N) for M draws from N fields",
 )
 def hrandfield(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 2:
         fields = fields_at(ctx, argv[1])
-        return next(islice(fields, draw(ctx.rng, len(fields)), None)) if fields else None
+        return fields.names_at([draw(ctx.rng, len(fields))])[0] if fields else None
     count, with_values = parse_count(argv, b"WITHVALUES")
     fields = fields_at(ctx, argv[1])
     if not fields or count == 0:
         return []
-    names = list(fields)
-    picked = [names[at] for at in positions(ctx.rng, len(names), count)]
+    picked = fields.names_at(positions(ctx.rng, len(fields), count))
     check_repeated(count, picked)
     if not with_values:
         return picked
@@ -336,10 +333,10 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.8.0",
     summary="Iterate over the fields and values of a hash. Cursor 0 starts and ends the iteration.",
-    script_cost=costs.by_first_key(500, 12),
+    script_cost=scan_cost,
     syntax="key cursor [MATCH pattern] [COUNT count] [NOVALUES]",
     new_options=NewOptions(V8, b"NOVALUES", lambda argv: argv[3::2]),
-    complexity="O(N) per call and O(N) for a full iteration, for N fields",
+    complexity="O(log N + M) for a page of M of N fields",
 )
 def hscan(ctx: Context, argv: Argv) -> Reply:
     cursor = parse_cursor(argv[2])
@@ -347,7 +344,7 @@ def hscan(ctx: Context, argv: Argv) -> Reply:
     if not fields:
         return [b"0", []]
     options = parse_scan_options(argv[3:], flag=b"NOVALUES" if ctx.version >= V8 else None)
-    cursor, page = scan_page(fields, cursor, options.count)
+    cursor, page = scan_page(ctx, fields, cursor, options.count)
     if options.match is not None:
         page = list(filter(options.match, page))
     if options.names_only:

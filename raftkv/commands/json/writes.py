@@ -88,7 +88,7 @@ def _set(ctx: Context, assignment: _Assignment, work: WorkBudget, only: bytes = 
     if assignment.path.segments:
         raise _not_at_root_error()
     ctx.keyspace.mark_used(JSON)
-    ctx.db.replace(assignment.key, Document.of(assignment.value))
+    ctx.db.replace(assignment.key, Document.of(assignment.value, len(assignment.raw)))
     return True
 
 
@@ -104,7 +104,7 @@ def _replace(ctx: Context, argv: Argv) -> Reply:
         raise syntax_error()
     if parse_path(argv[2], ctx.version).segments:
         raise CommandError("REPLACE stores a whole document, so the path must be $")
-    ctx.db.set(argv[1], Document.of(text.parse(argv[3])))
+    ctx.db.set(argv[1], Document.of(text.parse(argv[3]), len(argv[3])))
     ctx.keyspace.mark_used(JSON)
     if at_ms is not None:
         ctx.db.set_expiry(argv[1], at_ms)

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
-from raftkv.commands.held_values import check_held_values, held_bytes_max
+from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import TABLE, Argv, Command, Context
@@ -22,6 +22,7 @@ from raftkv.documents.budget import metered
 from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.scripting import SEED, Engine, EngineV3, EngineV6, Program, parse_script_shebang
+from raftkv.scripting.program import FastCosts, OpenedDatabase
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
 from raftkv.versions import V3, V4, V6
@@ -147,21 +148,25 @@ class ScriptRuntime:
             for code in counts.elements():
                 self._ctx.on_caught_error(code)
 
-    def _open_database(self) -> tuple[Database, tuple[Any, ...]] | None:
+    def _open_database(self) -> OpenedDatabase | None:
         """Return the selected database for commands that run in C, or None if :meth:`_call` has to check, report or
-        count them.
+        count them all. The writes that an observer must see fall back one by one, through the key filter.
         """
         ctx = self._ctx
-        db = ctx.keyspace.databases[ctx.db_index]
-        if ctx.runner is not None or ctx.caller is not None or ctx.out_of_memory or type(db) is not Database:
+        db, permit = ctx.keyspace.databases[ctx.db_index], None
+        if ctx.out_of_memory or type(db) is not Database or (ctx.runner is not None and ctx.runner.refusal is not None):
+            return None
+        if ctx.caller is not None and (permit := ctx.caller.permit) is None:
+            return None
+        if ctx.meter is not None and ctx.keyspace.loads.total_bytes:  # the tier must learn of each write
             return None
         if (ctx.monitor is not None and ctx.monitor.clients) or (has_search_indexes(db) and not self._read_only):
             return None
-        if ctx.keyspace.job_limits is not None and _limits_values(ctx):
+        if (limits := ctx.keyspace.job_limits) is not None and limits.command_bytes_max and not ctx.keyspace.local:
             return None
         # The first write to an empty database is left to Python, so that a read does not allocate its slots.
         states = None if ctx.keyspace.slot_states is None else self._slot.states
-        return db, db._fast_path_args([], states, writes=db.size > 0 and not self._read_only)
+        return db, db._fast_path_args([], states, writes=db.size > 0 and not self._read_only), permit, ctx.meter
 
     def _call(self, argv: Argv) -> Reply:
         """Execute a command for ``redis.call``. Raises CommandError, or returns it."""
@@ -226,7 +231,8 @@ class ScriptRuntime:
         self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost | None, *, writes: bool
     ) -> Reply:
         ctx = self._ctx
-        if ctx.keyspace.job_limits is not None and _limits_values(ctx):
+        if (limits := ctx.keyspace.job_limits) is not None and limits.command_bytes_max and not ctx.keyspace.local:
+            # Outside the log, the loads themselves are refused.
             command = _find(argv, ctx.version)
             if command.keys != (1, 1, 1):
                 check_held_values(ctx, command.values_read(argv))
@@ -234,7 +240,7 @@ class ScriptRuntime:
             return self._call_through_gate(ctx.keyspace.write_gate, argv, cost)
         if cost is not None:
             return self._call_and_charge(function, argv, cost)
-        return function(ctx, argv) if ctx.runner is None else ctx.runner.run(ctx, (argv,))[0]
+        return function(ctx, argv) if ctx.runner is None else ctx.runner.call(ctx, argv)
 
     def _call_through_gate(self, gate: WriteGate, argv: Argv, cost: Cost | None) -> Reply:
         ctx = self._ctx
@@ -255,7 +261,7 @@ class ScriptRuntime:
         else:
             reply, steps = _reply_of(function, ctx, argv), 0
         assert isinstance(self.engine, Engine)
-        self.engine.charge(steps + cost(ExecutedCommand(ctx.db, argv, reply, size_before, ctx.examined)))
+        self.engine.charge(steps + cost(ExecutedCommand(ctx.db, argv, reply, size_before, ctx.examined, ctx.version)))
         return reply
 
     def _next_time_us(self) -> int:
@@ -285,7 +291,7 @@ class ScriptRuntime:
             return 0
 
 
-_FAST_COMMANDS: Final = b"""
+FAST_COMMANDS: Final = b"""
     GET SET SETNX SETEX PSETEX GETDEL GETEX MGET MSET STRLEN INCR DECR INCRBY DECRBY EXISTS DEL UNLINK TYPE EXPIRE
     PEXPIRE TTL PTTL PERSIST HSET HMSET HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HINCRBY HDEL LPUSH RPUSH LPOP RPOP
     LLEN SADD SREM SISMEMBER SMEMBERS SCARD ZADD ZINCRBY ZREM ZSCORE ZCARD
@@ -295,24 +301,19 @@ arguments and depends on nothing else.
 """
 
 
-def _fast_costs() -> dict[bytes, tuple[int, int]]:
+def _fast_costs() -> FastCosts:
     db = Database(Keyspace())
     costs = {}
-    for name in _FAST_COMMANDS:
+    for name in FAST_COMMANDS:
         cost = TABLE[name].script_cost or DEFAULT_COST
-        per_call, with_one = (cost(ExecutedCommand(db, argv, None, 0, 0)) for argv in ([], [name]))
-        costs[name] = per_call, with_one - per_call
+        per_call, with_one = (cost(ExecutedCommand(db, argv, None, 0, 0, V4)) for argv in ([], [name]))
+        costs[name] = per_call, with_one - per_call, "denyoom" in TABLE[name].flags
     return costs
-
-
-def _limits_values(ctx: Context) -> bool:
-    """Outside the log, the loads themselves are refused."""
-    return bool(held_bytes_max(ctx)) and not ctx.keyspace.local
 
 
 def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Argv) -> Reply:
     try:
-        return function(ctx, argv) if ctx.runner is None else ctx.runner.run(ctx, (argv,))[0]
+        return function(ctx, argv) if ctx.runner is None else ctx.runner.call(ctx, argv)
     except CommandError as error:
         return error.with_traceback(None)
 

@@ -9,6 +9,7 @@ from raftkv.commands.json.args import serialize_metered
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.paths import Path, parse_paths
+from raftkv.fast import HashValue
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import Database
@@ -38,9 +39,9 @@ def loader(
             return value
         work.spend(_LOAD_STEPS)
         fields = db.live_fields(value)
-        if type(fields) is not dict:  # a view that hides expired fields
+        if type(fields) is not HashValue:  # a view that hides expired fields
             work.spend(len(value))
-            return dict(fields)
+            return HashValue(fields)
         return fields
 
     return load

@@ -11,6 +11,7 @@ from raftkv.commands.index_builds import require_complete
 from raftkv.commands.registry import Context
 from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError
+from raftkv.fast import HashValue
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.versions import V10
@@ -76,7 +77,7 @@ def open_index(ctx: Context, name: bytes) -> Iterator[SearchIndex]:
         _charge_reindexing(index, hashes)
     try:
         for key, value in hashes:
-            index.update_key(key, dict(database.live_fields(value)) or None)
+            index.update_key(key, HashValue(database.live_fields(value)) or None)
         yield index
     finally:
         for key, value in hashes:

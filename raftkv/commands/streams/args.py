@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, printable_arg, syntax_error
@@ -20,6 +19,8 @@ from raftkv.versions import LATEST, V4, V8
 _U64_MAX: Final = 2**64 - 1
 _ID_TEXT_BYTES_MAX: Final = 127
 _C_NUMBER: Final = re.compile(rb"[+-]?[0-9]{1,126}\Z")
+_PLAIN_ID: Final = re.compile(rb"([0-9]{1,19})(?:-([0-9]{1,19}))?")
+"""The usual form of an ID, whose parts cannot overflow."""
 _DEFAULT_TRIM_LIMIT: Final = 10_000
 """The default LIMIT of approximate (``~``) trimming, in entries."""
 KEEPREF, DELREF, ACKED = POLICIES = b"KEEPREF", b"DELREF", b"ACKED"
@@ -51,6 +52,8 @@ def parse_id(raw: bytes, sequence: int = 0, *, strict: bool = True) -> Id:
 
     Unless ``strict`` is set, ``-`` and ``+`` mean the smallest and largest ID.
     """
+    if plain := _PLAIN_ID.fullmatch(raw):
+        return id_of(int(plain[1]), int(plain[2] or sequence))
     text = raw.partition(b"\0")[0]
     if not strict and text in {b"-", b"+"}:
         return ID_MIN if text == b"-" else ID_MAX
@@ -111,18 +114,12 @@ class TrimOptions:
         limit = self.limit if self.approximate else None
         if self.strategy and self.policy in {DELREF, ACKED}:
             below = self.min_id if self.strategy == b"MINID" else None
-            last = stream.read_by_all if self.policy == ACKED else ID_MAX
-            return stream.trim_each(self.max_length, below, limit or 0, partial(self._take, ctx, stream), last)
+            removed, examined = stream.trim_with_groups(self.max_length, below, limit or 0, acked=self.policy == ACKED)
+            ctx.examined += examined * (1 + len(stream.groups))
+            return removed
         if self.strategy == b"MAXLEN":
             return stream.trim_to_length(self.max_length, limit)
         return stream.trim_below(self.min_id, limit) if self.strategy else 0
-
-    def _take(self, ctx: Context, stream: Stream, entry_id: Id) -> bool:
-        ctx.examined += 1 + len(stream.groups)
-        if self.policy == ACKED:
-            return stream.is_acknowledged(entry_id)
-        stream.drop_references(entry_id)
-        return True
 
 
 def trim_option_words(argv: Argv) -> Argv:

@@ -18,8 +18,9 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.consumers import NEVER, UNKNOWN, Consumer, Group
 from raftkv.store.stream import ID_MAX, ID_MIN, Stream, id_text
-from raftkv.versions import V8
+from raftkv.versions import V8, V10
 
+_BLOCKS_COUNTED: Final = 32
 _FULL_COUNT: Final = 10
 """The default number of items in each list of XINFO STREAM FULL."""
 _NO_PRODUCERS: Final[dict[bytes, Reply]] = {
@@ -67,7 +68,7 @@ def _entries_read(ctx: Context, group: Group) -> int | None:
     since="5.0.0",
     version=2,
     syntax="key [FULL [COUNT count]]",
-    complexity="O(N) for N / 100 entries",
+    complexity="O(1), and with FULL O(N) for N entries, groups and consumers returned",
     summary="Get the length, IDs and first and last entries of a stream. FULL adds its groups and consumers.",
     script_cost=costs.fixed(2500, per_item=100),
 )
@@ -84,7 +85,7 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     info: dict[bytes, Reply] = {
         b"length": len(stream),
         b"radix-tree-keys": len(stream.blocks),
-        b"radix-tree-nodes": _tree_nodes([block.first for block in stream.blocks], 0),
+        b"radix-tree-nodes": _estimate_tree_nodes(ctx, stream),
         b"last-generated-id": id_text(stream.last_id),
         b"max-deleted-entry-id": id_text(stream.deleted_id),
         b"entries-added": counter_reply(ctx, stream.added),
@@ -98,6 +99,13 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     edges = [entries_reply(stream.between(ID_MIN, ID_MAX, 1, reverse=reverse)) for reverse in (False, True)]
     first, last = (found[0] if found else None for found in edges)
     return info | {b"groups": len(stream.groups), b"first-entry": first, b"last-entry": last}
+
+
+def _estimate_tree_nodes(ctx: Context, stream: Stream) -> int:
+    """Return the size of Redis' radix tree. From cluster version 10, that of a long stream is extrapolated."""
+    counted = stream.blocks[:_BLOCKS_COUNTED] if ctx.version >= V10 else stream.blocks
+    nodes = _tree_nodes([block.first for block in counted], 0)
+    return nodes * len(stream.blocks) // len(counted) if counted else nodes
 
 
 def _tree_nodes(ids: list[bytes], at: int) -> int:

@@ -304,7 +304,7 @@ def xreadgroup(ctx: Context, argv: Argv) -> Reply:
     _check_repeats(ctx, options.keys)
     found = NamedPairs()
     for key, stream, group, after in wanted:
-        if after == _NEW and stream.last_entry_id <= group.last_id and ctx.version < V8:
+        if ctx.version < V8 and after == _NEW and stream.last_entry_id <= group.last_id:
             continue
         consumer = seen_consumer(ctx, group, options.consumer)
         ctx.db.touch(key)

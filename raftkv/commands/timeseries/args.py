@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Container
+import re
+from collections.abc import Container, Iterator
 from typing import Any, Final, get_args
 
 from raftkv.commands.args import parse_float, parse_int, printable_arg
@@ -32,6 +33,8 @@ RANGE_OPTIONS: Final = frozenset(
 _SETTING_OPTIONS: Final = frozenset(
     b"RETENTION ENCODING UNCOMPRESSED CHUNK_SIZE DUPLICATE_POLICY ON_DUPLICATE IGNORE TIMESTAMP".split()
 )
+_PLAIN_TIMESTAMP: Final = re.compile(rb"[1-9][0-9]{0,17}")
+_PLAIN_VALUE: Final = re.compile(rb"-?[0-9]{1,30}(?:\.[0-9]{1,30})?")
 _REPORTED_HALVES: Final = {b"-": 0, b"START": 0, b"LOW": 0, b"~": 1, b"MID": 1, b"+": 2, b"END": 2, b"HIGH": 2}
 
 
@@ -93,6 +96,13 @@ def parse_value(raw: bytes) -> float:
     if math.isinf(value):
         raise error("invalid value")
     return value
+
+
+def parse_plain_samples(timestamps: Argv, values: Argv) -> Iterator[tuple[int, float]] | None:
+    """Parse many samples at once, or return None unless all are short decimals, which cannot be out of range."""
+    if not all(map(_PLAIN_TIMESTAMP.fullmatch, set(timestamps))) or not all(map(_PLAIN_VALUE.fullmatch, values)):
+        return None
+    return zip(map(int, timestamps), map(float, values), strict=True)
 
 
 def parse_bounds(first: bytes, last: bytes) -> tuple[int, int]:

@@ -18,6 +18,7 @@ from raftkv.commands.timeseries.args import (
     parse_aggregator,
     parse_bounds,
     parse_duration,
+    parse_plain_samples,
     parse_policy,
     parse_settings,
     parse_timestamp,
@@ -230,10 +231,13 @@ def ts_madd(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("wrong number of arguments for 'ts.madd' command")
     writer = _Writer(ctx)
     replies: list[Reply] = []
-    for key, timestamp, value in zip(argv[1::3], argv[2::3], argv[3::3], strict=True):
+    plain = parse_plain_samples(argv[2::3], argv[3::3])
+    for at in range(1, len(argv), 3):
         try:
-            sample = parse_timestamp(timestamp, ctx.now_ms), parse_value(value)
-            replies.append(writer.add(key, existing_series(ctx, key), *sample))
+            timestamp, value = (
+                next(plain) if plain else (parse_timestamp(argv[at + 1], ctx.now_ms), parse_value(argv[at + 2]))
+            )
+            replies.append(writer.add(argv[at], existing_series(ctx, argv[at]), timestamp, value))
         except CommandError as failure:
             replies.append(failure.with_traceback(None))
     writer.finish()

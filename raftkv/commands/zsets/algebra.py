@@ -23,9 +23,8 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth, NewOptions
 from raftkv.commands.zsets.members import members_reply
 from raftkv.errors import CommandError, WrongTypeError
+from raftkv.fast import IndexedSet, ZSet
 from raftkv.protocol.replies import Reply
-from raftkv.store.sets import IndexedSet
-from raftkv.store.zset import ZSet
 from raftkv.util.chunking import sorted_in_chunks
 from raftkv.versions import V8
 
@@ -185,7 +184,7 @@ def _intersection(request: Request) -> Folded:
 
 def _difference(request: Request) -> Folded:
     first, *others = request.inputs
-    rest = dict(first)
+    rest = dict(first.items())
     for scores in others:
         if len(scores) < len(rest):
             for member in scores:

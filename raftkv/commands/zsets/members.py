@@ -15,7 +15,7 @@ from typing import Final
 from raftkv.commands import costs
 from raftkv.commands.args import format_float, parse_float, parse_int, syntax_error
 from raftkv.commands.events import ZSET, emits, multi_pop_events
-from raftkv.commands.hash_scan import SMALL_MAX, scan_page
+from raftkv.commands.hash_scan import SMALL_MAX, scan_cost, scan_page
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
@@ -23,8 +23,9 @@ from raftkv.commands.scan_args import parse_cursor, parse_scan_options, scan_opt
 from raftkv.commands.traits import Event, NewOptions, Write, always, has_option
 from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
 from raftkv.errors import CommandError
+from raftkv.fast import ZSet
 from raftkv.protocol.replies import NIL_ARRAY, Pairs, Reply
-from raftkv.store.zset import ZSet
+from raftkv.store.zset import span_of_members, span_of_scores
 from raftkv.versions import V8
 
 INTEGRAL_SCORE_MAX: Final = 2.0**62
@@ -331,7 +332,7 @@ def zrevrank(ctx: Context, argv: Argv) -> Reply:
 def zcount(ctx: Context, argv: Argv) -> Reply:
     wanted = parse_score_range(argv[2], argv[3])
     zset = zset_at(ctx, argv[1])
-    start, stop = (0, 0) if zset is None else zset.span_of_scores(wanted)
+    start, stop = (0, 0) if zset is None else span_of_scores(zset, wanted)
     return stop - start
 
 
@@ -350,14 +351,15 @@ def zcount(ctx: Context, argv: Argv) -> Reply:
 def zlexcount(ctx: Context, argv: Argv) -> Reply:
     wanted = parse_lex_range(argv[2], argv[3])
     zset = zset_at(ctx, argv[1])
-    start, stop = (0, 0) if zset is None else zset.span_of_members(wanted)
+    start, stop = (0, 0) if zset is None else span_of_members(zset, wanted)
     return stop - start
 
 
 # -------------------------------------------------------------------- pop
 def pop_from(ctx: Context, key: bytes, zset: ZSet, count: int, *, lowest: bool) -> list[tuple[bytes, float]]:
     """Pop up to ``count`` of the lowest or highest members and return them with their scores, in pop order."""
-    popped = zset.pop_min(count) if lowest else zset.pop_max(count)
+    count = min(count, size := len(zset))
+    popped = zset.pop_span(0, count) if lowest else zset.pop_span(size - count, size)[::-1]
     if popped:
         ctx.db.touch_or_drop(key, zset)
     return popped
@@ -471,8 +473,9 @@ def zrandmember(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     if zset is None or count == 0:
         return []
-    # Sample by rank, because the dict's order is not part of the replicated state.
-    entries = list(map(zset.at, positions(ctx.rng, len(zset), count)))
+    # A small sorted set is sorted anew for each query by rank.
+    at = zset.slice(0, len(zset)).__getitem__ if len(zset) <= SMALL_MAX else zset.at
+    entries = list(map(at, positions(ctx.rng, len(zset), count)))
     check_repeated(count, (member for member, _ in entries))
     return members_reply(entries, with_scores=with_scores)
 
@@ -490,10 +493,10 @@ def members_reply(entries: Sequence[tuple[bytes, float]], *, with_scores: bool) 
     group="sorted-set",
     since="2.8.0",
     summary="Iterate over the members and scores of a sorted set. Cursor 0 starts and ends the iteration.",
-    script_cost=costs.by_first_key(500, 12),
+    script_cost=scan_cost,
     new_options=NewOptions(V8, b"NOSCORES", scan_option_names),
     syntax="key cursor [MATCH pattern] [COUNT count] [NOSCORES]",
-    complexity="O(N) per call and O(N) for a full iteration, for N members",
+    complexity="O(log N + M) for a page of M of N members",
 )
 def zscan(ctx: Context, argv: Argv) -> Reply:
     cursor = parse_cursor(argv[2])
@@ -505,7 +508,7 @@ def zscan(ctx: Context, argv: Argv) -> Reply:
     if len(scores) <= SMALL_MAX:
         cursor, page = 0, list(zset)
     else:
-        cursor, page = scan_page(scores.keys(), cursor, options.count)
+        cursor, page = scan_page(ctx, scores, cursor, options.count)
     if options.match is not None:
         page = list(filter(options.match, page))
     if options.names_only:

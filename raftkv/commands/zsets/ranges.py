@@ -19,8 +19,9 @@ from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
 from raftkv.commands.zsets.members import members_reply, zset_at
 from raftkv.errors import CommandError
+from raftkv.fast import ZSet
 from raftkv.protocol.replies import Reply
-from raftkv.store.zset import LexRange, ScoreRange, ZSet
+from raftkv.store.zset import LexRange, ScoreRange, span_of_members, span_of_scores
 
 
 class RangeType(Enum):
@@ -72,7 +73,8 @@ class Query:
 
     def select(self, zset: ZSet) -> list[tuple[bytes, float]]:
         """Return the matching members and scores in the requested order."""
-        return zset.slice(*self._span(zset), reverse=self.reverse)
+        found = zset.slice(*self._span(zset))
+        return found[::-1] if self.reverse else found
 
     def _span(self, zset: ZSet) -> tuple[int, int]:
         """Return the half-open range of ranks that the query selects, with its LIMIT applied.
@@ -83,9 +85,9 @@ class Query:
             return span_of(zset, self.bounds, reverse=self.reverse)
         skip = self.offset if 0 <= self.offset < len(zset) else len(zset)
         if isinstance(self.bounds, LexRange):
-            start, stop = zset.span_of_members(self.bounds, reverse=self.reverse, skip=skip)
+            start, stop = span_of_members(zset, self.bounds, reverse=self.reverse, skip=skip)
         else:
-            start, stop = zset.span_of_scores(self.bounds)
+            start, stop = span_of_scores(zset, self.bounds)
             start, stop = (start, max(stop - skip, start)) if self.reverse else (min(start + skip, stop), stop)
         if 0 <= self.limit < stop - start:
             return (stop - self.limit, stop) if self.reverse else (start, start + self.limit)
@@ -95,9 +97,9 @@ class Query:
 def span_of(zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, int]:
     """Convert ``bounds`` to a span of ascending ranks. With ``reverse``, rank bounds count from the highest score."""
     if isinstance(bounds, ScoreRange):
-        return zset.span_of_scores(bounds)
+        return span_of_scores(zset, bounds)
     if isinstance(bounds, LexRange):
-        return zset.span_of_members(bounds, reverse=reverse)
+        return span_of_members(zset, bounds, reverse=reverse)
     size = len(zset)
     first = max(bounds.first + size, 0) if bounds.first < 0 else bounds.first
     last = min(bounds.last + size if bounds.last < 0 else bounds.last, size - 1)
@@ -283,7 +285,7 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     zset = zset_at(ctx, key)
     if zset is None:
         return 0
-    removed = zset.remove_span(*span_of(zset, bounds))
+    removed = len(zset.pop_span(*span_of(zset, bounds)))
     if removed:
         ctx.db.touch_or_drop(key, zset)
     return removed

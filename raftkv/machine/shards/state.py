@@ -241,7 +241,7 @@ class ShardState:
         if move.phase == "given":
             return
         self._check_deliveries(move)
-        self._host.expired_keys += expire_slots(context.keyspace, move.slots)
+        self._host.expired_keys += expire_slots(context.keyspace, move.slots, self._host.runner.report_removed)
         epoch = max(self.map.epochs[move.first : move.last + 1]) + 1
         self.outgoing = replace(move, phase="given", epoch=epoch, stamp_ms=context.now_ms, parts=order.parts)
         self.map.assign(SlotRange(move.first, move.last, move.target, epoch))

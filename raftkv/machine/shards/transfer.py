@@ -16,6 +16,7 @@ from msgspec import Meta
 
 from raftkv.errors import CommandError, InvariantError
 from raftkv.fast import ColdValue
+from raftkv.machine.expiry import OnExpired
 from raftkv.machine.idempotency import IdempotencyCache, belongs_to
 from raftkv.machine.modes import EventualPlaceholder
 from raftkv.serialization import encode_msgpack
@@ -194,7 +195,7 @@ def install_part(machine: SlotData, data: bytes, given_ms: int, index: int) -> N
     machine.idempotency.adopt(part.records.items(), index)
 
 
-def expire_slots(keyspace: Keyspace, slots: range) -> int:
+def expire_slots(keyspace: Keyspace, slots: range, on_expired: OnExpired) -> int:
     """Remove the expired keys and hash fields of ``slots`` as active expiry does, and return the number of keys."""
     removed = 0
     for database in keyspace.overdue():
@@ -202,6 +203,7 @@ def expire_slots(keyspace: Keyspace, slots: range) -> int:
         expired = [key for key in _keys(database, slots) if expiries.get(key, never) < never]
         with deferred_indexing(database):
             removed += database.delete_all(expired)
+            on_expired(keyspace.databases.index(database), expired)
             for key in database.keys_with_expired_fields():
                 if key_slot(key) in slots:
                     database.expire_fields(key)

@@ -384,7 +384,7 @@ static PyObject *Accelerator_new(PyTypeObject *type, PyObject *args, PyObject *P
     for (int i = 0; i < COUNT && !PyErr_Occurred(); i++) {
         Price *price = &self->calls.prices[i];
         PyObject *cost = PyDict_GetItemWithError(costs, names[i]);
-        price->is_allowed = cost && PyArg_ParseTuple(cost, "ll", &price->steps, &price->steps_per_arg);
+        price->is_allowed = cost && PyArg_ParseTuple(cost, "llp", &price->steps, &price->steps_per_arg, &price->takes_space);
     }
     if (PyErr_Occurred())
         Py_CLEAR(self);
@@ -415,13 +415,87 @@ static PyTypeObject AcceleratorType = {
     .tp_methods = ACCELERATOR_METHODS,
 };
 
+/* ---------------------------------------------------------------- scripts of restricted users */
+/* Return 1 if the set has the name in upper case, 0 if not, and -1 on an exception. */
+static int is_named(PyObject *upper_names, const Arg *name)
+{
+    PyObject *upper = PyBytes_FromStringAndSize(NULL, name->size);
+    int found;
+    if (!upper)
+        return -1;
+    for (Py_ssize_t i = 0; i < name->size; i++)
+        PyBytes_AS_STRING(upper)[i] = Py_TOUPPER(name->at[i]);
+    found = PySet_Contains(upper_names, upper);
+    Py_DECREF(upper);
+    return found;
+}
+
+/* Consume the command at *at and add it to `out`, after `prefix` if it is named. Return false on an exception. */
+static int prefix_command(Buffer *out, const char **at, const char *end, PyObject *upper_names, const Arg *prefix,
+                          Py_ssize_t prefix_words)
+{
+    char line[LINE_MAX_BYTES];
+    Py_ssize_t count = read_number(at, end, '*', end - *at);
+    const char *words = *at;
+    Arg name, word;
+    int named, valid = count > 0 && read_arg(at, end, end - *at, &name);
+    for (Py_ssize_t i = 1; valid && i < count; i++)
+        valid = read_arg(at, end, end - *at, &word);
+    if (!valid)
+        PyErr_SetString(PyExc_ValueError, "the commands are not canonical");
+    if (!valid || (named = is_named(upper_names, &name)) < 0)
+        return 0;
+    if (!buffer_add(out, line, (size_t)write_number(line, '*', count + named * prefix_words)) ||
+        (named && !buffer_add(out, prefix->at, (size_t)prefix->size)) || !buffer_add(out, words, (size_t)(*at - words)))
+        PyErr_NoMemory();
+    return !PyErr_Occurred();
+}
+
+static PyObject *prefix_commands(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+{
+    Buffer out = {0};
+    const char *at, *end;
+    Py_ssize_t words;
+    Arg prefix;
+    PyObject *result = NULL;
+    if (nargs != 3 || !PyBytes_Check(args[0]) || !PyFrozenSet_Check(args[1]) || !PyBytes_Check(args[2])) {
+        PyErr_SetString(PyExc_TypeError, "prefix_commands(data, names, prefix)");
+        return NULL;
+    }
+    prefix.at = PyBytes_AS_STRING(args[2]);
+    end = prefix.at + PyBytes_GET_SIZE(args[2]);
+    if ((words = read_number(&prefix.at, end, '*', ARGS_MAX)) < 1) {
+        PyErr_SetString(PyExc_ValueError, "the prefix is not a command");
+        return NULL;
+    }
+    prefix.size = end - prefix.at;
+    at = PyBytes_AS_STRING(args[0]);
+    end = at + PyBytes_GET_SIZE(args[0]);
+    while (at < end && prefix_command(&out, &at, end, args[1], &prefix, words))
+        ;
+    if (!PyErr_Occurred())
+        result = PyBytes_FromStringAndSize(out.bytes, (Py_ssize_t)out.size);
+    free(out.bytes);
+    return result;
+}
+
 /* ---------------------------------------------------------------- module */
-static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_native", NULL, -1, NULL, NULL, NULL, NULL, NULL};
+static PyMethodDef FUNCTIONS[] = {
+    {"prefix_commands", (PyCFunction)(void (*)(void))prefix_commands, METH_FASTCALL, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_native", NULL, -1, FUNCTIONS, NULL, NULL, NULL, NULL};
 
 static int import_types(void)
 {
     return (expiry_index_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "ExpiryIndex")) &&
-           (ledger_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "MemoryAccounting"));
+           (key_table_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "KeyTable")) &&
+           (ledger_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "MemoryAccounting")) &&
+           (hash_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "HashValue")) &&
+           (list_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "ListValue")) &&
+           (set_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "IndexedSet")) &&
+           (zset_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "ZSet")) && (slabs = PyCapsule_Import(SLABS_CAPSULE, 0));
 }
 
 /* Raise ImportError unless lupa exports Lua's functions, and both extensions were built from the same headers. */
@@ -434,7 +508,8 @@ static int check_dependencies(void)
     if (!resolved)
         PyErr_SetString(PyExc_ImportError, "lupa does not export the C API of Lua 5.1");
     else if (expiry_index_type->tp_basicsize != ExpiryIndexType.tp_basicsize ||
-             ledger_type->tp_basicsize != LedgerType.tp_basicsize)
+             ledger_type->tp_basicsize != LedgerType.tp_basicsize || hash_type->tp_basicsize != sizeof(Table) ||
+             list_type->tp_basicsize != sizeof(List) || key_table_type->tp_basicsize != sizeof(KeyTable))
         PyErr_SetString(PyExc_ImportError, "raftkv.fast._fast was built from other sources");
     return !PyErr_Occurred();
 }
@@ -442,7 +517,7 @@ static int check_dependencies(void)
 PyMODINIT_FUNC PyInit__native(void)
 {
     PyObject *module;
-    if (!constants_init() || !import_types() || !check_dependencies() || !(module = PyModule_Create(&MODULE)))
+    if (!constants_init() || !calls_init() || !import_types() || !check_dependencies() || !(module = PyModule_Create(&MODULE)))
         return NULL;
     if (!PyModule_AddType(module, &AcceleratorType))
         return module;

@@ -3,6 +3,10 @@ from typing import Any, Self
 
 from raftkv.scripting.program import FastCosts, OpenDatabase, Program
 
+# Puts the words of the encoded command `prefix` before those of each command in `data` whose upper-case name is in
+# `names`. Raises ValueError unless `data` consists of canonical commands.
+def prefix_commands(data: bytes, names: frozenset[bytes], prefix: bytes, /) -> bytes: ...
+
 # The C side of one shared Lua state. Its owner must keep that state alive.
 class Accelerator:
     def __new__(cls, costs: FastCosts, shared_bytes: int, /) -> Self: ...

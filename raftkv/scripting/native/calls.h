@@ -7,6 +7,7 @@
 #pragma GCC diagnostic push
 #pragma GCC diagnostic ignored "-Wunused-function" /* some serve only _fast.c */
 #pragma GCC diagnostic ignored "-Wunused-variable"
+#include "../../fast/permits.h"
 #include "../../fast/run.h"
 #pragma GCC diagnostic pop
 
@@ -17,9 +18,19 @@
 enum { TAG_OK = 1, TAG_ERROR, TAG_ROW, TAG_ENDED, TAG_CHARGE, TAG_LIST }; /* as in values.py */
 enum { ROW_MAX = 100, TABLE_ITEMS = 10, STRING_ITEMS = 2, NIL_ITEMS = 6 }; /* as to_lua and measure in values.py */
 enum { COMMAND_STEPS = 370, ARG_STEPS = 80, ITEM_STEPS = 45, BYTES_PER_STEP = 8, LONG_BYTES = 1024 }; /* as in Python */
+enum { ARGUMENT_OVERHEAD_BYTES = 48 }; /* as in raftkv/machine/growth.py */
+enum { OPENED_DATABASE, OPENED_PARTS, OPENED_PERMIT, OPENED_METER, OPENED_ITEMS }; /* OpenedDatabase in program.py */
+
+static PyObject *name_grown, *name_charges;
+
+static int calls_init(void)
+{
+    const Name wanted[] = {{&name_grown, "grown"}, {&name_charges, "charges"}};
+    return intern_names(wanted, sizeof wanted / sizeof wanted[0]);
+}
 
 typedef struct {
-    int is_allowed;
+    int is_allowed, takes_space;
     long steps, steps_per_arg; /* the command's script_cost */
 } Price;
 
@@ -27,6 +38,7 @@ typedef struct {
     PyObject *open;   /* returns the database; borrowed for one run, and NULL while all commands are left to Python */
     PyObject *opened; /* what `open` returned, or NULL if Python may have changed the database since */
     Run run;
+    Py_ssize_t grown; /* the bytes to add to the meter, when the database is detached */
     Price prices[COUNT];
     Buffer journal; /* for a restart: each reply, followed by its command's script_cost as an integer reply */
     size_t journaled, journal_max;
@@ -36,7 +48,9 @@ typedef struct {
 /* Return the items of Database._fast_path_args in what `open` returned, or NULL if it returned no database. */
 static PyObject *const *parts_of(PyObject *opened)
 {
-    PyObject *parts = PyTuple_CheckExact(opened) && PyTuple_GET_SIZE(opened) == 2 ? PyTuple_GET_ITEM(opened, 1) : NULL;
+    PyObject *parts = PyTuple_CheckExact(opened) && PyTuple_GET_SIZE(opened) == OPENED_ITEMS
+                          ? PyTuple_GET_ITEM(opened, OPENED_PARTS)
+                          : NULL;
     return parts && PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == PARTS ? PySequence_Fast_ITEMS(parts) : NULL;
 }
 
@@ -54,6 +68,24 @@ static Outcome attach(Calls *calls)
     return PyErr_Occurred() ? FAILED : FALLBACK;
 }
 
+/* Return a new reference to `total` + `more`, or NULL on an exception. A `total` of NULL counts as 0. */
+static PyObject *sum_of(PyObject *total, Py_ssize_t more)
+{
+    PyObject *added = PyErr_Occurred() ? NULL : PyLong_FromSsize_t(more);
+    if (added && total)
+        Py_SETREF(added, PyNumber_Add(total, added));
+    return added;
+}
+
+static int add_to_meter(PyObject *meter, Py_ssize_t bytes)
+{
+    PyObject *before = PyObject_GetAttr(meter, name_grown), *after = sum_of(before, bytes);
+    int added = after && !PyObject_SetAttr(meter, name_grown, after);
+    Py_XDECREF(before);
+    Py_XDECREF(after);
+    return added;
+}
+
 /* Report the changes to the database, before Python uses it again. Return false on an exception. */
 static int detach(Calls *calls)
 {
@@ -64,10 +96,13 @@ static int detach(Calls *calls)
     calls->opened = NULL;
     replies_free(&run->replies);
     if (!PyErr_Occurred() && (run->size_change || (run->changed_keys && PyList_GET_SIZE(run->changed_keys)))) {
-        result = PyObject_CallMethod(PyTuple_GET_ITEM(opened, 0), "_after_fast_path", "nO", run->size_change,
+        result = PyObject_CallMethod(PyTuple_GET_ITEM(opened, OPENED_DATABASE), "_after_fast_path", "nO", run->size_change,
                                      parts_of(opened)[PART_CHANGED_KEYS]);
         Py_XDECREF(result);
     }
+    if (!PyErr_Occurred() && calls->grown && !add_to_meter(PyTuple_GET_ITEM(opened, OPENED_METER), calls->grown))
+        result = NULL;
+    calls->grown = 0;
     Py_DECREF(opened);
     return result != NULL;
 }
@@ -78,6 +113,7 @@ typedef struct {
     Call call;
     Arg argv[ARGS_MAX];
     char numbers[ARGS_MAX][NUMBER_BYTES];
+    Py_ssize_t growth; /* what the command counts against maxmemory */
     long cost, steps; /* the script_cost, and the whole price without the reply */
 } Request;
 
@@ -111,6 +147,7 @@ static int read_request(const Calls *calls, lua_State *L, Request *request)
     request->call = (Call){.argv = request->argv, .count = count};
     request->cost = price->steps + price->steps_per_arg * count;
     request->steps = COMMAND_STEPS + ARG_STEPS * count + (long)(bytes / BYTES_PER_STEP) + request->cost;
+    request->growth = price->takes_space ? (Py_ssize_t)bytes + ARGUMENT_OVERHEAD_BYTES * count : 0;
     return price->is_allowed;
 }
 
@@ -124,7 +161,30 @@ static int add_to_journal(Calls *calls, long cost)
            buffer_add(&calls->journal, line, (size_t)size);
 }
 
-/* Run a command and leave its reply in calls->run. A write to a key of the key filter falls back. Needs the GIL. */
+/* Count a command that has run, as GrowthLimit._charge_arguments does. Return false on an exception. */
+static int charge(Calls *calls, const Request *request)
+{
+    PyObject *meter = PyTuple_GET_ITEM(calls->opened, OPENED_METER), *charges, *key, *owned_key, *total;
+    int charged;
+    if (meter == Py_None || !request->growth)
+        return 1;
+    calls->grown += request->growth;
+    if (key_step(request->command))
+        return 1;
+    charges = PyObject_GetAttr(meter, name_charges);
+    key = charges ? bytes_of(&request->argv[1]) : NULL;
+    owned_key = key ? PyTuple_Pack(2, PyTuple_GET_ITEM(calls->opened, OPENED_DATABASE), key) : NULL;
+    total = owned_key ? sum_of(PyDict_GetItemWithError(charges, owned_key), request->growth) : NULL;
+    charged = total && !PyDict_SetItem(charges, owned_key, total);
+    Py_XDECREF(total);
+    Py_XDECREF(owned_key);
+    Py_XDECREF(key);
+    Py_XDECREF(charges);
+    return charged;
+}
+
+/* Run a command and leave its reply in calls->run. A write to a key of the key filter falls back, and so does whatever
+ * the user's permit does not cover. Needs the GIL. */
 static Outcome execute(Calls *calls, Request *request)
 {
     Run *run = &calls->run;
@@ -132,12 +192,13 @@ static Outcome execute(Calls *calls, Request *request)
     Outcome outcome = calls->opened ? DONE : attach(calls);
     if (outcome != DONE)
         return outcome;
-    if (request->command->writes && !run->changed)
+    if ((request->command->writes && !run->changed) ||
+        !permits(PyTuple_GET_ITEM(calls->opened, OPENED_PERMIT), names[request->command - COMMANDS], call->argv, call->count))
         return FALLBACK;
-    call->slot = slot_of(&call->argv[1]);
+    call->key = key_of_arg(&call->argv[1]);
     run->replies.size = 0;
     outcome = run_command(run, request->command, call);
-    if (outcome == FAILED || (outcome == DONE && !add_to_journal(calls, request->cost))) {
+    if (outcome == FAILED || (outcome == DONE && !(add_to_journal(calls, request->cost) && charge(calls, request)))) {
         if (!PyErr_Occurred())
             PyErr_NoMemory();
     }

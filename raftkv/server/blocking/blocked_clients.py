@@ -4,6 +4,8 @@ Each blocking request is a log entry, and the state machine records it (:mod:`ra
 from the leader, or from the log after this node has resubmitted the request. The node resubmits whenever it may have
 missed a reply: the leader changed, the link to the leader broke, or the cluster declared this node dead. Resubmitting
 the same slot and sequence number is idempotent, so it is safe at any time.
+
+A pop batch (:mod:`raftkv.server.blocking.pop_batch`) takes the same steps, in a slot that belongs to no client.
 """
 
 from __future__ import annotations
@@ -18,10 +20,14 @@ from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import Group, SessionRequest
 from raftkv.machine.blocked_clients import block_group, leave_group, unblock_group
+from raftkv.machine.pop_batches import decode_outcome
 from raftkv.replicator import Applied
+from raftkv.server.blocking.pop_batch import NIL, PopBatch
 
 RETRY_S: Final = 0.05
 """The delay before retrying a submission whose outcome is unknown."""
+LATE_S: Final = 0.05
+"""A reply is late after this long. A late batch is checked at this interval for timeouts and departed clients."""
 SLOT_IDLE_S: Final = 5.0
 """A client's last reply is removed from the state machine when the client has not blocked again for this long."""
 SWEEP_S: Final = 1.0
@@ -32,7 +38,6 @@ EncodedReply: TypeAlias = tuple[bytes, bytes]
 """A reply encoded in both RESP2 and RESP3."""
 Done: TypeAlias = Callable[[EncodedReply | None, RaftKVError | None], bool]
 """Receives the reply, or else an error. Returns False if the client is gone."""
-NIL: Final[EncodedReply] = (b"*-1\r\n", b"_\r\n")
 
 
 @dataclass(slots=True, eq=False)
@@ -49,7 +54,13 @@ class BlockedRequest:
     """Called after each submission that may have reached the log, while there is no reply yet."""
     run: SessionRequest | None = None
     """The session request that wraps the command, if any."""
+    on_late: Callable[[], None] | None = None
+    """Called if there is no reply after LATE_S."""
     deadline: float = math.inf
+    logged_at: float = math.inf
+    """The index of the first log entry that is known to hold the command."""
+    has_waited: bool = True
+    """Whether the reply is not from that entry. It is set before ``done`` is called."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,11 +71,12 @@ class ClientSlot:
 
     number: int
     client: int
+    """The client's ID, or a negative number if the slot is for pop batches."""
     sequence: int = 0
     """The sequence number of the client's latest blocking command."""
     received: int = 0
     """The sequence number up to which the client has received its replies."""
-    request: BlockedRequest | None = None
+    request: BlockedRequest | PopBatch | None = None
     maybe_logged: bool = False
     """Whether the request may be in the log."""
     is_submitting: bool = False
@@ -98,6 +110,8 @@ class BlockedClients:
         self._number = 0
         self._clients: dict[int, ClientSlot] = {}
         self._slots: dict[int, ClientSlot] = {}
+        self._batch_slots: list[ClientSlot] = []
+        """The slots whose batches have ended, for reuse. Some may have been released since."""
         self._sweeps_at = 0.0
         self._term = 0
         self._releasing: dict[int, int] = {}
@@ -112,7 +126,33 @@ class BlockedClients:
         if request.timeout_ms:
             request.deadline = self._monotonic() + request.timeout_ms / 1000
             self._start_timer(slot, request)
+        if (on_late := request.on_late) is not None:
+            self._call_later(LATE_S, lambda: on_late() if slot.request is request else None)
         self._submit(slot)
+
+    def try_batch(self, batch: PopBatch) -> None:
+        """Submit a pop batch. The cluster version must be 10 or higher."""
+        slot = self._free_batch_slot()
+        slot.sequence += 1
+        slot.request, slot.maybe_logged = batch, False
+        self._call_later(LATE_S, partial(self._check_batch, slot, slot.sequence, self._monotonic()))
+        self._submit(slot)
+
+    def _free_batch_slot(self) -> ClientSlot:
+        slots = self._batch_slots = [slot for slot in self._batch_slots if not slot.is_released]
+        for at in reversed(range(len(slots))):
+            if not slots[at].is_submitting:
+                return slots.pop(at)
+        return self._new_slot(-self._number - 1)
+
+    def _check_batch(self, slot: ClientSlot, sequence: int, started: float) -> None:
+        batch = slot.request
+        if slot.sequence == sequence and isinstance(batch, PopBatch):
+            batch.expire(self._monotonic() - started - self.request_s)
+            if batch.rows:
+                self._call_later(LATE_S, partial(self._check_batch, slot, sequence, started))
+            else:
+                self.release(slot.client)
 
     def release(self, client: int) -> None:
         """Remove a client's record (its :class:`ClientSlot`) from the state machine.
@@ -178,22 +218,32 @@ class BlockedClients:
             slot.must_resubmit = request is not None
             return
         slot.is_submitting, slot.must_resubmit = True, False
-        left_ms = max(1, math.ceil(1000 * (request.deadline - self._monotonic()))) if request.timeout_ms else 0
-        group = block_group(
-            self.origin, slot.number, slot.sequence, left_ms, request.database, request.argv, request.run
-        )
+        if isinstance(request, PopBatch):
+            group = request.group(self.origin, slot.number, slot.sequence, maybe_logged=slot.maybe_logged)
+        else:
+            left_ms = max(1, math.ceil(1000 * (request.deadline - self._monotonic()))) if request.timeout_ms else 0
+            group = block_group(
+                self.origin, slot.number, slot.sequence, left_ms, request.database, request.argv, request.run
+            )
         self._submit_group(group, partial(self._submitted, slot, request))
 
-    def _submitted(self, slot: ClientSlot, request: BlockedRequest, _index: object, error: RaftKVError | None) -> None:
+    def _submitted(
+        self, slot: ClientSlot, request: BlockedRequest | PopBatch, result: object, error: RaftKVError | None
+    ) -> None:
         slot.is_submitting = False
         if slot.is_released:
             self._submit_release(slot.number, slot.received)
         elif slot.request is not request:
             self._submit(slot)
+        elif isinstance(request, PopBatch) and error is None and not result:
+            self.release(slot.client)
+            request.lost()
         else:
+            if isinstance(request, BlockedRequest) and isinstance(result, int):
+                request.logged_at = min(request.logged_at, result)
             self._handle_outcome(slot, request, error)
 
-    def _handle_outcome(self, slot: ClientSlot, request: BlockedRequest, error: RaftKVError | None) -> None:
+    def _handle_outcome(self, slot: ClientSlot, request: BlockedRequest | PopBatch, error: RaftKVError | None) -> None:
         """Handle the outcome of submitting a blocking command to the leader.
 
         The command may have been submitted several times. The client gets an error only if every attempt definitely
@@ -201,7 +251,8 @@ class BlockedClients:
         """
         if error is None or not error.definite:
             slot.maybe_logged = True
-            request.on_blocked()
+            if isinstance(request, BlockedRequest):
+                request.on_blocked()
         if slot.must_resubmit:
             self._submit(slot)
         elif not slot.maybe_logged:
@@ -244,9 +295,21 @@ class BlockedClients:
         slot = self._slots.get(number)
         return slot is not None and slot.sequence == sequence and slot.request is not None
 
-    def deliver(self, number: int, sequence: int, reply: EncodedReply | None) -> None:
+    def may_deliver(self, number: int, sequence: int, reply: EncodedReply) -> bool:
+        """Return whether ``reply`` may be announced and passed to :meth:`deliver`. If it is a batch's reply with rows
+        that must be put back first, ask for that instead.
+        """
+        slot = self._slots.get(number)
+        if slot is None or slot.sequence != sequence or not isinstance(slot.request, PopBatch):
+            return True
+        if slot.request.accepts(decode_outcome(reply[0])):
+            return True
+        self._submit(slot)
+        return False
+
+    def deliver(self, number: int, sequence: int, reply: EncodedReply | None, index: int = 0) -> None:
         """Deliver the reply to a blocking command. ``number`` identifies the client (see :class:`ClientSlot`), and
-        ``sequence`` identifies the command.
+        ``sequence`` identifies the command. The log entry ``index`` produced the reply.
 
         ``reply`` is None if the leader could not send the reply. The command is then resubmitted, so that this node can
         recover the reply from the log.
@@ -256,6 +319,8 @@ class BlockedClients:
             if reply is None:
                 self._submit(slot)
             else:
+                if isinstance(slot.request, BlockedRequest):
+                    slot.request.has_waited = index > slot.request.logged_at
                 self._finish(slot, reply, None)
         elif reply is not None and number not in self._releasing and (slot is None or sequence > slot.received):
             self._submit_release(number, 0 if slot is None else slot.received)  # no local client wants this reply
@@ -264,7 +329,13 @@ class BlockedClients:
         request, received = slot.request, slot.received
         assert request is not None
         slot.request, slot.received, slot.idle_since = None, slot.sequence, self._monotonic()
-        if not request.done(reply, error):
+        if isinstance(request, PopBatch):
+            self._batch_slots.append(slot)
+            if reply is not None:
+                request.deliver(decode_outcome(reply[0]))
+            elif error is not None:
+                request.refused(error)
+        elif not request.done(reply, error):
             slot.received = received
             self.release(slot.client)
 

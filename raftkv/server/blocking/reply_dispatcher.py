@@ -235,6 +235,10 @@ class ReplyDispatcher:
 
     def _deliver(self, replies: Sequence[BlockedReply]) -> None:
         """Announce the deliveries to all peers, then deliver the replies to the local clients."""
+        may_deliver = self._clients.may_deliver
+        replies = [
+            item for item in replies if item.reply is None or may_deliver(item.client, item.sequence, item.reply)
+        ]
         delivered = [
             (reply.client, reply.sequence, reply.index)
             for reply in replies
@@ -244,7 +248,7 @@ class ReplyDispatcher:
             self._last_delivered = max(self._last_delivered, *(index for _, _, index in delivered))
             self._leadership.send_all(_encode_message(Message(self._clients.origin, delivered=delivered)))
         for reply in replies:
-            self._clients.deliver(reply.client, reply.sequence, reply.reply)
+            self._clients.deliver(reply.client, reply.sequence, reply.reply, reply.index)
 
     def on_message(self, data: bytes) -> None:
         """Handle a peer's :class:`Message`: record the replies that it announces as delivered, and deliver any replies

@@ -89,6 +89,8 @@ class Accounting:
                     if request.client is None:
                         continue
                     commands = request.commands
+                    if request.client.rights is not None:
+                        commands = [*map(unwrap_script, commands)]
                     counts = {commands[0][0]: 1} if request.count == 1 else Counter([argv[0] for argv in commands])
                 for name in counts:
                     (self._stats.get(name) or self._stat_in(name, request)).observe_many(counts[name], seconds)

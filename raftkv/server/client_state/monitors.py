@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from raftkv.access.scripts import SCRIPTS, unwrap_script
+from raftkv.access.permissions import SCRIPTS
+from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.quoting import quote

@@ -12,9 +12,11 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 from raftkv import fast
+from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import READ, WRITE, ClientSocket, CommandBatch, ScannedGroup
 from raftkv.machine.results import EncodedReplies, RowReplies, encode_replies
+from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state.client import Client
@@ -89,6 +91,14 @@ class SharedBatch(PendingRequest):
             part.counts = dict.fromkeys(self.counts, part.count)
         else:
             part.counts = Counter([argv[0].upper() for argv in part.commands])
+        return part
+
+    def head(self, index: int, commands: list[Argv]) -> SharedBatch:
+        """Like :meth:`select`, for ``commands``, with which the row ``index`` begins."""
+        part = self.select([index])
+        part.parsed, part.raw = commands, encode_commands(commands)
+        part.rows, part.sizes, part.count = [part.raw], [len(commands)], len(commands)
+        part.counts = Counter([argv[0].upper() for argv in commands])
         return part
 
     def complete_rows(self, replies: RowReplies) -> None:

@@ -10,7 +10,7 @@ import platform
 import sys
 from collections.abc import Callable
 from dataclasses import asdict
-from itertools import islice
+from random import Random
 from typing import Final, TypeAlias
 
 from raftkv import __version__, fast
@@ -340,7 +340,8 @@ def _sharding(node: Node, _status: ReplicationStatus) -> Fields:
 
 
 def _mean_ttl_ms(database: Database, now_ms: int) -> int:
-    ttls = [max(0, at_ms - now_ms) for at_ms in islice(database.expiries.values(), TTL_SAMPLE)]
+    keys = database.sample_expiring(TTL_SAMPLE, Random(0))  # noqa: S311 -- protects no secret
+    ttls = [max(0, database.expiries[key] - now_ms) for key in keys]
     return sum(ttls) // len(ttls) if ttls else 0
 
 

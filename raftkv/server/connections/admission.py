@@ -5,8 +5,7 @@ from __future__ import annotations
 import hmac
 from typing import Final
 
-from raftkv.access.permissions import Rights
-from raftkv.access.scripts import NEED_RIGHTS
+from raftkv.access.permissions import NEED_RIGHTS, Rights
 from raftkv.commands.cluster_wide import not_alone_error
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import AuthError, CommandError
@@ -83,15 +82,15 @@ def owns_session(client: Client, session: bytes) -> bool:
 
 
 def is_batchable(rights: Rights, command: Command, argv: Argv) -> bool:
-    """Return whether a command that reads or writes keys can join a batch as it is: its arity is valid and the ACL
+    """Return whether a command that reads or writes keys can join a batch: its arity is valid and the ACL
     ``rights`` permit it.
 
-    Always False for a script. The user's permissions must first be attached to a script, so that the commands that it
-    calls can be checked.
+    The batch must attach the user's permissions to each script, so a script may join only if the permit lists it.
     """
     try:
         command.check_arity(argv)
-        return argv[0].upper() not in NEED_RIGHTS and rights.refusal(command, argv) is None
+        name = argv[0].upper()
+        return (name not in NEED_RIGHTS or name in rights.permit) and rights.refusal(command, argv) is None
     except CommandError:
         return False
 

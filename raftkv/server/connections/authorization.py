@@ -8,7 +8,8 @@ carry none, so that they enter the log without being parsed.
 
 from __future__ import annotations
 
-from raftkv.access.scripts import NEED_RIGHTS, as_unrestricted, wrap_script
+from raftkv.access.permissions import NEED_RIGHTS
+from raftkv.access.scripts import as_unrestricted, wrap_script
 from raftkv.machine.batch import WATCH
 from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand
 from raftkv.server.connections.host import ConnectionHost
@@ -19,7 +20,8 @@ def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -
     argv = resolved.argv
     node.access.check(client, resolved.command, argv)
     if client.rights is not None:
-        argv = wrap_script(argv, client.rights, node.access.caller_name(client))
+        if argv[0].upper() in NEED_RIGHTS:
+            argv = wrap_script(argv, client.rights, node.access.caller_name(client))
     elif resolved.command.group == "hooks" and node.machine.shards.number is None:  # shard 0 may be of another version
         argv = as_unrestricted(argv, node.machine.cluster_version)
     resolved.authorized = argv
@@ -28,7 +30,7 @@ def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -
 def lacks_rights(request: PendingRequest) -> bool:
     """Return whether a request holds a command that would run Lua code without restriction.
 
-    A request that is not parsed has passed the scan, whose ``Rights.permit`` holds no such command.
+    A request that is not parsed has passed the scan, after which the connection has wrapped its scripts.
     """
     if request.group is not None and request.group.kind == WATCH:  # its words are keys
         return False

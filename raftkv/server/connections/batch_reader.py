@@ -3,8 +3,8 @@
 For unpipelined commands the event loop overhead dominates: a callback per socket and a write call per reply. Here one
 callback reads every ready socket and batches the data commands of idle connections, which are then executed and replied
 to together (:mod:`raftkv.server.client_state.shared_batch`), and likewise their session requests
-(:mod:`raftkv.server.client_state.session_batch`). Any other input goes to ``connection.data_received``, as usual in
-asyncio.
+(:mod:`raftkv.server.client_state.session_batch`) and blocking commands (:mod:`raftkv.server.connections.pop_batches`).
+Any other input goes to ``connection.data_received``, as usual in asyncio.
 
 The transports remain in use. They write whatever a socket does not accept immediately, and they detect disconnects.
 """
@@ -14,12 +14,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import select
+from collections.abc import Iterable
 from typing import Final
 
 from raftkv.fast import ClientSocket, read_sockets
 from raftkv.fast.plain import SESSION, CommandBatch
 from raftkv.server.client_state import SessionBatch, SharedBatch
 from raftkv.server.connections.host import ConnectionHost, ReadableConnection
+from raftkv.server.connections.pop_batches import PopBatcher
 from raftkv.server.runtime import InputRound
 from raftkv.server.telemetry import containment
 from raftkv.tls.transport import TlsTransport
@@ -35,6 +37,7 @@ class BatchReader:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._socket_states: dict[int, ClientSocket] = {}
+        self._pops = PopBatcher(node)
         self._epoll = select.epoll()
         self._loop.add_reader(self._epoll.fileno(), input_round.run)
         input_round.read_input = self._read
@@ -70,6 +73,9 @@ class BatchReader:
         else:
             self._epoll.unregister(socket)
 
+    def ready_sockets(self) -> Iterable[int]:
+        return dict(self._epoll.poll(0, len(self._socket_states))) if self._socket_states else ()
+
     # ------------------------------------------------------------ reading
     def _read(self) -> None:
         if not self._socket_states or not (events := self._epoll.poll(0, SOCKETS_MAX)):
@@ -96,6 +102,12 @@ class BatchReader:
                     batch.socket_states[0].owner.reader.add(batch)
             except Exception as error:  # noqa: BLE001 -- the other sockets' data is read already
                 _close(found[1], error)
+        if others and table is not None:
+            try:
+                others = self._pops.take(others, self._socket_states)
+            except Exception as error:  # noqa: BLE001 -- which of these sockets' data was submitted is unknown
+                _close([self._socket_states[socket] for socket, _ in others if socket in self._socket_states], error)
+                return
         if others:
             self._dispatch(others)
 

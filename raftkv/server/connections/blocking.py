@@ -12,6 +12,7 @@ from raftkv.server.blocking import BlockedRequest, EncodedReply
 from raftkv.server.client_state import Client, ResolvedCommand, error_of, slot_of_result
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_sequencer import ReplySequencer
+from raftkv.versions import V10
 
 
 def blocking_timeout_ms(client: Client, resolved: ResolvedCommand) -> int | None:
@@ -38,12 +39,18 @@ def run_blocking(
     client.blocked_command = argv
     had_hung_up, started = has_hung_up(connection), node.clock.monotonic()
     client.socket_state.last_command = resolved.command.full_name
+    is_awaiting = False
+
+    def on_late() -> None:
+        nonlocal is_awaiting
+        is_awaiting = not has_hung_up(connection)
 
     def done(reply: EncodedReply | None, error: RaftKVError | None) -> bool:
         try:
-            if client.closing or (client.blocked and has_hung_up(connection)):
+            if close_if_departed(connection, was_awaiting=client.blocked or is_awaiting):
                 return False
             client.blocked, client.blocked_command = False, None
+            connection.pops_at_once = not request.has_waited and node.machine.cluster_version >= V10
             value = error if reply is None else _reply(reply[client.proto - 2])
             if (slot := slot_of_result(value)) is not None and node.redirector.applies:
                 node.redirector.resolve(connection, (slot,), node.redirector.deadline(), partial(decided, slot))
@@ -76,19 +83,40 @@ def run_blocking(
             connection.close()
 
     client.on_close(node.blocked_clients, lambda closed: node.blocked_clients.release(closed.id))
-    node.blocked_clients.block(client.id, BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run))
+    request = BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run, on_late)
+    node.blocked_clients.block(client.id, request)
+
+
+def close_if_departed(connection: ReplySequencer, *, was_awaiting: bool) -> bool:
+    """Return whether a popped element must be put back instead of being sent, and if so close the connection.
+
+    A client that hangs up right after its commands may still read (``printf ... | nc``). One that resets the connection
+    has gone, and so has one that hangs up after it ``was_awaiting`` a reply that is blocked or late.
+    """
+    if connection.client.closing:
+        return True
+    events = _hang_up_events(connection)
+    has_departed = bool(events & (select.POLLERR | select.POLLHUP) or (events and was_awaiting))
+    if has_departed:
+        connection.close()
+    return has_departed
 
 
 def has_hung_up(connection: ReplySequencer) -> bool:
     """Return whether the peer has closed the connection, even if the event loop has not noticed yet."""
+    return bool(_hang_up_events(connection))
+
+
+def _hang_up_events(connection: ReplySequencer) -> int:
+    """Return the poll events that show how the peer has closed the connection, or 0 if it is open."""
     if connection.transport.is_closing():
-        return True
+        return select.POLLHUP
     raw = connection.transport.get_extra_info("socket")
     if raw is None:  # a connection of the HTTP API
-        return False
+        return 0
     poll = select.poll()
     poll.register(raw.fileno(), select.POLLRDHUP)
-    return bool(poll.poll(0))
+    return sum(events for _, events in poll.poll(0))
 
 
 def _reply(reply: bytes) -> Reply:

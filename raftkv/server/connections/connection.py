@@ -14,9 +14,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
+from raftkv.access.permissions import SCRIPTS, Rights
+from raftkv.access.scripts import script_wrapper
 from raftkv.commands.registry import TABLE
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, WRITE, ScannedGroup
@@ -39,7 +42,7 @@ from raftkv.server.tls import certified_user
 class Connection(Dispatcher):
     """Implements asyncio.Protocol for one accepted socket."""
 
-    __slots__ = ("_auth_limits", "_parser", "_previous", "_settings")
+    __slots__ = ("_auth_limits", "_parser", "_previous", "_settings", "_wrapper")
 
     def __init__(self, node: ConnectionHost, previous: Client | None = None) -> None:
         """``previous`` holds the handshake state of a client that connected while the node was recovering."""
@@ -50,6 +53,8 @@ class Connection(Dispatcher):
         """The settings from which the parser and transport limits were last taken."""
         self._auth_limits = True
         """Whether the parser applies the stricter limits for unauthenticated clients."""
+        self._wrapper: tuple[Rights, Callable[[bytes], bytes]] | None = None
+        """The cache of :meth:`_with_rights`."""
 
     # ------------------------------------------------------------ asyncio
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -186,9 +191,10 @@ class Connection(Dispatcher):
         because this connection has requests of another kind in flight.
         """
         socket_state, bulk, table = self.client.socket_state, self._parser.limits.bulk, self._routing.table
-        found = scan(data, bulk, socket_state.permit, table)
+        permit = socket_state.permit
+        found = scan(data, bulk, permit, table)
         if found is None:
-            groups = scan_groups(data, bulk, socket_state.permit, table)
+            groups = scan_groups(data, bulk, permit, table)
             if groups is None or not self._start_groups(groups):
                 return False
         else:
@@ -201,6 +207,8 @@ class Connection(Dispatcher):
                 self.write(b"+PONG\r\n" * count)
                 self.node.metrics.stat(TABLE[last]).observe_many(count, 0.0)
             else:
+                if permit is not None and not SCRIPTS.isdisjoint(counts):
+                    data = self._with_rights(data)
                 self._submit(kind, PendingPipeline(self, None, count, data, counts, mute=False))
         socket_state.last_interaction = self.node.now
         if len(self._requests) >= MAX_PENDING:
@@ -219,13 +227,30 @@ class Connection(Dispatcher):
         for group in groups:
             if self.state is CLOSED:  # the reply to a refused request closed it
                 break
-            _, _, count, name, session = group
+            source, raw, count, name, session = group
             socket_state.commands += count + 2 if name is None else 1
             socket_state.last_command = "EXEC" if session is None else SESSION_RUN
-            request = PendingScannedGroup(self, group, started)
+            if client.rights is not None and (name is None or name in SCRIPTS):
+                raw = self._with_rights(raw)
+            request = PendingScannedGroup(self, (source, raw, count, name, session), started)
             self._requests.append(request)
             self.writer.submit(request)
         return True
+
+    def _with_rights(self, raw: bytes) -> bytes:
+        """Return scanned commands with the current permissions of a restricted user attached to each script."""
+        rights = self.client.rights
+        if rights is None:
+            return raw
+        if self._wrapper is None or self._wrapper[0] is not rights:
+            self._wrapper = rights, script_wrapper(rights, self.node.access.caller_name(self.client))
+        return self._wrapper[1](raw)
+
+    def row_with_rights(self, row: bytes) -> bytes:
+        """Attach the rights of a restricted user to the scripts in a row, for :func:`raftkv.fast.read_sockets`."""
+        wrapped = self._with_rights(row)
+        self.node.metrics.bytes_in -= len(wrapped) - len(row)  # the batch counts the row as received
+        return wrapped
 
     def leave_batch(self, scanned: ScannedGroup, started: float) -> PendingScannedGroup:
         """Take over this client's session request from its batch, and return it as a request of its own."""

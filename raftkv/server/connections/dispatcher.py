@@ -18,6 +18,8 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import Final
 
+from raftkv.access.permissions import SCRIPTS
+from raftkv.access.scripts import wrap_script
 from raftkv.commands.registry import Argv
 from raftkv.commands.scripts.evaluation import no_debugger_error
 from raftkv.errors import AuthError, RaftKVError
@@ -31,6 +33,7 @@ from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
 from raftkv.server.connections.cluster_wide import is_cluster_wide, run_cluster_wide
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE, exec_once
+from raftkv.server.connections.pop_batches import row_at, submit_row
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_sequencer import (
     PENDING,
@@ -163,7 +166,7 @@ class Dispatcher(ReplySequencer):
         """Reply with an error once the earlier replies have been sent. Inside MULTI this also fails the transaction."""
         if self._requests:
             return 0
-        client = self.client
+        client, self.tried_since = self.client, None
         self.node.account.count_rejected(argv, None if resolved is None else resolved.command)
         self.node.access.record_denial(client, error)
         if client.transaction is not None:
@@ -183,6 +186,7 @@ class Dispatcher(ReplySequencer):
         Return the number of commands consumed, or 0 if the command must wait.
         """
         command = resolved.command
+        tried_since, self.tried_since = self.tried_since, None
         if is_cluster_wide(self.node, self.client, command):
             waits = self._requests or self._routing.defer_if_paused(command, self.retry)
             return 0 if waits else self._execute(resolved, run_cluster_wide)
@@ -204,10 +208,22 @@ class Dispatcher(ReplySequencer):
             self.reply(moved)
             return 1
         if timeout_ms is not None:
-            run_blocking(self, resolved, timeout_ms)
-            return 1
+            return self._start_blocking(resolved, commands, at, timeout_ms, tried_since)
         self._start_batch(kind, resolved, commands[at:end], raw if end - at == len(commands) else None)
         return end - at
+
+    def _start_blocking(
+        self, resolved: ResolvedCommand, commands: list[Argv], at: int, timeout_ms: int, tried_since: float | None
+    ) -> int:
+        """Start ``commands[at]`` in a pop batch, or else by itself. Return the number of commands consumed."""
+        if (row := row_at(self, commands, at)) is not None:
+            self._wait_for_batch()
+            submit_row(self, row)
+            return row[0].size
+        if timeout_ms and tried_since is not None:
+            timeout_ms = max(1, timeout_ms - int(1000 * (self.node.clock.monotonic() - tried_since)))
+        run_blocking(self, resolved, timeout_ms)
+        return 1
 
     def _extend_batch(self, kind: int, commands: list[Argv], start: int) -> tuple[int, int]:
         """Extend a batch of ``kind`` READ or WRITE with the commands from index ``start`` on that may join it. Return
@@ -239,6 +255,9 @@ class Dispatcher(ReplySequencer):
             counts = Counter([argv[0] for argv in batch])
             batch[0] = first.authorized
             raw = raw if batch[0] is first.argv else None
+            if client.rights is not None and not SCRIPTS.isdisjoint(map(bytes.upper, counts)):
+                caller, raw = self.node.access.caller_name(client), None
+                batch[1:] = [wrap_script(argv, client.rights, caller) for argv in batch[1:]]
         is_tracked = client.tracking is not None and client.tracking.should_track_next() and kind == READ
         request_type = PendingTrackedRead if is_tracked else PendingResolvedPipeline
         self._submit(kind, request_type(self, first, batch, raw, counts, mute=self._muted()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Protocol
 
 from raftkv.consensus.transport.tunnels import Tunnels, TunnelTarget
@@ -68,6 +69,10 @@ class SocketReader(Protocol):
 
     def set_reading(self, socket: int, enabled: bool) -> None:
         """Resume or pause reading a socket."""
+        ...
+
+    def ready_sockets(self) -> Iterable[int]:
+        """Return the sockets that have input to read, or whose peers have hung up."""
         ...
 
     def close(self) -> None:

@@ -72,9 +72,11 @@ class ReplySequencer(ReplyWriter):
         "_requests",
         "context",
         "fast_path",
+        "pops_at_once",
         "reader",
         "reading",
         "redirects",
+        "tried_since",
         "writer",
     )
 
@@ -101,6 +103,10 @@ class ReplySequencer(ReplyWriter):
         """The cached key for joining shared batches, used while nothing is in flight."""
         self.fast_path = True
         """Whether this client's pipelines may take the fast path."""
+        self.pops_at_once = False
+        """Whether the last blocking command did not have to wait, so that the next may join a pop batch."""
+        self.tried_since: float | None = None
+        """When the next command to start joined the pop batch that has given it back, if one has."""
         self.reader: ReadPath = node.readers.linearizable
         """The read path for the selected database and consistency level."""
         self.writer: WritePath = node.forwarder
@@ -287,6 +293,12 @@ class ReplySequencer(ReplyWriter):
         """
         self.client.socket_state.input_pending = True
         self._enter(BATCHED)
+
+    def take_back(self, commands: list[Argv], since: float) -> None:
+        """Queue the rest of this client's row, which its pop batch did not run, to start after the row's replies."""
+        self.pops_at_once, self.tried_since = False, since
+        self._backlog.appendleft((commands, None, None))
+        self._wait_for_batch()
 
     def _hold(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
         """Put ``commands`` back at the front of the connection's queue, because they cannot start yet. The connection

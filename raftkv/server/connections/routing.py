@@ -14,6 +14,7 @@ from raftkv.machine.alarms import takes_space
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import LINEARIZABLE, Consistency
 from raftkv.server.runtime import Component, GroupEvents
+from raftkv.server.writes import RETURNING_WRITES
 from raftkv.store.slots import key_slot
 from raftkv.util.clock import Clock
 
@@ -34,6 +35,13 @@ def moved_to(slot: int, address: str, shard: int | None = None) -> MovedError:
 def _uses_data(command: Command) -> bool:
     # Tools send DBSIZE to find out whether a new group has started.
     return command.scope == "data" and command.name != "DBSIZE"
+
+
+def _has_cheap_reply(command: Command) -> bool:
+    """Return whether every replica can afford to compute and keep the command's reply, as it does in a pop batch."""
+    if command.keys != (1, 1, 1):
+        return False
+    return command.name not in RETURNING_WRITES if command.write else "fast" in command.flags
 
 
 class Routing(Component):
@@ -79,6 +87,12 @@ class Routing(Component):
             if "no_multi" not in command.flags
         }
         """The same commands, as :func:`raftkv.fast.scan` takes them."""
+        self.pop_batchable = {
+            name: command
+            for name, command in TABLE.items()
+            if command.blocking is not None or (name in self.table and _has_cheap_reply(command))
+        }
+        """The blocking commands, and those that may join them in a pop batch."""
         self.slow_path_only = False
         """Whether the fast path is disabled, because commands are being paused, redirected or rejected."""
         self.refresh()

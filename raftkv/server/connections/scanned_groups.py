@@ -12,12 +12,11 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 from raftkv.access.permissions import Rights
-from raftkv.commands.registry import TABLE
 from raftkv.errors import RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.batch import PLAIN, TXN, SessionRequest, new_group
 from raftkv.machine.results import EncodedReplies
-from raftkv.protocol.encoder import encode
+from raftkv.protocol.encoder import encode, encode_short
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import OK, Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
@@ -32,7 +31,7 @@ _TRANSACTION: Final = (b"MULTI", b"EXEC")
 def is_authorized(client: Client, rights: Rights, group: ScannedGroup) -> bool:
     """Return whether a restricted user passes the checks that the scan leaves out."""
     source, _, _, name, session = group
-    if name is None and any(rights.refusal(TABLE[word], [word]) for word in _TRANSACTION):
+    if name is None and not rights.allows_transactions:
         return False
     return session is None or owns_session(client, parse_commands(source)[-1][2])
 
@@ -74,9 +73,11 @@ class PendingScannedGroup(PendingPipeline):
             self._deliver(reply)
 
     def _transaction_replies(self, value: Reply, proto: int) -> bytes:
-        if exceeds((value,), self._connection.max_reply_bytes):
+        room = self._connection.max_reply_bytes
+        encoded = encode_short(value, proto, room)
+        if encoded is None and exceeds((value,), room):
             return self._connection.check_replies(EncodedReplies(b"", payload_bytes(value)))
-        return b"+OK\r\n%b%b" % (b"+QUEUED\r\n" * self.count, encode(value, proto))
+        return b"+OK\r\n%b%b" % (b"+QUEUED\r\n" * self.count, encoded or encode(value, proto))
 
     def fail(self, error: RaftKVError) -> None:
         self.complete([error])

@@ -3,6 +3,7 @@
 from raftkv.server.memory.allocator import HeapTrimmer, use_one_arena
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.eviction import EvictionSelector
+from raftkv.server.memory.lazy_freeing import LazyFreeing
 from raftkv.server.memory.limits import effective_settings, tier_limit, with_tiered_output_limit
 from raftkv.server.memory.manager import MemoryManager
 from raftkv.server.memory.young_generation import GC_GENERATIONS, YoungGenerationLimit
@@ -13,6 +14,7 @@ __all__ = [
     "SLACK_BYTES_MIN",
     "EvictionSelector",
     "HeapTrimmer",
+    "LazyFreeing",
     "MemoryBudget",
     "MemoryManager",
     "YoungGenerationLimit",

@@ -1,4 +1,4 @@
-"""Configures the C library's allocator, which holds every value larger than 512 bytes and the tables of dicts."""
+"""Configures the C library's allocator, which holds every value larger than 512 bytes and large tables."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def release_free_memory() -> None:
 class HeapTrimmer:
     """Calls ``release`` when the process has come to hold noticeably more memory than its data needs.
 
-    Under tiering, keys gradually displace values. Keys live in Python's own arenas, so they cannot reuse the holes that
+    Under tiering, keys gradually displace values. Keys live in slabs of their own, so they cannot reuse the holes that
     the values leave in the heap.
     """
 

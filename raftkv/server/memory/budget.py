@@ -69,6 +69,11 @@ REBUILD_SHARE: Final = 4
 """An index that has fitted before may exceed the limit by this fraction, so that a full node can rebuild it."""
 SEARCH_PAUSE_MS: Final = 1000
 """The pause after a search that found only keys shared with a branch. Such a search is slow, and would fail again."""
+CALM_MS: Final = 10
+GROWTH_FACTOR_MAX: Final = 256
+"""Far from the limit, entries are proposed without measuring for up to CALM_MS, as long as no directive would be due
+even if the data had grown by this many times the size of their commands.
+"""
 MINUTE_MS: Final = 60_000
 
 
@@ -122,6 +127,10 @@ class MemoryBudget:
         """The bytes that proposed but not yet applied evictions will free."""
         self._backlog: int | None = None
         """The bytes above the limit that were deferred to later entries; None means the whole excess."""
+        self._margin = self._calm_until_ms = self._grown = 0
+        """How many bytes may be added before a directive can be due, until when, and the counted growth before them."""
+        self._calm_bytes = 0
+        """The size of the entries since :meth:`directives` was last called."""
         self.read_settings()
 
     # ------------------------------------------------------------ settings
@@ -130,7 +139,7 @@ class MemoryBudget:
         self.settings = settings = effective_settings(self._own, self._machine.memory.settings)
         self.own_limit = MemoryLimit.in_bytes(settings.maxmemory, self.available)
         self.tier_limit = tier_limit(settings, self.available)
-        self._backlog, self._next_search_ms = None, 0
+        self._backlog, self._next_search_ms, self._margin = None, 0, 0
         self.set_peer_limit(self._peer_limit)
         for usage in self.usages.values():
             self._configure(usage)
@@ -143,7 +152,7 @@ class MemoryBudget:
         """
         limit = min(filter(None, (self.own_limit, peer_limit)), default=0)
         if limit != self.limit:
-            self._backlog = None
+            self._backlog, self._margin = None, 0
         self._peer_limit, self.limit = peer_limit, limit
 
     @property
@@ -384,6 +393,18 @@ class MemoryBudget:
             return not self.peer_is_full
         return self._reclaimable > 0 or (self._may_search and self.victims().possible)
 
+    def is_calm(self, now_ms: int, entry_bytes: int) -> bool:
+        """Return whether the next log entry needs no call of :meth:`directives`, which costs as much as fifty writes."""
+        if self._margin <= 0 or now_ms >= self._calm_until_ms or self.peer_is_full:
+            return False
+        keyspace, growth = self._machine.keyspace, self._machine.runner.growth
+        if self._margin <= GROWTH_FACTOR_MAX * (self._calm_bytes + entry_bytes + abs(growth.grown - self._grown)):
+            return False
+        if keyspace.extensions or all_indexes(keyspace) or self._views():  # these grow in other ways
+            return False
+        self._calm_bytes += entry_bytes
+        return True
+
     def directives(
         self, now_ms: int, entry_bytes: int, version: int = LATEST
     ) -> tuple[list[Group], Callable[[], None]] | None:
@@ -393,11 +414,16 @@ class MemoryBudget:
         The commands come with a callback, which the caller must call once the entry has been applied or has failed.
         ``version`` is the cluster version of that entry.
         """
-        self.refresh(now_ms, entry_bytes // BYTES_PER_ELEMENT)
+        self.refresh(now_ms, (self._calm_bytes + entry_bytes) // BYTES_PER_ELEMENT)
+        self._margin = self._calm_bytes = 0
         groups, victims = self._plan_evictions() if self.complete else ([], None)
         groups += self._renew_ceiling(version)
         if version >= V10:
             groups += self._renew_job_limits()
+        if groups or self.tiers or self._machine.memory.full or not self.complete:
+            self._margin = 0
+        self._margin -= GROWTH_FACTOR_MAX * entry_bytes
+        self._calm_until_ms, self._grown = now_ms + CALM_MS, self._machine.runner.growth.grown
         return (groups, partial(self._done, victims)) if groups else None
 
     def _plan_evictions(self) -> tuple[list[Group], EvictionSelector | None]:
@@ -446,6 +472,7 @@ class MemoryBudget:
             room = max(self._above_share(eventual=True) - self._above, 0)
         room = min(room + slack, MAX_HEADROOM_BYTES)
         if headroom is not None and evictable == memory.evictable and 2 * abs(headroom - room) <= slack:
+            self._margin = min(slack // 2 - abs(headroom - room), self.limit - self.used)
             return []
         return [ceiling_group(memory.revision, self._machine.runner.growth.grown + room, evictable)]
 

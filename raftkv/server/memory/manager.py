@@ -157,7 +157,10 @@ class MemoryManager(Component):
         return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version >= V3
 
     def preface(self, entry_bytes: int) -> Preface | None:
-        return self._budget.directives(self._now_ms, entry_bytes, self._proposer.version) if self._leads else None
+        now_ms = self._now_ms
+        if self._budget.is_calm(now_ms, entry_bytes) or not self._leads:
+            return None
+        return self._budget.directives(now_ms, entry_bytes, self._proposer.version)
 
     def allows(self, in_flight_bytes: int) -> bool:
         """Return whether there is enough free memory to propose another entry while ``in_flight_bytes`` of commands are

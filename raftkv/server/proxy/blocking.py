@@ -108,7 +108,7 @@ class BlockedCommand:
         command, argv = self._resolved.command, self._resolved.argv
         if reply in NILS or reply.startswith(b"-") or command.blocking is None or not command.write:
             return
-        value = _with_scores(command.name, decode(reply))
+        value = decode(reply)
         try:
             for step in command.blocking.undo(argv, value):
                 if not await self._repeat_until_run(step):
@@ -130,10 +130,3 @@ class BlockedCommand:
                 if error.code not in {BusyError.code, NoLeaderError.code}:
                     raise
         raise BusyError("its shard stayed unavailable")
-
-
-def _with_scores(name: str, reply: Any) -> Any:
-    """Turn the scores of a RESP2 reply into numbers, as the command's handler returned them."""
-    if name == "BZMPOP":
-        return [reply[0], [[member, float(score)] for member, score in reply[1]]]
-    return [*reply[:2], float(reply[2])] if name in {"BZPOPMIN", "BZPOPMAX"} else reply

@@ -14,7 +14,8 @@ from functools import cache, partial
 from itertools import groupby, islice
 from typing import Final
 
-from raftkv.access.scripts import SCRIPTS, unwrap_script
+from raftkv.access.permissions import SCRIPTS
+from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, all_commands
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.fast import merge_replies, split_by_shard

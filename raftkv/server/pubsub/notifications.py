@@ -12,7 +12,9 @@ from raftkv.server.client_state import ContainedObserver
 from raftkv.server.pubsub.service import PubSub
 from raftkv.server.runtime import Component
 
-_ALL: Final = frozenset("g$lshztd") | {EXPIRED, EVICTED}
+_REMOVALS: Final = frozenset({EXPIRED, EVICTED})
+"""The event classes that no command emits."""
+_ALL: Final = frozenset("g$lshztd") | _REMOVALS
 """The event classes of ``A``. Events of the class ``m`` (key miss) are never emitted."""
 
 
@@ -30,9 +32,10 @@ class Notifications(Component):
         """Enable the event classes given in ``notify-keyspace-events``."""
         chosen = frozenset(settings.notify_keyspace_events)
         self._enabled = chosen | _ALL if "A" in chosen else chosen
-        wanted = bool(self._enabled & {"K", "E"} and self._enabled & {*_ALL, NEW})
+        classes = self._enabled & {*_ALL, NEW}
+        wanted = bool(classes and self._enabled & {"K", "E"})
         self._notifier.reports_new_keys = NEW in chosen
-        self._machine.observe(self._events, wanted=wanted)
+        self._machine.observe(self._events, wanted=wanted, removals_only=classes <= _REMOVALS)
 
     def _publish(self, kind: str, event: bytes, database: int, key: bytes) -> None:
         if kind in self._enabled:

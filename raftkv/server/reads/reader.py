@@ -9,15 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from raftkv.commands.registry import Context
 from raftkv.errors import InternalError, RaftKVError
 from raftkv.fast.plain import Lane
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.results import EncodedReplies
+from raftkv.machine.results import EncodedReplies, RowReplies, encode_replies
 from raftkv.protocol.encoder import encode_commands
+from raftkv.protocol.parser import parse_commands
 from raftkv.replicator import Applied, Replicator
 from raftkv.server.client_state import LINEARIZABLE, Accounting, Consistency, PendingRequest, SharedBatch
 from raftkv.server.reads.cold_reads import ColdReads, Rerun
@@ -28,6 +29,9 @@ from raftkv.server.telemetry import containment
 if TYPE_CHECKING:
     from raftkv.indexes.collection import Collection
     from raftkv.server.tier import Prefetcher
+
+UNSENT_BYTES_MAX: Final = 1024 * 1024
+"""Beyond this size of replies, the rows of a shared batch are answered one by one."""
 
 
 class Readers:
@@ -148,7 +152,7 @@ class Reader:
         for request in requests:
             if not isinstance(request, SharedBatch):
                 separate.append(request)
-            elif (done := self._run_shared(context, request)) == len(request.rows):
+            elif (done := self._run_shared(context, request, is_hot=cold is None)) == len(request.rows):
                 finished.append(request)
             elif cold is not None and (hot := cold.hold_rows(request, done, self._rerun(started, now_ms))) is not None:
                 if done:
@@ -264,20 +268,42 @@ class Reader:
         """Return the later reads of the clients of held ``requests``, each with the queue that it must join."""
         return {later: self._held[request] for request in requests for later in request.successors()}
 
-    def _run_shared(self, context: Context, batch: SharedBatch) -> int:
-        """Execute the leading rows of a shared batch that the fast path can handle, and send their replies. Return the
-        number of these rows. The fast path stops at an expired key, so none of them has to run again.
+    def _run_shared(self, context: Context, batch: SharedBatch, *, is_hot: bool) -> int:
+        """Execute the leading rows of a shared batch that need not wait or run again, and send their replies. Return the
+        number of these rows. Unless ``is_hot``, values may be on disk, and only the fast path is used.
         """
         try:
             replies, missed = context.keyspace.databases[batch.database].run_each(batch.rows, batch.proto, writes=False)
         except Exception as error:  # noqa: BLE001 -- running them one by one finds the one that fails
             containment.handle("read", error)
             return 0
+        if is_hot and len(replies) < len(batch.rows):
+            missed += self._add_general_rows(context, batch, replies)
         if replies:
             batch.complete_rows(replies)
         self._account.misses += missed
         self._account.hits += sum(batch.sizes[: len(replies)]) - missed
         return len(replies)
+
+    def _add_general_rows(self, context: Context, batch: SharedBatch, replies: RowReplies) -> int:
+        """Continue :meth:`_run_shared` where the fast path has stopped. Return the number of further nil replies."""
+        machine, keyspace, context.db_index = self._machine, context.keyspace, batch.database
+        size = missed = 0
+        while (row := len(replies)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
+            try:
+                result = machine.runner.run_row(context, batch, row, writes=False)
+            except Exception as error:  # noqa: BLE001 -- fails this row only
+                keyspace.observed_expiry_ms, context.awaited_index = 0, None
+                containment.handle("read", error)
+                commands = parse_commands(batch.rows[row])
+                result = encode_replies(commands, [InternalError()] * len(commands), batch.proto, batch.max_reply_bytes)
+            if keyspace.observed_expiry_ms > machine.stamp_ms or context.awaited_index is not None:
+                keyspace.observed_expiry_ms, context.awaited_index = 0, None
+                break
+            replies.append(result if result.errors or not result.replies else result.replies)
+            size += result.size
+            missed += result.misses
+        return missed
 
 
 def _abandon(requests: list[PendingRequest], error: Exception) -> None:

@@ -153,9 +153,10 @@ class RedisReplicas(Component):
         try:
             size = await self._transfer(stream, parent_end, child, announced=announced, sized=sized)
         except BaseException:
-            with suppress(ProcessLookupError):
-                os.kill(child, signal.SIGKILL)
-            self._children.append(child)
+            with suppress(ChildProcessError):  # the transfer has reaped it, so its pid must not be used again
+                if forked.exit_status(child) is None:
+                    os.kill(child, signal.SIGKILL)
+                    self._children.append(child)
             self._drop(stream)
             raise
         self._log.info(

@@ -8,10 +8,10 @@ from __future__ import annotations
 from itertools import islice
 from typing import Any, Final
 
-from raftkv.fast import ColdValue, weigh
+from raftkv.fast import ColdValue, weigh_key
 from raftkv.server.shards.messages import RangeSizes
 from raftkv.server.shards.replica import Replica
-from raftkv.store.cold_memory import loaded_bytes
+from raftkv.store.cold_memory import resident_bytes
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.memory import KEY_BYTES
 from raftkv.store.value_types.registry import value_type_of
@@ -37,18 +37,15 @@ def slot_size(
     keys = size = 0
     for database in databases:
         if bucket := database.bucket(slot):
-            values = list(islice(bucket.values(), samples))
-            strings = [value for value in values if type(value) is bytes]
-            sampled = weigh(islice(bucket, samples)) + weigh(strings) + KEY_BYTES * len(values)
-            if len(strings) < len(values):
-                others = (value for value in values if type(value) is not bytes)
-                sampled += sum(_measure(value, elements) for value in others)
-            keys, size = keys + len(bucket), size + sampled * len(bucket) // len(values)
+            items = list(islice(bucket.items(), samples))
+            sampled = sum([weigh_key(key, value, False) for key, value in items]) + KEY_BYTES * len(items)
+            sampled += sum([_measure(value, elements) for _, value in items if type(value) is not bytes])
+            keys, size = keys + len(bucket), size + sampled * len(bucket) // len(items)
     return keys, size
 
 
 def _measure(value: Any, elements: int) -> int:
-    return loaded_bytes(value) if type(value) is ColdValue else value_type_of(value).measure_memory(value, elements)
+    return resident_bytes(value) if type(value) is ColdValue else value_type_of(value).measure_memory(value, elements)
 
 
 def total_size(keyspace: Keyspace) -> tuple[int, int]:

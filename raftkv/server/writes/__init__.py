@@ -8,6 +8,7 @@ from raftkv.server.writes.leader_time import JUMP_MS, LeaderTime
 from raftkv.server.writes.lineage import Lineage
 from raftkv.server.writes.member_drain import DRAIN_HOLD_S, MemberDrain
 from raftkv.server.writes.proposer import Governor, Preface, Proposer, tick_group
+from raftkv.server.writes.screening import RETURNING_WRITES
 from raftkv.server.writes.ticking import Ticker
 from raftkv.server.writes.version_barrier import version_barrier
 
@@ -16,6 +17,7 @@ __all__ = [
     "DRAIN_HOLD_S",
     "EVENTUAL_MARK",
     "JUMP_MS",
+    "RETURNING_WRITES",
     "ClusterVersion",
     "DigestProposer",
     "Forwarder",

@@ -133,6 +133,13 @@ class Forwarder(Component):
         else:
             self._route(request)
 
+    def before_entry(self, submit: Callable[[], None]) -> None:
+        """Call ``submit`` as late as is possible without delaying the writes that it submits."""
+        if self._raft.is_leader:
+            self._proposer.before_entry(submit)
+        else:
+            self._call_soon(submit)
+
     def _route(self, request: PendingRequest) -> None:
         if not (self._outbox or self._returned):
             if self._raft.is_leader and not (self._held or self._session.pending):

@@ -93,6 +93,8 @@ class Proposer:
         self._waiting_bytes = self._waiting_commands = 0
         self._in_flight = self._in_flight_bytes = 0
         self._scheduled = False
+        self._gathering: list[Callable[[], None]] = []
+        """The callbacks of :meth:`before_entry`."""
         self.governor: Governor | None = None
         self.versions = versions
         """Decides the cluster version of new entries. If None, entries carry the latest version and no request is
@@ -123,6 +125,20 @@ class Proposer:
             self._scheduled = True
             self._call_soon(self._flush)
 
+    def before_entry(self, submit: Callable[[], None]) -> None:
+        """Call ``submit`` at the last moment at which its requests can join the next entry. The caller can gather
+        clients into one request until then.
+        """
+        self._gathering.append(submit)
+        if not self._scheduled:
+            self._scheduled = True
+            self._call_soon(self._flush)
+
+    def _end_gathering(self) -> None:
+        gathering, self._gathering = self._gathering, []
+        for submit in gathering:
+            submit()
+
     def _busy(self, size: int) -> BusyError:
         return BusyError(
             f"{self._waiting_bytes} bytes of writes are waiting, and {size} more would be above max_pending_bytes "
@@ -130,6 +146,8 @@ class Proposer:
         )
 
     def _flush(self) -> None:
+        if self._gathering and (self._in_flight < ENTRIES_IN_FLIGHT or self._may_overlap()):
+            self._end_gathering()
         if self.versions is not None:
             if self._machine.cluster_version == LATEST:
                 self.versions = None
@@ -243,12 +261,14 @@ class Proposer:
             else:
                 for request in requests:
                     request.fail(error)
-        if self._waiting and not self._scheduled:
+        if (self._waiting or self._gathering) and not self._scheduled:
             self._scheduled = True
             self._call_soon(self._flush)
 
     def take_back(self) -> list[PendingRequest]:
         """Remove and return all requests not yet proposed, because this node is no longer the leader."""
+        if self._gathering:  # the entries in flight may stay undecided for long
+            self._call_soon(self._end_gathering)
         waiting = list(self._waiting)
         self._waiting.clear()
         self._waiting_bytes = self._waiting_commands = 0

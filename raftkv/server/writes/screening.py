@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from raftkv.access.scripts import unwrap_script
+from raftkv.access.scripts import AS, unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import scan, split_replies
@@ -153,6 +153,8 @@ def _names_suffice(request: PendingRequest, version: int) -> bool:
     command of the request. If so, the request need not be parsed.
     """
     if request.parsed is not None or request.raw is None:
+        return False
+    if version < TABLE[AS].version and AS in bytes(request.raw):  # the counts do not show this wrapper
         return False
     names = request.counts
     if names is None and (found := scan(request.raw, len(request.raw))) is not None:

@@ -3,16 +3,16 @@
 :class:`Database` is one object, so that the hot path makes no extra calls. Its code is a chain of classes, each of which
 uses only those before it:
 
-* :mod:`.tables` holds the dicts and the indexes derived from them;
+* :mod:`.tables` holds the key tables and the indexes derived from them;
 * :mod:`.sharing` lets databases have data in common, and copies it before a write;
 * :mod:`.tiering` moves values to disk and back;
 * :mod:`.reads` looks keys up, and hides those that have expired;
 * :mod:`.writes` changes keys, and reports each change;
 * :mod:`.fast_path` lends the tables to :mod:`raftkv.fast`.
 
-A database is 16384 small dicts, one per hash slot, rather than one large dict, for four reasons:
+A database is 16384 small tables (:class:`raftkv.fast.KeyTable`), one per hash slot, rather than one large table, for four reasons:
 
-* a Python dict of a million keys is rehashed all at once when it grows, a pause of 30 ms or more;
+* a table is rebuilt all at once when it grows, which for millions of keys would be a long pause;
 * SCAN needs a cursor that stays valid after any change and on any node, and the slot number is such a cursor;
 * CLUSTER COUNTKEYSINSLOT and GETKEYSINSLOT need only one lookup;
 * the state digest is cached per slot, so only changed slots are rehashed.
@@ -26,7 +26,7 @@ of the log's.
 Hash fields expire in the same way (:mod:`raftkv.store.expiring_hash`). A hash whose fields have all expired counts as an
 expired key.
 
-A slot's dict may hold the stub of a value that is on disk (:mod:`raftkv.store.cold`). Only :meth:`Database.stored`,
+A slot's table may hold the stub of a value that is on disk (:mod:`raftkv.store.cold`). Only :meth:`Database.stored`,
 :meth:`Database.get_or_stub` and :meth:`Database.bucket` return stubs. All other lookups read the value.
 
 Iteration always follows insertion order, never hash order, so all replicas give the same replies.

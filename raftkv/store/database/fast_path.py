@@ -5,10 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.fast import ColdValue, delete_keys, find_cold, run, run_each, run_sessions
+from raftkv.store.database.tables import NO_KEYS
 from raftkv.store.database.writes import WritableDatabase
-from raftkv.store.sets import IndexedSet
 from raftkv.store.slots import SLOTS
-from raftkv.store.zset import ZSet
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer, SessionTable
@@ -20,7 +19,7 @@ FAST_REPLY_BYTES_MAX: Final = 64 * 1024
 path.
 """
 
-_NO_KEYS: Final[list[dict[bytes, Any]]] = [{}] * SLOTS
+_NO_SLOTS: Final = [NO_KEYS] * SLOTS
 """The shared empty slots that fast-path reads use for a database that has not allocated its own."""
 
 
@@ -69,7 +68,7 @@ class Database(WritableDatabase):
         self, data: Buffer, at: int, ranges: KeyRanges, found: dict[bytes, ColdValue], room: int
     ) -> tuple[int, int, int]:
         """Find the cold values that encoded commands will read, with :func:`raftkv.fast.find_cold`."""
-        return find_cold(data, at, self._buckets or _NO_KEYS, ranges, found, room)
+        return find_cold(data, at, self._buckets or _NO_SLOTS, ranges, found, room)
 
     def delete_all(self, keys: list[bytes]) -> int:
         """Remove many keys. Return the number that existed, including expired ones."""
@@ -107,17 +106,13 @@ class Database(WritableDatabase):
         """
         if writes and not self._buckets:
             self._allocate()
-        shared = None if self._base is None else self.shared_deadlines
         reports = reports or self.watched is not None or self.on_change is not None or self.collections is not None
         return (
-            self._buckets or _NO_KEYS,
-            self._expires if shared is None else shared.common,
+            self._buckets or _NO_SLOTS,
             self._by_deadline,
             self._dirty if writes else None,
             changed_keys if reports else None,
             self._keyspace.now_ms,
-            IndexedSet,
-            ZSet,
             FAST_REPLY_BYTES_MAX,
             self.eventual,
             self.awaited,
@@ -126,7 +121,6 @@ class Database(WritableDatabase):
             self._expiring_hashes,
             None if self.key_filter is None else self.key_filter.prefixes,
             self._base,
-            None if shared is None else shared.changes,
         )
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:

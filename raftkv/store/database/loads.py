@@ -11,12 +11,12 @@ such as the root of a JSON document. So in a log entry, values with editable par
 from __future__ import annotations
 
 import sys
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any, Final, Protocol
 
 from raftkv.errors import CommandError
-from raftkv.fast import ColdValue
+from raftkv.fast import ColdValue, HashValue, ListValue
 from raftkv.store.cold import ColdStore
 from raftkv.store.cold_memory import loaded_bytes
 
@@ -30,8 +30,8 @@ Such values may take up to the store's ``request_bytes_max``.
 ADDED_BYTES_MIN: Final = 1024
 """A write that adds less leaves its value in memory until the request ends."""
 _UNUSED_REFERENCES: Final = 2
-"""Those of the database, and of the argument of ``getrefcount``."""
-_FLAT: Final = frozenset({bytes, dict, deque})
+"""Those of the database, and of the argument of ``getrefcount``. A short string has only the latter."""
+_FLAT: Final[frozenset[type[Any]]] = frozenset({bytes, HashValue, ListValue})
 """The classes of strings, hashes and lists, whose parts are immutable."""
 
 
@@ -121,7 +121,7 @@ class ColdLoads:
             kind = type(database.stored(key))
             if kind in {type(None), ColdValue}:
                 del self._sizes[database, key]
-            elif (of_any_type or kind in _FLAT) and sys.getrefcount(database.stored(key)) == _UNUSED_REFERENCES:
+            elif (of_any_type or kind in _FLAT) and sys.getrefcount(database.stored(key)) <= _UNUSED_REFERENCES:
                 del self._sizes[database, key]
                 unused[database].append(key)
         for database, keys in unused.items():

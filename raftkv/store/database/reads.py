@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from binascii import crc_hqx
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 from raftkv.errors import WrongTypeError
-from raftkv.fast import ColdValue
-from raftkv.protocol.slots import TAG_START
+from raftkv.fast import ColdValue, HashValue, KeyTable
 from raftkv.store.database.tiering import TieredTables
 from raftkv.store.expiring_hash import ExpiringHash, LiveFields
 from raftkv.store.slots import key_slot
@@ -29,14 +28,11 @@ class ReadableDatabase(TieredTables):
         """
         if not self.size:
             return None
-        # key_slot inlined: this and set() are the hot path, where each call costs as much as the work.
-        slot = key_slot(key) if TAG_START in key else crc_hqx(key, 0) & 0x3FFF
-        value = self._buckets[slot].get(key)
-        if value is not None and self._expires:
-            at_ms = self._expires.get(key)
-            if at_ms is not None and at_ms <= self._keyspace.now_ms:
-                self._keyspace.observe_expiry(at_ms)
-                return None
+        bucket = self._buckets[key_slot(key)]
+        value = bucket.get(key)
+        if (at_ms := bucket.deadline(key)) is not None and at_ms <= self._keyspace.now_ms:
+            self._keyspace.observe_expiry(at_ms)
+            return None
         if type(value) is ColdValue:
             return self._load(key, value)
         if type(value) is ExpiringHash and not self._has_live_fields(value):
@@ -50,7 +46,7 @@ class ReadableDatabase(TieredTables):
     def get_or_stub(self, key: bytes) -> Any:
         """Like :meth:`get`, but return the stub of a cold value instead of reading it."""
         value = self.stored(key)
-        if value is None or ((self._expires or self._expiring_hashes) and not self._alive(key)):
+        if value is None or not self._alive(key):
             return None
         if self.ledger is not None:
             self.ledger.use(key, self._keyspace.local)
@@ -78,7 +74,7 @@ class ReadableDatabase(TieredTables):
         return value
 
     def __contains__(self, key: bytes) -> bool:
-        return self.stored(key) is not None and self._alive(key)
+        return bool(self.size) and key in self._buckets[key_slot(key)] and self._alive(key)
 
     def type_at(self, key: bytes) -> ValueType[Any] | None:
         """Return the type of the value at ``key``, or None if the key is missing or expired. This is not an access."""
@@ -87,11 +83,11 @@ class ReadableDatabase(TieredTables):
 
     def expire_at(self, key: bytes) -> int | None:
         """Return the deadline of ``key`` in ms since the epoch, or None if it has no TTL, is missing or has expired."""
-        at_ms = self._expires.get(key)
+        at_ms = self._buckets[key_slot(key)].deadline(key) if self.size else None
         return at_ms if at_ms is not None and self._alive(key) else None
 
     def _alive(self, key: bytes) -> bool:
-        at_ms = self._expires.get(key)
+        at_ms = self._buckets[key_slot(key)].deadline(key) if self.size else None
         if at_ms is None or at_ms > self._keyspace.now_ms:
             return key not in self._expiring_hashes or self._has_live_fields(self.stored(key))
         self._keyspace.observe_expiry(at_ms)
@@ -99,20 +95,18 @@ class ReadableDatabase(TieredTables):
 
     # ---------------------------------------------------------------- iteration
     def keys(self) -> Iterator[bytes]:
-        """Yield all unexpired keys, slot by slot, in insertion order within a slot."""
-        for bucket in filter(None, self._buckets):
-            for key in bucket:
-                if self._alive(key):
-                    yield key
+        """Return all unexpired keys, slot by slot, in insertion order within a slot."""
+        return chain.from_iterable(map(self._alive_keys, filter(None, self._buckets)))
 
     def keys_in_slot(self, slot: int) -> list[bytes]:
         """Return the unexpired keys of one slot."""
-        if not self._buckets:
-            return []
-        return [key for key in self._buckets[slot] if self._alive(key)]
+        return [*self._alive_keys(self.bucket(slot))]
+
+    def _alive_keys(self, bucket: KeyTable) -> Iterable[bytes]:
+        return filter(self._alive, bucket) if bucket.expiring or self._expiring_hashes else bucket
 
     # ---------------------------------------------------------------- hash fields
-    def live_fields(self, value: dict[bytes, bytes] | ExpiringHash) -> Mapping[bytes, bytes]:
+    def live_fields(self, value: HashValue | ExpiringHash) -> HashValue | LiveFields:
         """Return the unexpired fields of a hash. The result is valid until the hash or the time changes."""
         if not isinstance(value, ExpiringHash):
             return value

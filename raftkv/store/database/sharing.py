@@ -1,30 +1,31 @@
 """Copy-on-write: lets a database start as a copy of another one without copying the data.
 
-Sharing databases form a *family*. Each member has a *base*: the list of its slots' dicts when it last shared them.
+Sharing databases form a *family*. Each member has a *base*: the list of its slots' tables when it last shared them.
 Whatever another database may hold too is in the base, so two identity tests tell what must be copied before a write:
 
-* a slot is shared if its dict is the one in the base. The first write to the slot copies the dict;
+* a slot is shared if its table is the one in the base. The first write to the slot copies the table;
 * a container is shared if the base has the same object at its key. A command that may write gets a clone, because
   commands edit a container first and report the change afterwards.
 
-Strings are immutable, except that ``patch`` edits one that has a single reference. The base holds a second one.
-Deadlines are shared as :mod:`.shared_deadlines` describes. ``fast/sharing.h`` applies the same rules.
+Strings are immutable, except that ``patch`` edits one to which nothing else refers. The base holds a second reference.
+``fast/run.h`` applies the same rules.
 
 Replicas differ in what they share, for example after one has loaded a snapshot. No logged result may depend on it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import compress
 from operator import is_not
 from typing import Any, NamedTuple
 
 from raftkv.errors import InvariantError
-from raftkv.fast import ColdValue
+from raftkv.fast import ColdValue, KeyTable
 from raftkv.store.database.context import KeyspaceContext
-from raftkv.store.database.shared_deadlines import FrozenDeadlines, SharedDeadlines
-from raftkv.store.database.tables import Tables
+from raftkv.store.database.deadlines import Deadlines
+from raftkv.store.database.tables import NO_KEYS, Tables
+from raftkv.store.lazy_free import PROCESS_QUEUE
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import INDEXED_CLASSES, value_type_of
 
@@ -32,8 +33,8 @@ from raftkv.store.value_types.registry import INDEXED_CLASSES, value_type_of
 class FrozenView(NamedTuple):
     """The keys of a database as they were at :meth:`SharingTables.freeze`."""
 
-    buckets: list[dict[bytes, Any]]
-    expiries: FrozenDeadlines
+    buckets: list[KeyTable]
+    expiries: Deadlines
 
     def stored(self, key: bytes) -> Any:
         """Return the value or stub at ``key``, even if the key has expired. The caller must not edit it."""
@@ -47,7 +48,7 @@ class SharingTables(Tables):
 
     def __init__(self, keyspace: KeyspaceContext) -> None:
         super().__init__(keyspace)
-        self._base: list[dict[bytes, Any]] | None = None
+        self._base: list[KeyTable] | None = None
         """None unless the database shares."""
         self._view: FrozenView | None = None
         self.family: list[SharingTables] = []
@@ -64,10 +65,10 @@ class SharingTables(Tables):
         """
         if self.size or self.family or self is source:
             raise InvariantError("only an empty database that shares nothing can become a copy")
-        deadlines = source._rebase()
-        self._buckets, self._base = source._buckets.copy(), source._buckets.copy()
+        source._rebase()
+        self._use_buckets(source._buckets.copy())
+        self._base = source._buckets.copy()
         self._by_deadline = source._by_deadline.copy()
-        self._expires = SharedDeadlines(deadlines.common, deadlines.changes.copy(), self._by_deadline)
         self._expiring_hashes = source._expiring_hashes.copy()
         self._by_field_deadline = source._by_field_deadline.copy()
         self.size, self.field_expires_count = source.size, source.field_expires_count
@@ -80,38 +81,30 @@ class SharingTables(Tables):
         """Return a view that later writes do not change. It is valid until the next call, or until the database is
         cleared.
         """
-        deadlines = self._rebase()
-        self._view = FrozenView(self._buckets.copy(), FrozenDeadlines(deadlines.common, deadlines.changes.copy()))
+        self._rebase()
+        buckets = self._buckets.copy()
+        self._view = FrozenView(buckets, Deadlines(buckets))
         return self._view
 
-    def _rebase(self) -> SharedDeadlines:
+    def _rebase(self) -> None:
         """Treat all current slots and values as shared."""
         if not self._buckets:
             self._allocate()
-        if isinstance(self._expires, dict):
-            self._expires = SharedDeadlines(self._expires, [{}] * SLOTS, self._by_deadline)
+        if not self.family:
             self._join([])
         self._base = self._buckets.copy()
-        return self.shared_deadlines
 
     def _join(self, family: list[SharingTables]) -> None:
         self.family = family
         family.append(self)
         self._keyspace.sharing_databases += 1
 
-    @property
-    def shared_deadlines(self) -> SharedDeadlines:
-        """The deadlines of a database that shares."""
-        assert isinstance(self._expires, SharedDeadlines)
-        return self._expires
-
     # ---------------------------------------------------------------- copying on write
-    def _own_slot(self, slot: int) -> dict[bytes, Any]:
-        """Return the dict of a slot, ready to be changed, as are the slot's deadlines."""
+    def _own_slot(self, slot: int) -> KeyTable:
+        if not self._buckets:
+            self._allocate()
         bucket = self._buckets[slot]
-        if self._base is not None and bucket is self._base[slot]:
-            changes = self.shared_deadlines.changes
-            changes[slot] = changes[slot].copy()
+        if bucket is NO_KEYS or (self._base is not None and bucket is self._base[slot]):
             bucket = self._buckets[slot] = bucket.copy()
         return bucket
 
@@ -119,7 +112,8 @@ class SharingTables(Tables):
         """Return the container ``value``, which is stored at ``key``, or its clone if it is shared."""
         if self._base is None or self._base[slot := key_slot(key)].get(key) is not value:
             return value
-        value = self._own_slot(slot)[key] = value_type_of(value).clone(value)
+        value = value_type_of(value).clone(value)
+        self._own_slot(slot).put(key, value)
         if self.ledger is not None:
             self.ledger.stored(key, value)
         return value
@@ -127,19 +121,19 @@ class SharingTables(Tables):
     def _replace_everywhere(self, key: bytes, old: Any, new: Any) -> list[SharingTables]:
         """Replace a value by its stub, or the reverse, wherever the family holds it. Return the databases that do."""
         slot = key_slot(key)
-        holders = [member for member in self.family or [self] if member.stored(key) is old]
+        holders = [member for member in self.family or [self] if _is_same(member.stored(key), old)]
         for bucket in self.held_buckets(slot):
-            if bucket.get(key) is old:
-                bucket[key] = new
+            if _is_same(bucket.get(key), old):
+                bucket.put(key, new)
         for member in holders[1:] if type(new) not in {bytes, ColdValue} else ():
             if not (member.is_shared(key) and holders[0].is_shared(key)):  # a command has copied the stub
-                member._own_slot(slot)[key] = value_type_of(new).clone(new)
+                member._own_slot(slot).put(key, value_type_of(new).clone(new))
         return holders
 
     # ---------------------------------------------------------------- inspection
     def is_shared(self, key: bytes) -> bool:
         """Return whether the value at ``key`` would stay in memory if this database dropped it."""
-        return self._base is not None and self._base[key_slot(key)].get(key, self) is self.stored(key)
+        return self._base is not None and self._base[slot := key_slot(key)].shares(self._buckets[slot], key)
 
     def differing_slots(self, other: SharingTables) -> Iterator[int]:
         """Return, in order, the slots whose keys, values or deadlines may differ from those of ``other``."""
@@ -147,8 +141,8 @@ class SharingTables(Tables):
             return compress(range(SLOTS), map(is_not, self._buckets, other._buckets))
         return (self if self._buckets else other).used_slots()
 
-    def held_buckets(self, slot: int) -> list[dict[bytes, Any]]:
-        """Return the distinct dicts that the family holds for a slot: first the live ones, then those of bases and
+    def held_buckets(self, slot: int) -> list[KeyTable]:
+        """Return the distinct tables that the family holds for a slot: first the live ones, then those of bases and
         views.
         """
         if not self.family:
@@ -164,54 +158,42 @@ class SharingTables(Tables):
         return items_beyond(self.bucket(slot), [member._buckets[slot] for member in older])
 
     # ---------------------------------------------------------------- loading and freeing
-    def restore_slot(self, slot: int, items: dict[bytes, Any], deadlines: Mapping[bytes, int]) -> None:
-        """Replace one slot of a copy by that of a snapshot, without reporting any change.
-
-        A value stays shared if it is the object that the source had at the same key. ``items`` becomes the slot's dict.
-        """
-        old = self._own_slot(slot)
-        for key, value in old.items():
-            if key not in deadlines:
-                self._drop_deadline(key)
-            if items.get(key) is not value:
-                self.index_fields(key, None)
-                if self.ledger is not None:
-                    self.ledger.forget(key)
-        self._buckets[slot] = items
+    def restore_slot(self, slot: int, items: KeyTable) -> None:
+        """Replace the table of one slot of a copy by that of a snapshot, without reporting any change."""
+        old, self._buckets[slot] = self._buckets[slot], items
+        for key, _ in items_beyond(old, [items]):
+            self.index_fields(key, None)
+            if self.ledger is not None:
+                self.ledger.forget(key)
         for key, value in items_beyond(items, [old]):
             if type(value) in INDEXED_CLASSES:
                 INDEXED_CLASSES[type(value)].index(self, key, value)
             if self.ledger is not None and type(value) is not ColdValue:
                 self.ledger.stored(key, value)
-        for key, at_ms in deadlines.items():
-            if self._expires.get(key) != at_ms:
-                self._set_deadline(key, at_ms)
+        before, after = old.deadlines(), items.deadlines()
+        for key in before | after:
+            if before.get(key) != after.get(key):
+                self._reindex_deadline(key, before.get(key), after.get(key))
         self.size += len(items) - len(old)
         self._dirty[slot] = 1
 
     def release(self, limit: int) -> int:
         if self.family:
-            deadlines, is_last = self.shared_deadlines, len(self.family) == 1
             self._buckets += self._leave()
-            self._expires = deadlines.common if is_last else {}
         return super().release(limit)
 
     def _stop_sharing_if_alone(self) -> None:
         """Return to the ordinary form, which keeps no old values, if this database's last copy is gone."""
         if self.family == [self] and not self.is_copy and self._view is None:
-            deadlines = self.shared_deadlines.merge()
-            garbage = self._leave()
-            self._expires = deadlines
-            while garbage:
-                garbage.pop()  # one slot at a time, so that other threads can run
+            old = Tables(self._keyspace)
+            PROCESS_QUEUE.add(old._take_keys(self._leave()))
 
-    def _leave(self) -> list[dict[bytes, Any]]:
-        """Leave the family, and return the dicts that the database held only for sharing."""
-        garbage = [*(self._base or ()), *self.shared_deadlines.changes]
+    def _leave(self) -> list[KeyTable]:
+        """Leave the family, and return the tables that the database held only for sharing."""
+        garbage = self._base or []
         if self._view is not None:
-            garbage += [*self._view.buckets, *self._view.expiries.changes]
+            garbage += self._view.buckets
             self._view.buckets.clear()
-            self._view.expiries.changes.clear()
         self.family.remove(self)
         self._keyspace.sharing_databases -= 1
         self._base = self._view = None
@@ -219,11 +201,16 @@ class SharingTables(Tables):
         return garbage
 
 
-def items_beyond(bucket: dict[bytes, Any], others: Sequence[dict[bytes, Any]]) -> list[tuple[bytes, Any]]:
-    """Return the items of ``bucket`` whose value none of the ``others`` has at the same key."""
+def _is_same(value: Any, other: Any) -> bool:
+    """Return whether two tables have one value. A short string has no object of its own, but any equal one will do."""
+    return value is other or (type(value) is bytes and value == other)
+
+
+def items_beyond(bucket: KeyTable, others: Sequence[KeyTable]) -> list[tuple[bytes, Any]]:
+    """Return the items of ``bucket`` whose value it shares with none of the ``others``."""
     if any(bucket is other for other in others):
         return []
     items = [*bucket.items()]
     for other in others:
-        items = [item for item in items if other.get(item[0]) is not item[1]]
+        items = [item for item in items if not bucket.shares(other, item[0])]
     return items

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from itertools import chain, compress
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain, compress, starmap
 from random import Random
 from typing import Any, ClassVar, Final
 
-from raftkv.fast import ExpiryIndex, MemoryAccounting, weigh
+from raftkv.fast import ExpiryIndex, KeyTable, MemoryAccounting, weigh_key
 from raftkv.indexes.definitions import Collections
 from raftkv.store.database.context import KeyspaceContext
+from raftkv.store.database.deadlines import Deadlines
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.key_filter import KeyFilter
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
@@ -20,8 +22,13 @@ from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import known_type_of, value_type_of
 from raftkv.store.value_types.timeseries import TIME_SERIES
 
-EXPIRIES_PER_SLOT: Final = 64
-"""The number of expiry entries that cost as much to free as one slot."""
+KEYS_PER_UNIT: Final = 64
+"""The unit of :meth:`Tables.release`: about the keys of one slot in a database of a million."""
+UNITS_PER_STEP: Final = 16
+_SOLE_REFERENCES: Final = 2
+"""Those of the one owner of an object, and of the argument of ``getrefcount``."""
+NO_KEYS: Final = KeyTable(frozen=True)
+"""The table of every slot that has not been written to."""
 
 
 class Tables:
@@ -37,12 +44,12 @@ class Tables:
         "_by_deadline",
         "_by_field_deadline",
         "_dirty",
-        "_expires",
         "_expiring_hashes",
         "_keyspace",
         "awaited",
         "collections",
         "evictable",
+        "expiries",
         "field_expires_count",
         "key_filter",
         "labels",
@@ -54,13 +61,13 @@ class Tables:
 
     def __init__(self, keyspace: KeyspaceContext) -> None:
         self._keyspace = keyspace
-        self._buckets: list[dict[bytes, Any]] = []
+        self._buckets: list[KeyTable] = []
+        """Empty until the first write. Assign it only with :meth:`_use_buckets`."""
+        self.expiries: Mapping[bytes, int] = Deadlines(self._buckets)
+        """The deadlines by key, in ms since the epoch."""
         self._dirty = bytearray()
-        self._expires: MutableMapping[bytes, int] = {}
         self._by_deadline = ExpiryIndex()
-        """The deadlines of ``_expires`` in time order. :meth:`_set_deadline` and :meth:`_drop_deadline` keep both in
-        sync.
-        """
+        """The deadlines of the keys in time order. :meth:`_set_deadline` keeps it in sync with the tables."""
         self._expiring_hashes: dict[bytes, tuple[int, int]] = {}
         """For each hash with field TTLs: its earliest deadline, and its number of deadlines. The fast path leaves
         these keys alone.
@@ -90,18 +97,30 @@ class Tables:
         """This node's accounting of key sizes and accesses (:mod:`raftkv.store.usage`), or None if it is disabled."""
 
     # ---------------------------------------------------------------- keys
+    def _use_buckets(self, buckets: list[KeyTable]) -> None:
+        self._buckets, self.expiries = buckets, Deadlines(buckets)
+
     def _allocate(self) -> None:
-        self._buckets = [{} for _ in range(SLOTS)]
+        self._use_buckets([NO_KEYS] * SLOTS)
         if not self._dirty:
             self._dirty = bytearray(SLOTS)
+
+    def _own_slot(self, slot: int) -> KeyTable:
+        """Return the table of a slot, ready to be changed."""
+        if not self._buckets:
+            self._allocate()
+        bucket = self._buckets[slot]
+        if bucket is NO_KEYS:
+            bucket = self._buckets[slot] = KeyTable()
+        return bucket
 
     def stored(self, key: bytes) -> Any:
         """Like :meth:`raw`, but return the stub of a cold value instead of reading it."""
         return self._buckets[key_slot(key)].get(key) if self._buckets else None
 
-    def bucket(self, slot: int) -> dict[bytes, Any]:
-        """Return the underlying dict of one slot, which may hold stubs. Callers must not modify it."""
-        return self._buckets[slot] if self._buckets else {}
+    def bucket(self, slot: int) -> KeyTable:
+        """Return the table of one slot, which may hold stubs. Callers must not modify it."""
+        return self._buckets[slot] if self._buckets else NO_KEYS
 
     def stored_keys(self) -> list[bytes]:
         """Return all keys, including expired ones, in the same order as :meth:`keys`."""
@@ -136,14 +155,9 @@ class Tables:
         return self._keyspace.now_ms
 
     @property
-    def expiries(self) -> Mapping[bytes, int]:
-        """The deadlines by key, in ms since the epoch."""
-        return self._expires
-
-    @property
     def expires_count(self) -> int:
         """The number of keys that have a TTL."""
-        return len(self._expires)
+        return len(self._by_deadline)
 
     @property
     def next_expiry_ms(self) -> int | None:
@@ -163,23 +177,32 @@ class Tables:
         """Return a random sample of ``count`` keys that have a TTL, possibly with repeats. If at most ``count`` keys
         have a TTL, return all of them.
         """
-        if count >= len(self._expires):
-            return list(self._expires)
+        if count >= len(self._by_deadline):
+            return self.soonest_keys(count)
         key_at, random = self._by_deadline.key_at, rng.random
         return [key_at(random()) for _ in range(count)]
 
-    def _set_deadline(self, key: bytes, at_ms: int) -> None:
-        before = self._expires.get(key)
-        if before is not None:
-            self._by_deadline.discard(before, key)
-        self._by_deadline.add(at_ms, key)
-        self._expires[key] = at_ms
+    def _set_deadline(self, key: bytes, at_ms: int | None) -> int | None:
+        """Replace the deadline of a key that exists, and return the old one."""
+        before = self._own_slot(key_slot(key)).set_deadline(key, at_ms)
+        self._reindex_deadline(key, before, at_ms)
+        return before
 
-    def _drop_deadline(self, key: bytes) -> int | None:
-        at_ms = self._expires.pop(key, None)
-        if at_ms is not None:
-            self._by_deadline.discard(at_ms, key)
-        return at_ms
+    def _reindex_deadline(self, key: bytes, before: int | None, after: int | None) -> None:
+        if before:
+            self._by_deadline.discard(before, key)
+        if after:
+            self._by_deadline.add(after, key)
+
+    def _remove(self, key: bytes) -> tuple[Any, int | None]:
+        """Remove a key that exists, and return its value and deadline."""
+        bucket = self._own_slot(key_slot(key))
+        if (at_ms := bucket.deadline(key)) is not None:
+            self._reindex_deadline(key, at_ms, None)
+        self.size -= 1
+        if self.ledger is not None:
+            self.ledger.forget(key)
+        return bucket.pop(key), at_ms
 
     # ---------------------------------------------------------------- deadlines of hash fields
     @property
@@ -226,52 +249,70 @@ class Tables:
 
         The bookkeeping overhead per key, :attr:`key_bytes`, is not included.
         """
-        return weigh((key,)) + value_type_of(value).measure_memory(value, samples)
+        size = weigh_key(key, value, self.ledger is not None)
+        return size if type(value) is bytes else size + value_type_of(value).measure_memory(value, samples)
 
     # ---------------------------------------------------------------- loading and freeing
     def restore(self, slot: int, items: Iterable[tuple[bytes, Any]]) -> None:
         """Add keys from a snapshot. The keys must be new and belong to ``slot``; their deadlines are restored
         separately.
         """
-        if not self._buckets:
-            self._allocate()
-        bucket = self._buckets[slot]
-        before = len(bucket)
+        bucket = self._own_slot(slot)
         if self._keyspace.may_hold(EXPIRING_HASH):
             items = list(items)
             for key, value in items:
                 if type(value) is ExpiringHash:
                     self.index_fields(key, value)
-        bucket.update(items)
-        self.size += len(bucket) - before
+        self.size += sum(starmap(bucket.put, items))
         self._dirty[slot] = 1
 
-    def restore_expiries(self, expiries: dict[bytes, int]) -> None:
-        """Set the deadlines of all keys loaded from a snapshot. Expired keys remain until :meth:`expire_due` removes
-        them.
+    def restore_expiries(self, expiries: Iterable[tuple[bytes, int]]) -> None:
+        """Set the deadlines of keys loaded from a snapshot. Expired keys remain until :meth:`expire_due` removes them.
+        Raises KeyError for a key that is missing.
         """
-        self._expires = expiries
-        self._by_deadline = ExpiryIndex()
-        add = self._by_deadline.add
-        for key, at_ms in expiries.items():
-            add(at_ms, key)
+        for key, at_ms in expiries:
+            self._set_deadline(key, at_ms)
 
     def release(self, limit: int) -> int:
-        """Free part of a discarded database: up to ``limit`` hash slots, where EXPIRIES_PER_SLOT deadlines count as one
-        slot.
+        """Free up to ``limit`` units of a discarded database. A unit is KEYS_PER_UNIT keys or index entries.
 
-        Return the amount freed, in the same unit. The database is unusable afterwards. Freeing is incremental because
-        freeing a million keys at once takes tenths of a second.
+        Return the units freed. The database is unusable afterwards. Freeing is incremental because freeing a million
+        keys at once takes tenths of a second.
         """
-        self.ledger = self.labels = None
-        expired = min(len(self._expires), EXPIRIES_PER_SLOT * limit)
-        for _ in range(expired):
-            self._expires.popitem()
-        self._by_deadline.truncate(len(self._expires))
-        while self._expiring_hashes and expired < EXPIRIES_PER_SLOT * limit:
+        self.labels = None
+        left = whole = KEYS_PER_UNIT * min(limit, 1 << 40)
+        for index in (self._by_deadline, self._by_field_deadline):
+            count = min(len(index), left)
+            index.truncate(len(index) - count)
+            left -= count
+        while self._expiring_hashes and left:
             self._expiring_hashes.popitem()
-            expired += 1
-        self._by_field_deadline.truncate(len(self._expiring_hashes))
-        slots = min(len(self._buckets), limit - expired // EXPIRIES_PER_SLOT)
-        del self._buckets[len(self._buckets) - slots :]
-        return slots + -(-expired // EXPIRIES_PER_SLOT)
+            left -= 1
+        if self.ledger is not None and sys.getrefcount(self.ledger) == _SOLE_REFERENCES:
+            left -= self.ledger.release(left)
+        buckets = self._buckets
+        while buckets and left > 0:
+            if sys.getrefcount(buckets[-1]) == _SOLE_REFERENCES:  # otherwise another database has the table too
+                left -= buckets[-1].release(left)
+            if left:
+                buckets.pop()
+                left -= 1
+        if left:
+            self.ledger = None
+        return -((left - whole) // KEYS_PER_UNIT)
+
+    def _take_keys(self, garbage: Iterable[KeyTable] = ()) -> Iterator[None]:
+        """Leave the database without keys and ledger, and return the steps that free them and ``garbage``."""
+        old = Tables(self._keyspace)
+        old._buckets = [*filter(None, self._buckets), *filter(None, garbage)]
+        self._buckets.clear()
+        old._by_deadline, self._by_deadline = self._by_deadline, old._by_deadline
+        old._by_field_deadline, self._by_field_deadline = self._by_field_deadline, old._by_field_deadline
+        old._expiring_hashes, self._expiring_hashes = self._expiring_hashes, old._expiring_hashes
+        old.ledger, self.ledger, self.labels = self.ledger, None, None
+        self.size = self.field_expires_count = 0
+        return old._steps()
+
+    def _steps(self) -> Iterator[None]:
+        while self.release(UNITS_PER_STEP):
+            yield

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any
 
-from raftkv.fast import ColdValue, holds_cold_values
+from raftkv.fast import ColdValue, KeyTable, holds_cold_values
 from raftkv.store.cold import ColdStore, matches, pack, read_through
 from raftkv.store.database.sharing import SharingTables
 from raftkv.store.slots import key_slot
@@ -27,12 +27,12 @@ class TieredTables(SharingTables):
 
         Cold values are read but stay cold, so a change to one of them would be lost.
         """
-        return read_through(chain.from_iterable(map(dict.items, filter(None, self._buckets))))
+        return read_through(chain.from_iterable(map(KeyTable.items, filter(None, self._buckets))))
 
     def loaded_bucket(self, slot: int) -> dict[bytes, Any]:
-        """Like :meth:`bucket`, but with copies of the cold values in place of their stubs."""
+        """Return the keys and values of a slot, with copies of the cold values in place of their stubs."""
         bucket = self.bucket(slot)
-        return dict(read_through(bucket.items())) if holds_cold_values(bucket) else bucket
+        return dict(read_through(bucket.items()) if holds_cold_values(bucket) else bucket.items())
 
     def spill(self, store: ColdStore, keys: Iterable[bytes]) -> int:
         """Move the values of ``keys`` to ``store``, skipping those that cannot move, and return how many moved. Raises
@@ -54,7 +54,8 @@ class TieredTables(SharingTables):
             if self.family:  # the memory is freed only once no database holds the value
                 holders = self._replace_everywhere(key, self.stored(key), stub)
             else:
-                self._buckets[key_slot(key)][key], holders = stub, [self]
+                self._buckets[key_slot(key)].put(key, stub)
+                holders = [self]
             for holder in holders:
                 if holder.ledger is not None:
                     holder.ledger.forget(key)
@@ -68,7 +69,7 @@ class TieredTables(SharingTables):
         slot = key_slot(key)
         if self.bucket(slot).get(key) is not stub:
             return False
-        self._own_slot(slot)[key] = value
+        self._own_slot(slot).put(key, value)
         _count_loaded(self, key, stub, value)
         return True
 
@@ -76,7 +77,7 @@ class TieredTables(SharingTables):
         """Return the distinct stubs of a slot with their keys. The first database of a family answers for all of it."""
         if self.family and self.family[0] is not self:
             return []
-        items = chain.from_iterable(map(dict.items, filter(holds_cold_values, self.held_buckets(slot))))
+        items = chain.from_iterable(map(KeyTable.items, filter(holds_cold_values, self.held_buckets(slot))))
         return [*dict.fromkeys(item for item in items if type(item[1]) is ColdValue)]
 
     def install_in_family(self, key: bytes, stub: ColdValue, value: Any) -> None:

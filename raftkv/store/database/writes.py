@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import sys
-from binascii import crc_hqx
-from typing import Any, Final
+from typing import Any
 
-from raftkv.fast import ColdValue, ExpiryIndex, MemoryAccounting, patch
+from raftkv.fast import ColdValue, MemoryAccounting
 from raftkv.indexes.definitions import UNCHANGED
-from raftkv.protocol.slots import TAG_START
 from raftkv.store.database.reads import ReadableDatabase
 from raftkv.store.expiring_hash import ExpiringHash
+from raftkv.store.lazy_free import PROCESS_QUEUE
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import INDEXED_CLASSES
-
-SLOTS_PER_STEP: Final = 512
-"""The number of slots freed per step when a database is cleared (see :mod:`raftkv.util.chunking`)."""
 
 
 def _empty_like(ledger: MemoryAccounting) -> MemoryAccounting:
@@ -53,17 +49,11 @@ class WritableDatabase(ReadableDatabase):
 
     def set(self, key: bytes, value: Any) -> None:
         """Store ``value`` and clear any TTL."""
-        slot = key_slot(key) if TAG_START in key else crc_hqx(key, 0) & 0x3FFF
-        try:
-            bucket = self._buckets[slot]
-        except IndexError:
-            self._allocate()
-            bucket = self._buckets[slot]
-        if self._base is not None:
-            bucket = self._own_slot(slot)
-        if key not in bucket:
+        bucket = self._own_slot(slot := key_slot(key))
+        if bucket.put(key, value):
             self.size += 1
-        bucket[key] = value
+        elif bucket.deadline(key) is not None:
+            self._set_deadline(key, None)
         if self.ledger is not None:
             self.ledger.stored(key, value)
         self._dirty[slot] = 1
@@ -73,8 +63,6 @@ class WritableDatabase(ReadableDatabase):
             INDEXED_CLASSES[type(value)].index(self, key, value)
         if self.collections is not None:
             self.collections.update_keys((key,), self.raw)
-        if key in self._expires:
-            self._drop_deadline(key)
         if self.watched is not None:
             self.watched(key)
         if self.on_change is not None:
@@ -99,7 +87,7 @@ class WritableDatabase(ReadableDatabase):
         """
         if self.get(key) is None:
             self.set(key, bytes(size))
-        length = patch(self._own_slot(key_slot(key)), key, size, parts)
+        length = self._own_slot(key_slot(key)).patch(key, size, parts)
         self.touch(key)
         return length
 
@@ -108,13 +96,9 @@ class WritableDatabase(ReadableDatabase):
 
         Deleting a missing key is not a change: it dirties no slot and triggers no watch.
         """
-        if not self.size or key not in (bucket := self._buckets[slot := key_slot(key)]):
+        if not self.size or key not in self._buckets[key_slot(key)]:
             return False
-        value = (bucket if self._base is None else self._own_slot(slot)).pop(key)
-        self.size -= 1
-        if self.ledger is not None:
-            self.ledger.forget(key)
-        at_ms, keyspace = self._drop_deadline(key), self._keyspace
+        (value, at_ms), keyspace = self._remove(key), self._keyspace
         existed = (at_ms is None or at_ms > keyspace.now_ms) and (
             type(value) is not ExpiringHash or not value.deadlines or value.has_live_fields(keyspace.now_ms)
         )
@@ -155,8 +139,6 @@ class WritableDatabase(ReadableDatabase):
         if at_ms <= self._keyspace.now_ms:
             self.delete(key)
             return
-        if self._base is not None:
-            self._own_slot(key_slot(key))
         self._set_deadline(key, at_ms)
         self.touch(key)
 
@@ -164,9 +146,7 @@ class WritableDatabase(ReadableDatabase):
         """Remove the TTL of ``key``. Return True if it had one."""
         if self.expire_at(key) is None:
             return False
-        if self._base is not None:
-            self._own_slot(key_slot(key))
-        self._drop_deadline(key)
+        self._set_deadline(key, None)
         self.touch(key)
         return True
 
@@ -178,7 +158,7 @@ class WritableDatabase(ReadableDatabase):
         if not value.fields:
             self.delete(key)
             return
-        self._own_slot(key_slot(key))[key] = value.simplified()
+        self._own_slot(key_slot(key)).put(key, value.simplified())
         if key not in self._expiring_hashes:  # otherwise touch() does it
             self.index_fields(key, self.stored(key))
         self.touch(key)
@@ -235,16 +215,9 @@ class WritableDatabase(ReadableDatabase):
     def _remove_all(self) -> None:
         ledger = None if self.ledger is None else _empty_like(self.ledger)
         relatives = [member for member in self.family if member is not self]
-        while self.release(SLOTS_PER_STEP):
-            pass
+        PROCESS_QUEUE.add(self._take_keys(self._leave() if self.family else ()))
         for member in relatives:
             member._stop_sharing_if_alone()
         if self.collections is not None:
             self.collections.clear_entries()
-        self._buckets = []
-        self._expires = {}
-        self._by_deadline = ExpiryIndex()
-        self._expiring_hashes = {}
-        self._by_field_deadline = ExpiryIndex()
-        self.size = self.field_expires_count = 0
         self.ledger = ledger

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, TypeAlias
 
 from raftkv.fast import holds_cold_values
 from raftkv.store.cold import in_batches, read_through
-from raftkv.store.dump import CHUNK_BYTES, copy_without_refcounts
+from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import Database
 from raftkv.store.rdb.footer import CRC64, VERSION, with_footer
@@ -98,11 +98,11 @@ def _databases(databases: Iterable[Database], *, modules: Modules, field_ttls: b
 def _keys(database: Database, *, modules: Modules, field_ttls: bool) -> Iterator[bytes]:
     """Serialize the unexpired keys of a database in RDB format, in pieces.
 
-    The keys are read from a copy of each slot's dict. In a forked child, reading the originals would update their
+    The keys are read from a copy of each slot. In a forked child, reading the originals would update their
     reference counts and so trigger copy-on-write. Neighboring slots with cold values are read from the tier together.
     """
-    copies = (copy_without_refcounts(database.bucket(slot)) for slot in database.used_slots())
-    for is_cold, buckets in groupby(copies, holds_cold_values):
+    for is_cold, tables in groupby(map(database.bucket, database.used_slots()), holds_cold_values):
+        buckets = (table.detach() for table in tables)
         if is_cold:
             for batch in in_batches(chain.from_iterable(map(dict.items, buckets))):
                 yield _rows(database, read_through(batch), modules=modules, field_ttls=field_ttls)
@@ -112,11 +112,11 @@ def _keys(database: Database, *, modules: Modules, field_ttls: bool) -> Iterator
 
 
 def _rows(database: Database, items: Iterable[tuple[bytes, Any]], *, modules: Modules, field_ttls: bool) -> bytes:
-    expiries, now_ms, rows = database.expiries, database.now_ms, []
+    expiries, now_ms, rows = database.expiries if database.expires_count else None, database.now_ms, []
     for key, value in items:
         if type(value) is ExpiringHash and not value.has_live_fields(now_ms):
             continue
-        at_ms = expiries.get(key) if expiries else None
+        at_ms = None if expiries is None else expiries.get(key)
         if at_ms is not None:
             if at_ms <= now_ms:
                 continue

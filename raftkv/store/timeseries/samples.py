@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from sys import getsizeof
 from typing import Final, TypeAlias
 
-from raftkv.store.memory import NUMBER_BYTES, measure_objects
+from raftkv.fast.plain_accounting import NUMBER_BYTES, measure_objects
 
 Sample: TypeAlias = tuple[int, float]
 Columns: TypeAlias = "tuple[array[int], array[float]]"

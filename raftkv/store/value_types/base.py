@@ -261,7 +261,11 @@ class ContainerType(ValueType[T]):
 
     @abstractmethod
     def objects(self, value: T, count: int, /) -> Iterable[bytes | float]:
-        """Return the Python objects that make up the first ``count`` elements."""
+        """Return the strings and scores of the first ``count`` elements, for :meth:`estimate_memory`."""
+
+    def measure_memory(self, value: Any, samples: int, /) -> int:
+        size: int = value.memory(samples)
+        return size
 
     def from_elements(self, elements: list[Any], /) -> T:
         value = self.build(elements)

@@ -6,6 +6,7 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ClassVar, Final, TypeAlias
 
+from raftkv.fast import HashValue
 from raftkv.store.expiring_hash import DEADLINE_MAX_MS, ExpiringHash
 from raftkv.store.parts import corrupt_snapshot, unpack_parts
 from raftkv.store.rdb.encodings import PackedError, listpack
@@ -99,7 +100,7 @@ class ExpiringHashType(ValueType[ExpiringHash]):
 
     def unpack(self, raw: bytes, /) -> ExpiringHash:
         parts, end = unpack_parts(raw)
-        fields = dict(zip(parts[::2], parts[1::2], strict=True))
+        fields = HashValue(zip(parts[::2], parts[1::2], strict=True))
         times = struct.unpack(f"<{len(fields)}q", raw[end:])
         if not any(times) or min(times) < 0 or max(times) > DEADLINE_MAX_MS:
             raise corrupt_snapshot("the field deadlines of a hash are invalid")

@@ -5,17 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice
-from sys import getsizeof
 from typing import ClassVar, Final, TypeAlias
 
-from raftkv.store.memory import measure_strings
+from raftkv.fast import HashValue
 from raftkv.store.parts import pack_parts, unpack_parts
 from raftkv.store.rdb.encodings import listpack, ziplist, zipmap
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed_pairs, write_strings
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
 from raftkv.store.value_types.registry import register
 
-_Hash: TypeAlias = dict[bytes, bytes]
 _Field: TypeAlias = tuple[bytes, bytes]
 
 _ELEMENT_BYTES: Final = 120
@@ -27,11 +25,11 @@ def _read(reader: Reader) -> Iterator[_Field]:
         yield reader.string(), reader.string()
 
 
-class HashType(ContainerType[_Hash]):
-    """A hash without field TTLs is a dict. Its elements are (field, value) pairs."""
+class HashType(ContainerType[HashValue]):
+    """A hash without field TTLs. Its elements are (field, value) pairs."""
 
     name = command_group = "hash"
-    value_class = dict
+    value_class = HashValue
     number = 2
     empty_bytes = 64
     index_bytes = 45
@@ -43,41 +41,38 @@ class HashType(ContainerType[_Hash]):
         16: partial(read_packed_pairs, listpack, name),
     }
 
-    def encoding(self, value: _Hash, /) -> bytes:
+    def encoding(self, value: HashValue, /) -> bytes:
         small = len(value) <= _LISTPACK_ENTRIES_MAX and all(
             len(item) <= LISTPACK_BYTES_MAX for item in chain.from_iterable(value.items())
         )
         return b"listpack" if small else b"hashtable"
 
-    def pack(self, value: _Hash, /) -> bytes:
+    def pack(self, value: HashValue, /) -> bytes:
         return pack_parts(list(chain.from_iterable(value.items())))
 
-    def unpack(self, raw: bytes, /) -> _Hash:
+    def unpack(self, raw: bytes, /) -> HashValue:
         parts = unpack_parts(raw)[0]
-        return dict(zip(parts[::2], parts[1::2], strict=True))
+        return HashValue(zip(parts[::2], parts[1::2], strict=True))
 
-    def digest_parts(self, value: _Hash, /) -> Iterable[bytes]:
-        return [part for field in sorted(value) for part in (field, value[field])]
+    def digest_parts(self, value: HashValue, /) -> Iterable[bytes]:
+        return list(chain.from_iterable(sorted(value.items())))
 
-    def element_bytes(self, value: _Hash, /) -> int:
+    def element_bytes(self, value: HashValue, /) -> int:
         return _ELEMENT_BYTES * len(value) + sum(map(len, value)) + sum(map(len, value.values()))
 
-    def objects(self, value: _Hash, count: int, /) -> Iterable[bytes]:
+    def objects(self, value: HashValue, count: int, /) -> Iterable[bytes]:
         return chain.from_iterable(islice(value.items(), count))
 
-    def measure_memory(self, value: _Hash, samples: int, /) -> int:
-        return getsizeof(value) + measure_strings(value, samples) + measure_strings(value.values(), samples)
-
-    def elements(self, value: _Hash, /) -> list[_Field]:
+    def elements(self, value: HashValue, /) -> list[_Field]:
         return list(value.items())
 
-    def build(self, elements: list[_Field], /) -> _Hash:
-        return dict(elements)
+    def build(self, elements: list[_Field], /) -> HashValue:
+        return HashValue(elements)
 
     def add_commands(self, key: bytes, elements: list[_Field], /) -> list[list[bytes]]:
         return [[b"HSET", key, *chain.from_iterable(elements)]]
 
-    def write_rdb(self, value: _Hash, /) -> list[bytes]:
+    def write_rdb(self, value: HashValue, /) -> list[bytes]:
         return write_strings(chain.from_iterable(value.items()), len(value))
 
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from sys import getsizeof
 from typing import ClassVar, Final
 
-from raftkv.store.memory import measure_strings
+from raftkv.fast import ListValue
 from raftkv.store.parts import pack_parts, unpack_parts
 from raftkv.store.rdb.encodings import listpack, ziplist
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed, read_strings, write_strings
@@ -34,13 +32,13 @@ def _read_quicklist2(reader: Reader) -> Iterator[bytes]:
         yield from [node] if form == _PLAIN_NODE else listpack(node)
 
 
-class ListType(ContainerType[deque[bytes]]):
-    """The Redis list type, stored as a deque of byte strings."""
+class ListType(ContainerType[ListValue]):
+    """A list's elements are byte strings."""
 
     name = command_group = "list"
-    value_class = deque
+    value_class = ListValue
     number = 1
-    empty_bytes = 760  # includes the deque's first block
+    empty_bytes = 760
     index_bytes = 8
     rdb_type = 1
     rdb_readers: ClassVar[Mapping[int, ReadElements]] = {
@@ -50,37 +48,34 @@ class ListType(ContainerType[deque[bytes]]):
         18: _read_quicklist2,
     }
 
-    def encoding(self, _value: deque[bytes], /) -> bytes:
+    def encoding(self, _value: ListValue, /) -> bytes:
         return b"quicklist"
 
-    def pack(self, value: deque[bytes], /) -> bytes:
+    def pack(self, value: ListValue, /) -> bytes:
         return pack_parts(list(value))
 
-    def unpack(self, raw: bytes, /) -> deque[bytes]:
-        return deque(unpack_parts(raw)[0])
+    def unpack(self, raw: bytes, /) -> ListValue:
+        return ListValue(unpack_parts(raw)[0])
 
-    def digest_parts(self, value: deque[bytes], /) -> Iterable[bytes]:
+    def digest_parts(self, value: ListValue, /) -> Iterable[bytes]:
         return value
 
-    def element_bytes(self, value: deque[bytes], /) -> int:
+    def element_bytes(self, value: ListValue, /) -> int:
         return _ELEMENT_BYTES * len(value) + sum(map(len, value))
 
-    def objects(self, value: deque[bytes], count: int, /) -> Iterable[bytes]:
+    def objects(self, value: ListValue, count: int, /) -> Iterable[bytes]:
         return islice(value, count)
 
-    def measure_memory(self, value: deque[bytes], samples: int, /) -> int:
-        return getsizeof(value) + measure_strings(value, samples)
-
-    def elements(self, value: deque[bytes], /) -> list[bytes]:
+    def elements(self, value: ListValue, /) -> list[bytes]:
         return list(value)
 
-    def build(self, elements: list[bytes], /) -> deque[bytes]:
-        return deque(elements)
+    def build(self, elements: list[bytes], /) -> ListValue:
+        return ListValue(elements)
 
     def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
         return [[b"RPUSH", key, *elements]]
 
-    def write_rdb(self, value: deque[bytes], /) -> list[bytes]:
+    def write_rdb(self, value: ListValue, /) -> list[bytes]:
         return write_strings(value, len(value))
 
 

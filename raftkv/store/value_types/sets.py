@@ -7,19 +7,16 @@ from functools import partial
 from itertools import islice
 from typing import ClassVar, Final
 
+from raftkv.fast import IndexedSet
 from raftkv.store.listpack import integer_in
-from raftkv.store.memory import NUMBER_BYTES, measure_objects, measure_strings
 from raftkv.store.parts import pack_parts, unpack_parts
 from raftkv.store.rdb.encodings import intset, listpack
 from raftkv.store.rdb.primitives import ReadElements, read_packed, read_strings, write_strings
-from raftkv.store.sets import IndexedSet
 from raftkv.store.value_types.base import ContainerType
 from raftkv.store.value_types.registry import register
 
 _ELEMENT_BYTES: Final = 120
 _INTSET_ENTRIES_MAX: Final = 512
-_SHARED_NUMBERS: Final = 257
-"""The number of small integers (0 to 256) that CPython preallocates."""
 
 
 class SetType(ContainerType[IndexedSet]):
@@ -45,7 +42,7 @@ class SetType(ContainerType[IndexedSet]):
         return pack_parts(list(value))
 
     def unpack(self, raw: bytes, /) -> IndexedSet:
-        return IndexedSet.from_members(unpack_parts(raw)[0])
+        return IndexedSet(unpack_parts(raw)[0])
 
     def digest_parts(self, value: IndexedSet, /) -> Iterable[bytes]:
         return sorted(value)
@@ -56,15 +53,11 @@ class SetType(ContainerType[IndexedSet]):
     def objects(self, value: IndexedSet, count: int, /) -> Iterable[bytes]:
         return islice(value, count)
 
-    def measure_memory(self, value: IndexedSet, samples: int, /) -> int:
-        positions = NUMBER_BYTES * max(len(value) - _SHARED_NUMBERS, 0)
-        return measure_objects(value.containers()) + measure_strings(value, samples) + positions
-
     def elements(self, value: IndexedSet, /) -> list[bytes]:
         return list(value)
 
     def build(self, elements: list[bytes], /) -> IndexedSet:
-        return IndexedSet.from_members(elements)
+        return IndexedSet(elements)
 
     def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
         return [[b"SADD", key, *elements]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import ClassVar, Final
 
-from raftkv.store.memory import measure_objects
+from raftkv.fast.plain_accounting import measure_objects
 from raftkv.store.rdb.footer import with_footer
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.timeseries.samples import SAMPLE_BYTES

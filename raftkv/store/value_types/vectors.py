@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import repeat
 from typing import ClassVar, Final, NamedTuple
 
+from raftkv.fast import HashValue
 from raftkv.store.parts import corrupt_snapshot, pack_parts, split_by_lengths, unpack_parts
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.value_types.base import BYTES_OVERHEAD, PayloadError, ValueType
@@ -183,11 +184,11 @@ class VectorSetType(ValueType[VectorSet]):
             rows += (_unsigned(1), _unsigned(int.from_bytes(record[-TRAILER.size :], "little")))
         return [*rows, length(MODULE_END)]
 
-    def without_module(self, value: VectorSet, /) -> dict[bytes, bytes]:
+    def without_module(self, value: VectorSet, /) -> HashValue:
         """Return a hash of the float32 vectors by name."""
         from raftkv.vectors.records import decode
 
-        return {name: decode(value.layout, value.records[name]).tobytes() for name in value.names}
+        return HashValue((name, decode(value.layout, value.records[name]).tobytes()) for name in value.names)
 
 
 VECTOR_SET: Final = register(VectorSetType())

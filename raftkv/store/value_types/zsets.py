@@ -9,13 +9,12 @@ from functools import partial
 from itertools import chain, islice
 from typing import ClassVar, Final, TypeAlias
 
-from raftkv.store.memory import NUMBER_BYTES, measure_objects, measure_strings
+from raftkv.fast import ZSet
 from raftkv.store.parts import pack_parts, unpack_parts
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
 from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
 from raftkv.store.value_types.registry import register
-from raftkv.store.zset import ZSet
 
 _Member: TypeAlias = tuple[bytes, float]
 
@@ -78,7 +77,7 @@ class SortedSetType(ContainerType[ZSet]):
         return b"listpack" if small else b"skiplist"
 
     def pack(self, value: ZSet, /) -> bytes:
-        # Write in dict order rather than score order, so that the loaded dict matches the original.
+        # Insertion order is observable, for example in DUMP.
         scores = value.scores
         return pack_parts(list(scores)) + struct.pack(f"<{len(scores)}d", *scores.values())
 
@@ -96,9 +95,6 @@ class SortedSetType(ContainerType[ZSet]):
 
     def objects(self, value: ZSet, count: int, /) -> Iterable[bytes | float]:
         return chain.from_iterable(islice(value.items(), count))
-
-    def measure_memory(self, value: ZSet, samples: int, /) -> int:
-        return measure_objects(value.containers()) + measure_strings(value.scores, samples) + NUMBER_BYTES * len(value)
 
     def elements(self, value: ZSet, /) -> list[_Member]:
         return list(value.scores.items())

@@ -253,7 +253,6 @@ def test_a_whole_round_of_reads(leader, target):
 
 
 def test_a_failed_read_leaves_blocked_clients_served(leader):
-    """The runner detaches its hook for blocked clients while a command runs."""
     blocked = leader.connect()
     blocked.send(resp("BLPOP", "jobs", 0))
     wait_until(lambda: b"blocked_clients:1" in leader.admin.do("INFO", "clients")[1], "a blocked client")
@@ -271,7 +270,7 @@ def test_a_failed_read_leaves_blocked_clients_served(leader):
         ("server.connections.reply_writer:ReplyWriter._send", resp(GENERAL, "k", "applied"), b""),
         ("server.connections.reply_sequencer:encode", transaction((GENERAL, "k", "applied")), b"+OK\r\n+QUEUED\r\n"),
         pytest.param(
-            "server.connections.scanned_groups:encode",
+            "server.connections.scanned_groups:encode_short",
             transaction(("GETSET", "k", "applied")),
             b"",
             marks=pytest.mark.skipif(fast.FORM == "python", reason="only the C path scans transactions"),

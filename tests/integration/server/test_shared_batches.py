@@ -48,3 +48,32 @@ def test_clients_of_a_batch_are_independent_and_survive_a_failover(make_cluster)
         stored = [int(value) for _, value in admin.do("LRANGE", "list", 0, -1)[1]]
         assert lengths == [stored.index(number) + 1 for number in range(len(wires))]
         assert len(stored) == len(wires)
+
+
+def test_each_script_of_a_batch_has_the_rights_of_its_own_user(make_cluster):
+    cluster = make_cluster()
+    script = "return redis.call('INCR', ARGV[1])"
+    with ExitStack() as stack:
+        admin = stack.enter_context(Wire(cluster.ports[cluster.leader()]))
+        for user in "ab":
+            assert admin.do("ACL", "SETUSER", user, "on", "nopass", f"~{user}*", "+@all") == OK
+        cluster.wait_converged()
+        for turn, place in enumerate((cluster.leader(), cluster.follower()), 1):
+            wires = [stack.enter_context(Wire(cluster.ports[place])) for _ in range(3)]
+            for wire, user in zip(wires, ("a", "b", "default"), strict=True):
+                assert (wire.do("AUTH", user, "any"), wire.do("PING")) == (OK, PONG)
+            cluster.pause(place)
+            for wire in wires:
+                wire.send(resp("EVAL", script, 0, "a") + resp("EVAL", script, 0, "b"))
+            cluster.resume(place)
+            kinds = [[wire.read()[0] for _ in range(2)] for wire in wires]
+            assert kinds == [["integer", "error"], ["error", "integer"], ["integer", "integer"]]
+            assert admin.do("MGET", "a", "b")[1] == [("bulk", b"%d" % (2 * turn))] * 2
+            stats = wires[2].do("INFO", "commandstats")[1]
+            assert b"cmdstat_eval:calls=6," in stats
+            assert b"raft.as" not in stats
+            denials = [
+                dict(zip(*[iter(value for _, value in item)] * 2, strict=True))
+                for _, item in wires[2].do("ACL", "LOG")[1]
+            ]
+            assert {(item[b"username"], item[b"object"]) for item in denials} == {(b"a", b"b"), (b"b", b"a")}

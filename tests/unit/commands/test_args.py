@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import math
+import re
 from fractions import Fraction
 
 import pytest
@@ -248,3 +249,18 @@ def test_numbers_beyond_the_digit_limit_of_python_are_parsed() -> None:
 @pytest.mark.parametrize("raw", [b"0e99999999999", b"0e-99999999999", b"-0", b"0x0p99999999999", b".0"])
 def test_zero_parses_with_any_exponent(raw: bytes) -> None:
     assert sum_of(raw, b"0") == b"0"
+
+
+@given(st.text("0123456789-+._ \ninf", max_size=5) | st.from_regex(r"-?[0-9]{17,21}|-?[0-9.]{27,31}", fullmatch=True))
+def test_shortcuts_accept_only_what_the_grammar_accepts(text: str) -> None:
+    def outcome(parse, raw):
+        try:
+            return repr(parse(raw))
+        except CommandError:
+            return None
+
+    raw = text.encode()
+    is_integer = re.fullmatch(r"0|-?[1-9][0-9]*", text) and INT64_MIN <= int(text) <= INT64_MAX
+    assert outcome(parse_int, raw) == (text if is_integer else None)
+    is_float = re.fullmatch(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+|inf)", text)
+    assert outcome(parse_float, raw) == (repr(float(text)) if is_float else None)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from collections import deque
 
 import pytest
 
@@ -18,9 +17,10 @@ from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.slots import SLOTS
 from raftkv.util import forked
+from tests.injected.values import CorruptList
 
 CORRUPTIONS = {
-    "element of a wrong type": lambda database, key: database.set(key, deque([1])),
+    "element of a wrong type": lambda database, key: database.set(key, CorruptList()),
     "value of an unknown type": lambda database, key: database.set(key, 1.5),
 }
 
@@ -66,13 +66,13 @@ def test_a_bad_value_does_not_hide_a_difference_in_its_slot(machine):
     assert full_digest(machine)[0] != before
 
 
-def test_an_expiry_out_of_range_is_named_by_its_key():
+def test_an_expiry_out_of_range_cannot_be_stored():
     machine = StateMachine()
-    apply(machine, b"SET", b"bad", b"v", b"EX", b"100")
-    machine.keyspace[3].expiries[b"bad"] = 1 << 70  # set_expiry refuses it
-    assert locations(full_digest(machine)[1]) == [(3, b"bad")]
-    with pytest.raises(BadValuesError, match="key 'bad'"):
-        list(machine.dump())
+    apply(machine, b"SET", b"key", b"v", b"EX", b"100")
+    before = full_digest(machine)
+    with pytest.raises(OverflowError):
+        machine.keyspace[3].set_expiry(b"key", 1 << 70)
+    assert full_digest(machine) == before
 
 
 def wait_for_result(task):
@@ -84,7 +84,7 @@ def wait_for_result(task):
 def test_children_report_a_bounded_list_of_keys_with_bounded_names(tmp_path):
     machine, store, found = StateMachine(), SnapshotStore(str(tmp_path)), []
     for number in range(BAD_VALUES_MAX + 5):
-        machine.keyspace[0].set(b"\r\n%d" % number * 1000, deque([1]))
+        machine.keyspace[0].set(b"\r\n%d" % number * 1000, CorruptList())
     writer = ForkedWriter(
         *(lambda *meta, do=do: do(SnapshotMeta(*meta)) for do in (store.begin, store.adopt, store.discard))
     )

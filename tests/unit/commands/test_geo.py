@@ -119,3 +119,23 @@ def test_locations_on_the_boundary_use_exact_math(place: tuple[float, float], ra
     distance = EXACT.distance(shape.center, place)
     assert Shape(shape.center, 1.0, distance, distance, circle=True).contains(place)
     assert not distance or not Shape(shape.center, 1.0, *[math.nextafter(distance, 0)] * 2, circle=True).contains(place)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_score_bounds_exclude_no_location_of_a_shape(seed: int) -> None:
+    rng, excluded = Random(seed), 0
+    for _ in range(20):
+        center = rng.choice([rng.uniform(-180, 180), 179.9, -180]), rng.choice([rng.uniform(-85, 85), 84.9, 0])
+        width, height = (10 ** rng.uniform(-1, 6) for _ in range(2))
+        shape = Shape(center, 1.0, width, width, True) if seed % 2 else Shape(center, 1.0, 2 * width, 2 * height, False)
+        south, north, west, east = shape.score_bounds()
+        up = (width if shape.circle else height) / 111_000
+        across = width / 111_000 / math.cos(math.radians(center[1]))
+        for _ in range(50):
+            longitude = (center[0] + across * rng.uniform(-1.2, 1.2) + 180) % 360 - 180
+            latitude = max(LATITUDES[0], min(center[1] + up * rng.uniform(-1.2, 1.2), LATITUDES[1]))
+            bits = geohash.cell_at((longitude, latitude)).bits
+            if not (south <= bits & geohash.ROW_BITS <= north and west <= bits & geohash.COLUMN_BITS <= east):
+                excluded += 1
+                assert shape.distance_to(geohash.decode_score(bits), FAST) is None
+    assert excluded

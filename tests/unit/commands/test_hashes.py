@@ -9,12 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.commands.hash_scan import CALLS_MAX, SMALL_MAX, scan_page
+from raftkv.commands.hash_scan import SMALL_MAX, scan_page
 from raftkv.commands.random_draws import REPEATS_MAX, positions
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError, WrongTypeError
+from raftkv.fast import HashValue
 from raftkv.protocol.replies import OK, Pairs, Reply
 from raftkv.store.keyspace import Keyspace
+from raftkv.versions import V9, V10
 from tests.unit.examples import examples
 
 KEYSPACE = Keyspace()
@@ -27,7 +29,7 @@ def fresh(fields: dict[bytes, bytes] | None = None, index: int = 1) -> Context:
     KEYSPACE[0].clear()
     ctx = Context(KEYSPACE, index=index)
     if fields is not None:
-        ctx.db.set(b"h", fields)
+        ctx.db.set(b"h", HashValue(fields))
     return ctx
 
 
@@ -164,7 +166,7 @@ def test_error_changes_nothing(line: str, error: str) -> None:
         ctx.db.watched = None
     assert str(raised.value) == error
     assert changed == []
-    assert ctx.db.get(b"h") == before
+    assert dict(ctx.db.get(b"h")) == before
 
 
 def test_wrong_type_of_every_command() -> None:
@@ -234,17 +236,20 @@ def test_small_hash_is_scanned_in_one_call(count: int) -> None:
 
 
 @pytest.mark.parametrize(("size", "count"), [(SMALL_MAX + 1, 1), (1000, 1), (1000, 10), (1000, 300), (5000, 100_000)])
-def test_scan_returns_each_field_once_in_few_calls(size: int, count: int) -> None:
-    found, calls = scan_all(fresh(filled(size)), "COUNT", str(count))
+@pytest.mark.parametrize("version", [V9, V10])
+def test_scan_returns_each_field_once_in_few_calls(size: int, count: int, version: int) -> None:
+    ctx = fresh(filled(size))
+    ctx.version = version
+    found, calls = scan_all(ctx, "COUNT", str(count))
     assert sorted(found) == sorted(filled(size))
-    assert calls <= CALLS_MAX + 1
+    assert calls <= (64 if version == V9 else size // count) + 1
     if count > size:
         assert calls == 1
 
 
 def test_scan_returns_about_count() -> None:
-    fields = filled(6_400)
-    cursor, page = scan_page(fields, 0, 200)
+    fields = HashValue(filled(6_400))
+    cursor, page = scan_page(fresh(), fields, 0, 200)
     assert 120 < len(page) < 300
     assert 0 < cursor < 2**32
 
@@ -255,7 +260,7 @@ def test_scan_matches_fields_not_values() -> None:
 
 
 def test_cursor_beyond_the_end_finishes_the_scan() -> None:
-    assert scan_page(filled(500), 2**64 - 1, 10) == (0, [])
+    assert scan_page(fresh(), HashValue(filled(500)), 2**64 - 1, 10) == (0, [])
 
 
 CHANGES = st.lists(st.tuples(st.booleans(), st.integers(0, 400)), max_size=60)
@@ -271,9 +276,9 @@ def test_scan_returns_every_field_that_is_present_throughout(
     """
     staying = {b"stays:%d" % number for number in range(stay)}
     fields = dict.fromkeys(sorted(staying), b"")
-    cursor, found, steps = 0, set(), iter(changes)
+    ctx, cursor, found, steps = fresh(), 0, set(), iter(changes)
     while True:
-        cursor, page = scan_page(fields, cursor, count)
+        cursor, page = scan_page(ctx, HashValue(fields), cursor, count)
         found |= set(page)
         if cursor == 0:
             break

@@ -11,8 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.commands.registry import Context, lookup
+from raftkv.fast.containers.registers import REGISTERS
 from raftkv.store import hyperloglog
-from raftkv.store.hyperloglog import REGISTERS, Sketch
+from raftkv.store.hyperloglog import Sketch
 from raftkv.store.keyspace import Keyspace
 from tests.differential.harness import redis_server
 from tests.differential.resp import Connection
@@ -42,7 +43,10 @@ def test_estimate_is_within_three_percent(ctx: Context, count: int) -> None:
 def test_merge_takes_the_maximum_of_each_register(seed: int) -> None:
     rng = Random(seed)
     one, other = (bytes(rng.choices(range(64), k=REGISTERS)) for _ in range(2))
-    assert hyperloglog.merged(one, other) == bytes(map(max, one, other))
+    dense = Sketch(None)
+    dense.convert_to_dense()
+    dense.merge_registers(bytearray(other))
+    assert hyperloglog.merge_into(bytearray(one), dense.value) == bytes(map(max, one, other))
 
 
 @settings(deadline=None)
@@ -90,3 +94,29 @@ def test_sketches_are_interchangeable_with_redis(ctx: Context, tmp_path: Path) -
                 run(ctx, "SET", "k", expected[1])
         assert run(ctx, "PFDEBUG", "ENCODING", "k") == "dense"
         redis.close()
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_sparse_merge_reads_on_and_gives_the_bytes_of_single_changes(seed: int, monkeypatch) -> None:
+    rng, registers, visited, locate = Random(seed), bytearray(REGISTERS), [], hyperloglog.locate
+    span = rng.choice((1500, REGISTERS))
+    for _ in range(600):
+        registers[rng.randrange(span)] = rng.choice((1, 1, 2, 3))
+    merged = Sketch(None)
+    for _ in range(300):
+        merged._raise(rng.randrange(span), rng.choice((1, 2)))
+    expected = merged.value
+    for register, length in enumerate(registers):
+        if length:
+            (single := Sketch(expected))._raise(register, length)
+            expected = single.value
+
+    def counting(data, start, register):
+        found = locate(data, start, register)
+        visited.append(found[1] - start)
+        return found
+
+    monkeypatch.setattr(hyperloglog, "locate", counting)
+    merged.merge_registers(registers)
+    assert merged.value == expected
+    assert sum(visited) < 30 * len(expected)

@@ -220,6 +220,24 @@ def test_memory_estimate_is_within_ten_percent(value):
     assert len(kept) * kept[0].memory == pytest.approx(sum(-(-block.size // 16) * 16 for block in blocks), rel=close)
 
 
+@pytest.mark.parametrize("sign", ["", "-"])
+@pytest.mark.parametrize("exponent", ["", ".5", "e99", "E+99", "e290", "E+291", "e+0400", "e-400", ".0e308"])
+@pytest.mark.parametrize("digits", [1, 18, 19, 20, 21, 310])
+def test_every_number_is_checked_for_its_range(sign, exponent, digits):
+    raw = f"{sign}{'9' * digits}{exponent}"
+    expected = int(raw) if not exponent and int(raw) in text.INTEGERS else float(raw)
+    if abs(expected) == float("inf"):
+        with pytest.raises(CommandError):
+            text.parse(raw.encode())
+    else:
+        assert repr(text.parse(raw.encode())) == repr(expected)
+
+
+@pytest.mark.parametrize("count", [511, 512, 1023, 1024, 1025])
+def test_the_form_of_a_document_does_not_depend_on_its_spaces(count):
+    assert Document.of([0] * count, 9000).pack() == Document.of([0] * count).pack()
+
+
 def test_generic_commands_work_on_documents():
     node = Node()
     node.store("k", START, tree=True)

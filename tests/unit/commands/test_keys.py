@@ -185,7 +185,7 @@ def test_memory_usage_grows_with_the_value_and_samples_estimate_it(ctx: Context)
 
 
 def test_memory_usage_does_not_depend_on_history(ctx: Context) -> None:
-    """Another replica may have the value from a snapshot, where a dict or deque is only as big as it must be."""
+    """Another replica may have the value from a snapshot, where a container is only as big as it must be."""
     names = [b"%d" % number for number in range(2000)]
     run(ctx, "HSET", "h", *(word for name in names for word in (name, name)))
     run(ctx, "HDEL", "h", *names[10:])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,9 +9,9 @@ from hypothesis import strategies as st
 import raftkv.commands.lists  # noqa: F401 -- registers the commands
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError, WrongTypeError
+from raftkv.fast import IndexedSet, ListValue
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.sets import IndexedSet
 
 words = st.sampled_from([b"a", b"b", b"c"])
 lists = st.lists(words, min_size=1, max_size=12)
@@ -38,7 +36,7 @@ def fresh(*items: bytes) -> Context:
         context.db.delete(name)
     assert not context.db.size
     if items:
-        context.db.set(b"k", deque(items))
+        context.db.set(b"k", ListValue(items))
     return context
 
 
@@ -267,7 +265,7 @@ def test_rank_zero_is_explained() -> None:
 )
 def test_wrong_type_is_rejected_and_changes_nothing(line: bytes) -> None:
     ctx = fresh(b"a", b"b")
-    ctx.db.set(b"s", IndexedSet.from_members([b"a"]))
+    ctx.db.set(b"s", IndexedSet([b"a"]))
     with pytest.raises(WrongTypeError):
         run(ctx, line)
     assert content(ctx) == [b"a", b"b"]

@@ -13,7 +13,6 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -24,10 +23,10 @@ import raftkv.commands.lists
 import raftkv.commands.sets  # noqa: F401 -- registers the commands
 from raftkv.commands.registry import Argv, Context, all_commands, lookup
 from raftkv.errors import CommandError
+from raftkv.fast import IndexedSet, ListValue
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import NilArray, Reply, SetReply
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.sets import IndexedSet
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
 
@@ -285,10 +284,10 @@ def state(ctx: Context) -> list[Form]:
     found: list[Form] = []
     for key in KEYS:
         value, at_ms = ctx.db.get(key), ctx.db.expire_at(key)
-        kinds = {deque: b"list", IndexedSet: b"set", bytes: b"string", type(None): b"none"}
+        kinds = {ListValue: b"list", IndexedSet: b"set", bytes: b"string", type(None): b"none"}
         found.append(("+", kinds[type(value)]))
         found.append((":", -2 if value is None else -1 if at_ms is None else at_ms))
-        if isinstance(value, deque):
+        if isinstance(value, ListValue):
             found.append(("*", [("$", item) for item in value]))
         elif isinstance(value, IndexedSet):
             found.append(("*", sorted(("$", member) for member in value)))

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from raftkv.commands.random_draws import REPEATS_MAX
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError, WrongTypeError
+from raftkv.fast import IndexedSet
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.sets import IndexedSet
 
 MEMBERS = [b"%d" % number for number in range(8)]
 operands = st.lists(st.lists(st.sampled_from(MEMBERS), unique=True), min_size=1, max_size=4)
@@ -32,7 +32,7 @@ def fresh(*members: bytes, index: int = 1, replica: int = 0) -> Context:
         context.db.delete(name)
     assert not context.db.size
     if members:
-        context.db.set(b"s", IndexedSet.from_members(members))
+        context.db.set(b"s", IndexedSet(members))
     return context
 
 
@@ -51,7 +51,7 @@ def test_set_operations_match_python_sets(lists: list[list[bytes]], limit: int) 
     ctx = fresh()
     keys = [b"k%d" % number for number in range(len(lists))]
     for key, members in zip(keys, lists, strict=True):
-        ctx.db.store(key, IndexedSet.from_members(members))
+        ctx.db.store(key, IndexedSet(members))
     first, *others = [set(members) for members in lists]
     expected = {
         b"INTER": first.intersection(*others),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError
+from raftkv.fast import ListValue
 from raftkv.store.keyspace import Keyspace
 from raftkv.util import chunking
 
@@ -34,7 +34,7 @@ def run(ctx: Context, *words: bytes | str | int) -> Any:
 )
 def test_numeric_and_alpha_order(elements: list[bytes], start: int, count: int) -> None:
     ctx = Context(Keyspace())
-    ctx.db.store(b"k", deque(elements))
+    ctx.db.store(b"k", ListValue(elements))
     limit = ("LIMIT", start, count)
     assert run(ctx, "SORT", "k", *limit) == sorted(elements, key=int)[start : start + count]
     assert run(ctx, "SORT", "k", "ALPHA", "DESC") == sorted(elements, reverse=True)
@@ -69,7 +69,7 @@ def test_invalid_numbers_are_rejected_and_change_nothing(ctx: Context, word: str
 def test_a_long_list_is_sorted_in_steps(ctx: Context) -> None:
     count = 5 * chunking.CHUNK_SIZE
     elements = [b"%d" % (number * 7919 % count) for number in range(count)]
-    ctx.db.store(b"k", deque(elements))
+    ctx.db.store(b"k", ListValue(elements))
     started = time.thread_time()
     assert run(ctx, "SORT", "k", "DESC", "STORE", "sorted") == count
     assert time.thread_time() - started < 5

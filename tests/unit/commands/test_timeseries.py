@@ -398,3 +398,13 @@ def test_cold_series_are_found_and_compacted(node):
     node("TS.ADD a 10 7")
     tier.spill(node.machine.keyspace)
     assert [row[2] for row in node("TS.MGET FILTER t=x").resp2] == [(10, 7), (1, 2), (0, 1)]
+
+
+@pytest.mark.parametrize("timestamp", ["7", "0", "07", "*", "-1", "9" * 18, "9" * 19])
+@pytest.mark.parametrize("value", ["-0", "1.25", "1.", "1e3", "1_0", "nan", "inf", "9" * 400, "0." + "0" * 400 + "1"])
+def test_madd_parses_samples_like_add(timestamp, value):
+    one, many = Node(), Node()
+    _, added = one.apply("TS.CREATE k", f"TS.ADD k {timestamp} {value}")
+    _, replies = many.apply("TS.CREATE k", f"TS.MADD k {timestamp} {value}")
+    assert repr(replies) == repr([added])
+    assert repr(many.apply("TS.GET k")) == repr(one.apply("TS.GET k"))

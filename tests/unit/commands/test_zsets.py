@@ -12,10 +12,9 @@ from hypothesis import strategies as st
 
 from raftkv.commands.registry import Context, all_commands, lookup
 from raftkv.errors import CommandError
+from raftkv.fast import IndexedSet, ZSet
 from raftkv.protocol.replies import NIL_ARRAY, Pairs, Reply
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.sets import IndexedSet
-from raftkv.store.zset import ZSet
 from raftkv.versions import V7
 from tests.differential.harness import compare, redis_server
 from tests.differential.resp import Connection, WireReply
@@ -173,7 +172,7 @@ def test_emptying_the_set_deletes_the_key(line: str) -> None:
 # -------------------------------------------------------------------- algebra
 def test_sets_count_as_scores_of_one() -> None:
     ctx = fresh(ABC)
-    ctx.db.set(b"s", IndexedSet.from_members([b"c", b"d"]))
+    ctx.db.set(b"s", IndexedSet([b"c", b"d"]))
     assert run(ctx, "ZUNION 2 z s WEIGHTS 1 10 WITHSCORES") == [(b"a", 1), (b"b", 2), (b"d", 10), (b"c", 13)]
     assert run(ctx, "ZINTER 2 s z AGGREGATE MIN WITHSCORES") == [(b"c", 1)]
     assert run(ctx, "ZDIFFSTORE out 2 s z") == 1

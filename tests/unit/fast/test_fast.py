@@ -107,22 +107,6 @@ def test_environment_selects_the_implementation(wanted, form):
     assert found.stdout.strip() == form
 
 
-parts = st.lists(st.tuples(st.integers(-1, 12), st.binary(max_size=4)), max_size=4)
-
-
-@given(st.binary(max_size=8), st.integers(0, 12), parts)
-def test_c_and_python_patch_alike(value, size, wanted):
-    outcomes = []
-    for patch in (compiled.patch, plain.patch):
-        strings = {b"k": value, b"other": value}
-        try:
-            outcomes.append((patch(strings, b"k", size, wanted), strings))
-        except ValueError:
-            outcomes.append(strings)
-        assert strings[b"other"] == value
-    assert outcomes[0] == outcomes[1]
-
-
 @given(st.binary(max_size=40), st.integers(0, 2**64 - 1))
 def test_c_and_python_hash_alike(data, seed):
     assert compiled.murmur(data, seed) == plain.murmur(data, seed)

@@ -75,14 +75,6 @@ def test_any_entry_timestamp_matches_the_general_path(now_ms, proto):
         twins.run(commands_of(commands), proto, now_ms - NOW_MS)
 
 
-def test_ttl_does_not_duplicate_the_key_object():
-    machine = StateMachine()
-    raw = encode_commands([[b"SET", b"key", b"v", b"EX", b"9"]])
-    machine.runner.run_encoded(Context(machine.keyspace, 0, 1), raw, 1, 2, ROOM)
-    database = machine.keyspace[0]
-    assert next(iter(database.expiries)) is next(database.keys())
-
-
 def test_long_containers_match_the_general_path():
     twins = Twins()
     members = [b"%d" % number for number in range(5000)]

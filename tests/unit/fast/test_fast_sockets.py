@@ -5,12 +5,16 @@ from __future__ import annotations
 import contextlib
 import socket
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv import fast
+from raftkv.access.permissions import Rights
+from raftkv.access.rules import extend_selector
+from raftkv.access.users import Selector
 from raftkv.commands.registry import lookup
 from raftkv.fast import plain
 from raftkv.protocol.encoder import encode_commands
@@ -120,12 +124,20 @@ def test_a_full_batch_is_followed_by_another(form, row):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_restricted_client_joins_no_batch_with_a_script(form):
+@pytest.mark.parametrize("rules", ["+@all -get ~*", "+@all ~k"])
+def test_a_restricted_script_joins_a_batch_only_with_its_rights(form, rules):
     with ClientSockets(form, 1) as sockets:
         ((number, client),) = sockets.clients.items()
-        client.lane, client.permit = ONE, {b"EVALSHA": (0, (b"",))}
+        client.lane, client.permit = ONE, Rights((extend_selector(Selector(), rules.encode().split()),)).permit
         sockets.far[number].sendall(script := encode_commands([[b"EVALSHA", b"ab", b"0"]]))
-        assert sockets.read(form) == ([], [(number, script)])
+        assert sockets.read(form) == ([], [(number, script)])  # no connection can attach them
+        client.owner = SimpleNamespace(row_with_rights=b"rights ".__add__)
+        sockets.far[number].sendall(script)
+        batches, others = sockets.read(form)
+        if form is plain or fast.FORM != "c":
+            assert (batches, others) == ([], [(number, script)])
+        else:
+            assert ([batch[2] for batch in batches], others) == ([[b"rights " + script]], [])
 
 
 @pytest.mark.parametrize("form", FORMS)

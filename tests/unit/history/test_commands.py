@@ -167,7 +167,7 @@ def test_a_script_pays_for_the_values_that_it_loads_and_for_the_inner_command():
         context, argv = node.machine.read_context(0, Random(0)), to_argv(f"HISTORY.AT INDEX 4 {command}")
         context.in_script = True
         reply = lookup(argv).function(context, argv)
-        return lookup(argv).script_cost(ExecutedCommand(context.db, argv, reply, 0, context.examined))
+        return lookup(argv).script_cost(ExecutedCommand(context.db, argv, reply, 0, context.examined, context.version))
 
     assert steps("STRLEN h:small") + 60_000 < steps("STRLEN h:large") < steps("BITCOUNT h:large")
     assert steps("JSON.TYPE h:json") + 100_000 < steps("JSON.TYPE h:json $..*")

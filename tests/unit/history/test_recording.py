@@ -7,6 +7,7 @@ import pytest
 
 from chaos.tier import MemoryEngine
 from raftkv.errors import CommandError, InvariantError
+from raftkv.fast import HashValue
 from raftkv.history import state
 from raftkv.history.state import History
 from raftkv.history.versions import VERSION_BYTES, Point
@@ -90,7 +91,7 @@ def test_changes_that_no_command_names_are_recorded():
     node.run("RPUSH k:list a b", "TS.ADD source 1 1", "TS.ADD source 11 1")
     node.apply(evict_group(0, [b"k:old"], 0, expiring=False))
     assert node.versions("k:ttl")[-1] == ("expired", None)
-    assert node.versions("k:h")[-1] == ("hexpired", {b"b": b"2"})
+    assert node.versions("k:h")[-1] == ("hexpired", HashValue({b"b": b"2"}))
     assert node.versions("k:old")[-1] == ("evicted", None)
     assert [(cause, list(value)) for cause, value in node.versions("k:list")] == [("blpop", [b"b"])]
     assert [(cause, len(value)) for cause, value in node.versions("k:sum")][-1] == ("ts.add", 1)

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from chaos.fuzz.spilling import EagerTier
+from raftkv.fast import HashValue
 from raftkv.machine.batch import PLAIN, TXN, WATCH, Group, WatchedKey, encode_group, header
 from raftkv.machine.changes import ChangeCollector, Interest, InterestIndex
 from raftkv.machine.events import KeyspaceNotifier
@@ -110,7 +111,7 @@ def test_removal_is_bounded_and_survives_a_snapshot():
         assert node.apply(10, "HLEN h") == other.apply(10, "HLEN h") == [1]
         assert len(node.db.stored(b"h")) == 1 + left * FIELDS_PER_ENTRY
         assert node.machine.digest() == other.machine.digest()
-    assert node.db.stored(b"h") == {b"kept": b"1"}
+    assert node.db.stored(b"h") == HashValue({b"kept": b"1"})
     assert node.machine.next_expiry_ms == 5000
 
 
@@ -180,7 +181,7 @@ def test_a_slot_move_carries_deadlines_and_expires_each_field_on_one_side():
         transfer.check_part(target.machine.keyspace, part, range(SLOTS), LATEST)
         transfer.install_part(target.machine, part, 200, 2)
     keyspace.now_ms = 200
-    transfer.expire_slots(keyspace, range(SLOTS))
+    transfer.expire_slots(keyspace, range(SLOTS), source.machine.runner.report_removed)
     assert source.machine.digest()[0] == target.machine.digest()[0] == expected
     assert target.machine.next_expiry_ms == 900
 

@@ -303,6 +303,22 @@ def test_out_of_range_ceiling_is_an_error():
     assert isinstance(Node().apply(ceiling_group(0, 1 << 70))[0], CommandError)
 
 
+def test_a_string_is_measured_like_any_other_value():
+    lines = "SETBIT k {n} 1|SETRANGE k {n} x|BITFIELD k SET u8 {n} 1|PFADD k {n}|SETBIT k|SETBIT|SET k v|DEL k|RESTORE"
+    rng, nodes = Random(1), [Node(), Node()]
+    nodes[1].machine.runner.growth._one_key = frozenset()
+    for node in nodes:
+        node.apply(ceiling_group(0, 1 << 40), commands("RPUSH list a b c"))
+    (payload,) = nodes[0].machine.read(0, [[b"DUMP", b"list"]], 0, rng)
+    for _ in range(300):
+        argv = rng.choice(lines.split("|")).format(n=rng.randrange(5000)).encode().split()
+        argv += [b"k", b"0", payload, b"REPLACE"] * (argv == [b"RESTORE"])
+        for node in nodes:
+            node.machine.runner.run(Context(node.machine.keyspace), [argv])
+        assert nodes[0].machine.runner.growth.grown == nodes[1].machine.runner.growth.grown
+    assert nodes[0].machine.runner.growth.grown > 0
+
+
 # ------------------------------------------------------------------ replies
 @pytest.mark.parametrize("proto", [2, 0], ids=["answered", "unanswered"])
 @pytest.mark.parametrize("line", ["GETRANGE source 1 -1", "DUMP source"])

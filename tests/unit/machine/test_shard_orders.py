@@ -1,6 +1,5 @@
 """Orders that are lost, repeated, late, senseless or damaged never halt a shard or give a slot two owners."""
 
-from collections import deque
 from random import Random
 
 import msgspec
@@ -10,6 +9,7 @@ from hypothesis import strategies as st
 
 from chaos.fuzz import fixtures
 from raftkv.errors import CommandError, InvariantError
+from raftkv.fast import ListValue
 from raftkv.machine.components import control_group
 from raftkv.machine.full_digest import full_digest
 from raftkv.machine.idempotency import idempotent_group
@@ -177,7 +177,7 @@ def stream_with_huge_counts():
 
 @pytest.mark.parametrize(
     ("number", "packed"),
-    [(LIST.number, LIST.pack(deque())), (STREAM.number, stream_with_huge_counts()), (99, b"")],
+    [(LIST.number, LIST.pack(ListValue())), (STREAM.number, stream_with_huge_counts()), (99, b"")],
     ids=["empty", "huge length", "unknown type"],
 )
 def test_a_part_with_an_impossible_value_is_refused(number, packed):

@@ -1,14 +1,18 @@
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import hiredis
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv import fast
 from raftkv.errors import CommandError, ProtocolError, RaftKVError, WrongTypeError
+from raftkv.fast import plain
 from raftkv.protocol.decoder import ReplyParser, ResponseError
-from raftkv.protocol.encoder import encode, encode_command, encode_commands, encode_many
-from raftkv.protocol.replies import NIL_ARRAY, OK, Pairs, Push, Raw, SetReply, Verbatim
+from raftkv.protocol.encoder import encode, encode_command, encode_commands, encode_many, encode_short
+from raftkv.protocol.replies import NIL_ARRAY, OK, NamedPairs, Pairs, Push, Raw, SetReply, Verbatim
 
 TABLE = [
     (None, b"$-1\r\n", b"_\r\n"),
@@ -125,3 +129,34 @@ def test_decoder_distinguishes_push_messages():
 def test_decoder_refuses_invalid_resp(data):
     with pytest.raises(ProtocolError):
         ReplyParser().feed(data)
+
+
+def _containers(inner):
+    items, pairs = st.lists(inner, max_size=4), st.lists(st.tuples(inner, inner), max_size=3)
+    shapes = [items.map(kind) for kind in (list, tuple, SetReply, Push)] + [pairs.map(Pairs), pairs.map(NamedPairs)]
+    return st.one_of(*shapes, st.dictionaries(st.binary(max_size=4), inner, max_size=3))
+
+
+any_reply = st.recursive(
+    st.sampled_from([row[0] for row in TABLE]) | st.integers() | st.floats() | st.binary() | st.text("aé\r\n"),
+    _containers,
+    max_leaves=8,
+)
+
+
+@given(any_reply, st.sampled_from([2, 3]), st.integers(-1, 200) | st.just(1 << 62))
+def test_a_short_reply_is_encoded_as_in_python_or_declined(value, proto, room):
+    with patch.object(fast, "encode_reply", plain.encode_reply):
+        expected = encode_many([value], proto)
+    assert encode(value, proto) == expected
+    assert encode_short(value, proto, room) in ({None, expected} if len(expected) <= room else {None})
+
+
+@pytest.mark.skipif(fast.FORM != "c", reason="Python encodes only flat short replies")
+def test_c_encodes_nested_replies_but_no_errors_cycles_or_long_replies():
+    nested = [b"0", SetReply([b"a"]), Pairs([(b"m", 1.5)]), NamedPairs([(b"k", [{b"f": None}])]), NIL_ARRAY, OK, True]
+    assert [encode_short(nested, proto, 1000) for proto in (2, 3)] == [encode_many([nested], proto) for proto in (2, 3)]
+    cycle = []
+    cycle.append(cycle)
+    for value in ([1, [CommandError("no")]], cycle, [bytes(1000)] * 1000, bytes(1 << 20)):
+        assert encode_short(value, 2, 1 << 30) is None

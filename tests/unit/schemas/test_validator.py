@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from raftkv.documents.document import Document
 from raftkv.errors import CommandError
+from raftkv.fast import HashValue
 from raftkv.schemas import engine
 from raftkv.schemas.cost import STEPS_MAX
 from raftkv.schemas.validator import SchemaValidator
@@ -126,18 +127,18 @@ def test_hash_fields_take_the_type_that_the_schema_declares(schema, accepted, re
         {"additionalProperties": schema},
     ):
         check = compiled(outer)
-        assert [raw for raw in accepted + refused if check({b"f": raw})[0] is None] == accepted
+        assert [raw for raw in accepted + refused if check(HashValue({b"f": raw}))[0] is None] == accepted
 
 
 def test_each_field_is_text_if_only_that_is_valid():
     mixed = {"enum": ["7", 8]}
     check = compiled({"additionalProperties": mixed})
-    assert check({b"a": b"7", b"b": b"8"})[0] is None
-    assert check({b"a": b"7", b"b": b"8", b"c": b"9"})[0].startswith("$.c must be one of")
+    assert check(HashValue({b"a": b"7", b"b": b"8"}))[0] is None
+    assert check(HashValue({b"a": b"7", b"b": b"8", b"c": b"9"}))[0].startswith("$.c must be one of")
     assert [compiled(mixed)(raw)[0] is None for raw in (b"7", b"8", b"9")] == [True, True, False]
     assert reason(mixed, 7) is not None
     union = [{"properties": {"kind": {"const": kind}, "id": {"type": kind}}} for kind in ("integer", "string")]
-    assert compiled({"oneOf": union})({b"kind": b"string", b"id": b"7"})[0] is None
+    assert compiled({"oneOf": union})(HashValue({b"kind": b"string", b"id": b"7"}))[0] is None
 
 
 def test_a_string_is_json_unless_the_schema_asks_for_text():
@@ -145,7 +146,7 @@ def test_a_string_is_json_unless_the_schema_asks_for_text():
     assert [colour(raw)[0] is None for raw in (b"red", b'"red"', b"12", b"blue")] == [True, True, True, False]
     for raw in (b"red", b"\xff", b'"\\ud800"', b"1e999", b"[" * 200 + b"]" * 200):
         assert compiled({})(raw)[0].startswith("the value must be JSON")
-    assert compiled({})({b"\xff": b""})[0] == "the names of hash fields must be UTF-8"
+    assert compiled({})(HashValue({b"\xff": b""}))[0] == "the names of hash fields must be UTF-8"
 
 
 DOUBLING = {str(n): {"allOf": [{"$ref": f"#/$defs/{n + 1}"}] * 2} for n in range(20)} | {"20": {}}

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 from raftkv.errors import CommandError
+from raftkv.fast import HashValue
 from raftkv.schemas.dialects import Dialect
 from raftkv.schemas.validator import SchemaValidator
 
@@ -23,7 +24,9 @@ def results(schema, values, dialect):
     except CommandError as error:
         return str(error)
     stored = [
-        value.encode() if isinstance(value, str) else {name.encode(): raw.encode() for name, raw in value.items()}
+        value.encode()
+        if isinstance(value, str)
+        else HashValue((name.encode(), raw.encode()) for name, raw in value.items())
         for value in values
     ]
     return [list(validator(value)) for value in stored]

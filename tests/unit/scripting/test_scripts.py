@@ -21,7 +21,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.scripting import engine
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import TRANSIENT_MAX
-from raftkv.versions import LATEST, V1, V2, V4, V7, redis_version
+from raftkv.versions import LATEST, V1, V2, V4, V7, V9, redis_version
 from tests.unit.scripting.script_replica import Replica
 
 TEXTS = (Lock.LUA_RELEASE_SCRIPT, Lock.LUA_EXTEND_SCRIPT, Lock.LUA_REACQUIRE_SCRIPT)
@@ -349,7 +349,8 @@ def test_script_time_is_saved_in_snapshots_and_not_advanced_by_reads(replica: Re
 
 
 # ------------------------------------------------------------------ costs are proportional to work
-def test_field_deadlines_cost_more_in_a_large_hash(replica: Replica) -> None:
+def test_field_deadlines_cost_more_in_a_large_hash_below_version_10() -> None:
+    replica = Replica(V9)
     names = [f"f{number}" for number in range(50_000)]
     for key, fields in (("small", names[:500]), ("large", names)):
         replica.apply([["HSET", key, *(word for name in fields for word in (name, "v"))]])

@@ -379,3 +379,29 @@ def test_a_read_without_a_barrier_reveals_no_time_beyond_the_log():
     assert request.got == [[b"v"]]
     assert left.got == [[800]]
     assert not world.ticks
+
+
+def test_rows_outside_the_fast_path_are_answered_and_counted_as_one_batch(monkeypatch):
+    world = World()
+    world.write([b"ZADD", b"z", b"1", b"m"], [b"SET", b"k", b"v"])
+    asked = [[b"ZRANK", b"z", b"m"], [b"GET", b"k"], [b"ZRANK", b"z", b"x"], [b"ZRANK", b"k", b"m"]]
+    connections = [Connection() for _ in asked]
+    world.read_shared(*zip(connections, asked, strict=True))
+    monkeypatch.setattr(SharedBatch, "split", None)
+    world.run_loop()
+    world.confirm(0)
+    assert [item.got for item in connections] == [[encode(reply, 2)] for reply in (0, b"v", None, WrongTypeError())]
+    assert (world.hits, world.misses, world.counted) == (3, 1, [(4, 7.0)])
+
+
+def test_a_general_row_that_sees_an_expiry_ahead_of_the_log_waits_alone():
+    world = World()
+    world.write([b"SET", b"brief", b"v", b"PX", b"5"], [b"SET", b"k", b"v"])
+    first, waiting, last = connections = [Connection() for _ in range(3)]
+    asked = [[b"GETRANGE", key, b"0", b"1"] for key in (b"k", b"brief", b"k")]
+    world.read_shared(*zip(connections, asked, strict=True))
+    world.run_loop()
+    world.confirm(10)
+    assert (first.got, waiting.got, last.got) == ([b"$1\r\nv\r\n"], [], [b"$1\r\nv\r\n"])
+    world.tick(10)
+    assert waiting.got == [b"$0\r\n\r\n"]

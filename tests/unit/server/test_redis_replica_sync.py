@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import tempfile
 from contextlib import ExitStack, suppress
 from types import SimpleNamespace
@@ -11,10 +12,13 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
+from raftkv.commands.registry import Context
 from raftkv.machine.machine import StateMachine
-from raftkv.server.client_state import Client
+from raftkv.server.client_state import Client, ReplicaOptions
 from raftkv.server.redis_replicas import RedisReplicas, stream
 from raftkv.server.telemetry import get_logger
+from raftkv.store.rdb.payloads import decode_payload
+from raftkv.store.value_types.registry import value_type_of
 from raftkv.util.clock import SystemClock
 
 
@@ -69,3 +73,35 @@ def test_the_stream_rests_after_a_slow_key_even_if_it_was_the_last(monkeypatch):
     replica.changed(0, b"large")
     asyncio.run(replica.follow())
     assert pauses == [stream.PAUSE_S, 3 / stream.SHARE_MAX, stream.PAUSE_S]
+
+
+def test_a_child_that_fails_is_neither_killed_nor_reaped_again(monkeypatch):
+    """Once it has been reaped, its pid may belong to another process."""
+    replicator = SimpleNamespace(read_barrier=lambda done: done(0, None))
+    client = Client(id=1, address="", local_address="", created=0, close=lambda: None, write=lambda _: None)
+    client.replica, killed = ReplicaOptions(eof=True), []
+
+    async def sent(*_):
+        pass
+
+    monkeypatch.setattr(stream.ReplicaStream, "send", sent)
+    monkeypatch.setattr(RedisReplicas, "_write", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(os, "kill", lambda pid, _signal: killed.append(pid))
+
+    async def scenario():
+        replicas = RedisReplicas("run", replicator, StateMachine(), SystemClock(), get_logger("test"), dict, "module")
+        with suppress(ConnectionError):
+            await replicas.copy(client, announced=True)
+        replicas.step()
+
+    uvloop.run(scenario())
+    assert killed == []
+
+
+@pytest.mark.parametrize("command", ["VADD k VALUES 1 1 a", "TS.ADD k 1 1", "JSON.SET k $ 1"])
+def test_a_module_type_has_a_plain_form_that_can_be_sent(command):
+    machine = StateMachine()
+    machine.runner.run(Context(machine.keyspace), [command.encode().split()])
+    value = machine.keyspace[0].get(b"k")
+    plain = value_type_of(value).without_module(value)
+    assert decode_payload(stream.writer.payload(plain)) == plain

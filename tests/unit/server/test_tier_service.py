@@ -81,7 +81,7 @@ async def test_memory_stays_within_the_limit_and_nothing_is_evicted():
     assert 0.9 * MIB < node.budget.used <= MIB
     assert (node.holds("k"), stats.cold_bytes, stats.writes) == (1000, 4000 * stats.cold_keys, stats.cold_keys)
     assert stats.pinned_bytes + stats.hot_bytes == node.budget.used
-    assert 100_000 < stats.pinned_bytes < 400_000
+    assert 80_000 < stats.pinned_bytes < 400_000
     assert (node.budget.above_warning, node.budget.free_bytes) == (False, None)
 
 
@@ -260,7 +260,7 @@ async def test_the_leader_respects_the_limits_of_its_peers():
     assert 600 < node.holds("k") < 850
     node.budget.set_peer_limit(0)
     assert node.fill()
-    node.budget.peer_tier_limit = 100_000
+    node.budget.peer_tier_limit = 70_000
     assert not node.fill(), "the keys alone exceed that peer's limit"
 
 

@@ -1,16 +1,14 @@
 from __future__ import annotations
 
-from collections import deque
 from random import Random
 from typing import Any
 
 import pytest
 
+from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet
 from raftkv.store.digest import StateDigest, digest_of
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.sets import IndexedSet
 from raftkv.store.slots import SLOTS, key_slot
-from raftkv.store.zset import ZSet
 
 
 def single_key_digest(value: Any, key: bytes = b"k", *, db: int = 0, at_ms: int | None = None) -> str:
@@ -41,21 +39,21 @@ def test_all_these_states_differ() -> None:
         single_key_digest(b"v", at_ms=5),
         single_key_digest(b"v", at_ms=6),
         single_key_digest(b"", b"kv"),
-        single_key_digest(deque([b"v"])),
-        single_key_digest({b"v": b""}),
-        single_key_digest({b"": b"v"}),
-        single_key_digest(IndexedSet.from_members([b"v"])),
+        single_key_digest(ListValue([b"v"])),
+        single_key_digest(HashValue({b"v": b""})),
+        single_key_digest(HashValue({b"": b"v"})),
+        single_key_digest(IndexedSet([b"v"])),
         single_key_digest(ZSet([(b"v", 0.0)])),
         single_key_digest(ZSet([(b"v", 1.0)])),
-        single_key_digest(deque([b"a", b"b"])),
-        single_key_digest(deque([b"b", b"a"])),
-        single_key_digest(deque([b"ab"])),
-        single_key_digest(deque([b"ab", b""])),
-        single_key_digest({b"a": b"b", b"c": b"d"}),
-        single_key_digest({b"a": b"d", b"c": b"b"}),
+        single_key_digest(ListValue([b"a", b"b"])),
+        single_key_digest(ListValue([b"b", b"a"])),
+        single_key_digest(ListValue([b"ab"])),
+        single_key_digest(ListValue([b"ab", b""])),
+        single_key_digest(HashValue({b"a": b"b", b"c": b"d"})),
+        single_key_digest(HashValue({b"a": b"d", b"c": b"b"})),
         single_key_digest(long),
         single_key_digest(long + b"x"),
-        single_key_digest(deque([long])),
+        single_key_digest(ListValue([long])),
     ]
     assert len(set(states)) == len(states)
 
@@ -81,7 +79,7 @@ def test_digest_is_independent_of_insertion_order() -> None:
         keyspace = Keyspace()
         for group in (fields, names, scores):
             rng.shuffle(group)
-        values = [(b"h", dict(fields)), (b"s", IndexedSet.from_members(names)), (b"z", ZSet(scores)), (b"{h}2", b"x")]
+        values = [(b"h", HashValue(fields)), (b"s", IndexedSet(names)), (b"z", ZSet(scores)), (b"{h}2", b"x")]
         rng.shuffle(values)
         for key, value in values:
             keyspace[0].set(key, value)
@@ -113,13 +111,13 @@ def test_the_cache_follows_every_kind_of_change() -> None:
             case 0 | 1 | 2:
                 database.set(key, b"v%d" % step)
             case 3:
-                database.set(key, {b"f": b"%d" % step})
+                database.set(key, HashValue({b"f": b"%d" % step}))
             case 4:
                 database.delete(key)
             case 5 if key in database:
                 database.set_expiry(key, rng.choice((5_000 + step, -1)))
-            case 6 if isinstance(database.get(key), dict):
-                database.get(key)[b"g"] = b"%d" % step
+            case 6 if isinstance(database.get(key), HashValue):
+                database.get(key).update({b"g": b"%d" % step})
                 database.touch(key)
             case 7 if step % 20 == 0:
                 keyspace.swap(rng.randrange(3), rng.randrange(3))
@@ -139,11 +137,11 @@ def test_digest_created_late_covers_existing_keys() -> None:
 
 def test_windows_detect_a_change_made_without_touch() -> None:
     keyspace = Keyspace()
-    keyspace[0].set(b"h", {b"f": b"1"})
+    keyspace[0].set(b"h", HashValue({b"f": b"1"}))
     state = StateDigest(keyspace)
     slot = key_slot(b"h")
     before, whole = state.window(slot, 1), state.full()
-    keyspace[0].get(b"h")[b"f"] = b"2"
+    keyspace[0].get(b"h").update({b"f": b"2"})
     assert state.full() == whole
     assert state.window(slot, 1) != before
     assert state.window(slot - 3, 8) != state.window(slot + 1, 8)

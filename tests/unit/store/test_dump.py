@@ -4,7 +4,6 @@ import gc
 import struct
 import subprocess
 import sys
-from collections import deque
 from collections.abc import Iterator
 from random import Random
 
@@ -12,15 +11,14 @@ import pytest
 from xxhash import xxh3_64_intdigest
 
 from raftkv.errors import InvariantError
+from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet
 from raftkv.store import dump as dump_module
 from raftkv.store.digest import digest_of
 from raftkv.store.dump import CHUNK_BYTES, dump
 from raftkv.store.dump_format import EXTENSIONS_VERSION
-from raftkv.store.keyspace import Keyspace
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.loader import load
-from raftkv.store.sets import IndexedSet
 from raftkv.store.value_types.registry import newest_snapshot_version
-from raftkv.store.zset import ZSet
 
 
 def populated_keyspace(seed: int = 1, keys: int = 300) -> Keyspace:
@@ -33,9 +31,9 @@ def populated_keyspace(seed: int = 1, keys: int = 300) -> Keyspace:
         members = [rng.randbytes(rng.randrange(20)) for _ in range(rng.randrange(1, 30))]
         value = [
             rng.randbytes(rng.randrange(200)),
-            deque(members),
-            dict.fromkeys(members, b"x"),
-            IndexedSet.from_members(members),
+            ListValue(members),
+            HashValue(dict.fromkeys(members, b"x")),
+            IndexedSet(members),
             ZSet([(member, rng.choice((0.5, -1.0, float("inf"), rng.random()))) for member in dict.fromkeys(members)]),
         ][number % 5]
         key = rng.randbytes(rng.randrange(30))
@@ -89,7 +87,7 @@ def test_empty_key_with_an_empty_value_round_trips() -> None:
 
 
 def test_the_order_of_sets_survives_removals() -> None:
-    members = IndexedSet.from_members([b"%d" % number for number in range(10)])
+    members = IndexedSet([b"%d" % number for number in range(10)])
     members.discard(b"3")
     keyspace = Keyspace()
     keyspace[0].set(b"s", members)
@@ -224,15 +222,21 @@ def test_dump_in_a_forked_child_copies_few_pages():
     assert dirty_kib < 8 << 10, f"{dirty_kib} KiB were copied to dump {size >> 10} KiB"
 
 
+class Undetached:
+    def __init__(self, table):
+        self.deadlines, self.detach = table.deadlines, lambda: dict(table.items())
+
+
 def test_slots_too_large_to_copy_give_the_same_dump(monkeypatch):
     keyspace = Keyspace()
     for number in range(200):
         keyspace[0].set(b"{tag}string%d" % number, b"x" * number)
-    keyspace[0].store(b"{tag}list", deque([b"a", b"b"]))
-    keyspace[0].store(b"{tag}hash", {b"f": b"v", b"a": b""})
-    keyspace[0].store(b"{other}hash", {b"f": b"v"})
+    keyspace[0].store(b"{tag}list", ListValue([b"a", b"b"]))
+    keyspace[0].store(b"{tag}hash", HashValue({b"f": b"v", b"a": b""}))
+    keyspace[0].store(b"{other}hash", HashValue({b"f": b"v"}))
     whole = b"".join(dump(keyspace))
-    monkeypatch.setattr(dump_module, "_COPY_BYTES_MAX", 0)
+    monkeypatch.setattr(dump_module, "_has_cold_values", lambda _database: False)
+    monkeypatch.setattr(Database, "bucket", lambda database, slot: Undetached(database._buckets[slot]))
     assert b"".join(dump(keyspace)) == whole
     loaded = load([whole])
     assert list(loaded[0].items()) == list(keyspace[0].items())

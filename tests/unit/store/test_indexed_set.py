@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.store.sets import IndexedSet
+from raftkv.fast import IndexedSet
+from raftkv.store.sets import scan
 
 MEMBERS = [b"%d" % number for number in range(12)]
 members = st.sampled_from(MEMBERS)
@@ -14,8 +15,9 @@ changes = st.lists(st.tuples(st.sampled_from(["add", "discard", "pop_at", "updat
 
 
 def consistent(found: IndexedSet) -> bool:
-    """Return whether the position index matches the member list exactly."""
-    return {member: at for at, member in enumerate(found)} == dict(found.index) and len(found) == len(found.index)
+    """Return whether iteration, positions and lookups agree."""
+    listed = list(found)
+    return [found.at(at) for at in range(len(found))] == listed and all(member in found for member in listed)
 
 
 def change(target: IndexedSet, what: str, member: bytes) -> None:
@@ -55,10 +57,10 @@ def test_content_matches_a_builtin_set(steps: list[tuple[str, bytes]]) -> None:
 
 @given(changes)
 def test_restored_set_behaves_like_the_original(steps: list[tuple[str, bytes]]) -> None:
-    original = IndexedSet.from_members(MEMBERS[:5])
+    original = IndexedSet(MEMBERS[:5])
     for at, (what, member) in enumerate(steps):
         if at == len(steps) // 2:
-            restored, copied = IndexedSet.from_members(original), original.copy()
+            restored, copied = IndexedSet(original), original.copy()
             for later_what, later_member in steps[at:]:
                 for indexed_set in (original, restored, copied):
                     change(indexed_set, later_what, later_member)
@@ -69,7 +71,7 @@ def test_restored_set_behaves_like_the_original(steps: list[tuple[str, bytes]]) 
 
 
 def test_a_copy_is_independent() -> None:
-    original = IndexedSet.from_members([b"a", b"b"])
+    original = IndexedSet([b"a", b"b"])
     copied = original.copy()
     copied.discard(b"a")
     copied.add(b"c")
@@ -79,7 +81,7 @@ def test_a_copy_is_independent() -> None:
 
 
 def test_discard_moves_only_the_last_member() -> None:
-    found = IndexedSet.from_members([b"a", b"b", b"c", b"d", b"b"])
+    found = IndexedSet([b"a", b"b", b"c", b"d", b"b"])
     assert found.discard(b"b")
     assert list(found) == [b"a", b"d", b"c"]
     assert found.discard(b"c")
@@ -87,7 +89,7 @@ def test_discard_moves_only_the_last_member() -> None:
 
 
 def test_order_is_part_of_equality_and_sets_are_not_hashable() -> None:
-    assert IndexedSet.from_members([b"a", b"b"]) != IndexedSet.from_members([b"b", b"a"])
+    assert IndexedSet([b"a", b"b"]) != IndexedSet([b"b", b"a"])
     assert IndexedSet() != set()
     with pytest.raises(TypeError):
         hash(IndexedSet())
@@ -95,22 +97,22 @@ def test_order_is_part_of_equality_and_sets_are_not_hashable() -> None:
 
 def test_at_beyond_the_end_raises() -> None:
     with pytest.raises(IndexError):
-        IndexedSet.from_members([b"a"]).at(1)
+        IndexedSet([b"a"]).at(1)
 
 
 def test_an_undisturbed_scan_returns_each_member_once() -> None:
-    found = IndexedSet.from_members(MEMBERS)
+    found = IndexedSet(MEMBERS)
     cursor, seen, calls = 0, list[bytes](), 0
     while True:
-        cursor, page = found.scan(cursor, 5)
+        cursor, page = scan(found, cursor, 5)
         seen += page
         calls += 1
         if not cursor:
             break
     assert sorted(seen) == sorted(MEMBERS)
     assert calls == 3
-    assert IndexedSet().scan(0, 10) == (0, [])
-    assert found.scan(2**64 - 1, 3) == (9, MEMBERS[:8:-1])
+    assert scan(IndexedSet(), 0, 10) == (0, [])
+    assert scan(found, 2**64 - 1, 3) == (9, MEMBERS[:8:-1])
 
 
 @given(
@@ -120,11 +122,11 @@ def test_an_undisturbed_scan_returns_each_member_once() -> None:
 def test_scan_returns_every_member_that_is_present_throughout(
     start: list[bytes], rounds: list[tuple[int, list[tuple[str, bytes]]]]
 ) -> None:
-    found = IndexedSet.from_members(start)
+    found = IndexedSet(start)
     stayed, seen, cursor = set(found), set[bytes](), 0
     for turn in range(10_000):
         count, steps = rounds[turn] if turn < len(rounds) else (1, [])
-        cursor, page = found.scan(cursor, count)
+        cursor, page = scan(found, cursor, count)
         assert len(page) <= count
         assert set(page) <= set(found)
         seen |= set(page)
@@ -139,10 +141,10 @@ def test_scan_returns_every_member_that_is_present_throughout(
 
 
 def test_forward_scan_would_miss_a_member() -> None:
-    """A scan in list order misses a member that was present throughout, which is why :meth:`IndexedSet.scan` runs
+    """A scan in list order misses a member that was present throughout, which is why :func:`scan` runs
     backwards.
     """
-    found = IndexedSet.from_members([b"a", b"b", b"c"])
+    found = IndexedSet([b"a", b"b", b"c"])
     first_page = [found.at(0)]
     found.discard(b"a")
     second_page = [found.at(at) for at in range(1, len(found))]

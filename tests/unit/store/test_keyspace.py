@@ -1,11 +1,9 @@
 from __future__ import annotations
 
-from collections import deque
-
 import pytest
 
 from raftkv.errors import CommandError, WrongTypeError
-from raftkv.fast import FORM
+from raftkv.fast import FORM, ListValue
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import SLOTS, key_slot
@@ -51,7 +49,7 @@ def test_get_and_set_agree_with_key_slot_on_tagged_keys(db: Database) -> None:
 
 
 def test_typed_refuses_another_type(db: Database) -> None:
-    db.set(b"list", deque([b"x"]))
+    db.set(b"list", ListValue([b"x"]))
     with pytest.raises(WrongTypeError):
         db.typed(b"list", bytes)
     assert db.typed(b"missing", bytes) is None
@@ -177,13 +175,13 @@ def test_clear_reaches_the_watches_of_live_keys(db: Database) -> None:
 
 
 def test_store_and_drop_keep_no_empty_container(db: Database) -> None:
-    db.store(b"k", deque([b"x"]))
+    db.store(b"k", ListValue([b"x"]))
     assert b"k" in db
     db.get(b"k").clear()
     db.touch_or_drop(b"k", db.get(b"k"))
     assert b"k" not in db
     db.set(b"k", b"old")
-    db.store(b"k", deque())
+    db.store(b"k", ListValue())
     assert b"k" not in db
 
 

@@ -12,7 +12,7 @@ from chaos.fuzz.calls import Generator
 from chaos.tier import MemoryEngine
 from raftkv import fast
 from raftkv.commands.registry import Context
-from raftkv.fast import plain_expiry_index
+from raftkv.fast import HashValue, KeyTable, plain_expiry_index
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import ceiling_group, evict_group
@@ -63,7 +63,7 @@ def deep_copy(source, target):
         items = {key: packed(value) for key, value in source.bucket(slot).items()}
         for key, (number, raw) in items.items():
             target.set(key, BY_NUMBER[number].unpack(raw))
-    target.restore_expiries(dict(source.expiries))
+    target.restore_expiries(source.expiries.items())
 
 
 class Node:
@@ -265,8 +265,8 @@ def test_fields_expire_on_each_side_separately():
     view = copy.freeze()
     node.now_ms += 10
     node.apply()
-    assert original.stored(b"h") == copy.stored(b"h") == {b"b": b"2"}
-    assert view.stored(b"h").fields == {b"a": b"1", b"b": b"2"}
+    assert original.stored(b"h") == copy.stored(b"h") == HashValue({b"b": b"2"})
+    assert view.stored(b"h").fields == HashValue({b"a": b"1", b"b": b"2"})
 
 
 def test_the_counted_growth_does_not_depend_on_sharing():
@@ -328,7 +328,7 @@ def test_the_original_returns_to_its_ordinary_form_with_its_last_copy():
     copy.freeze()
     copy.clear()
     assert (original.family, node.machine.keyspace.sharing_databases) == ([], 0)
-    assert type(original.expiries) is dict
+    assert original._base is None
     assert original.expiries == {b"b": START_MS + 9000, b"c": START_MS + 5000}
 
 
@@ -349,7 +349,11 @@ def test_a_shared_value_is_spilled_and_loaded_back_for_all_holders():
 def test_a_restored_slot_keeps_unchanged_values_shared():
     node, original, copy = branched("RPUSH {a}1 x", "SET {a}2 v EX 9", "HSETEX {a}3 EX 9 FIELDS 1 f v")
     expected = state_of(original)
-    copy.restore_slot(key_slot(b"a"), {b"{a}4": b"new", b"{a}1": original.stored(b"{a}1")}, {b"{a}1": START_MS + 1})
+    table = KeyTable()
+    table.put(b"{a}4", b"new")
+    table.put_shared(original.bucket(key_slot(b"a")), b"{a}1")
+    table.set_deadline(b"{a}1", START_MS + 1)
+    copy.restore_slot(key_slot(b"a"), table)
     assert state_of(copy)[1:5] == ((2, 1, 0, START_MS + 1), {b"{a}1": START_MS + 1}, [b"{a}1"], [])
     assert (copy.stored_keys(), copy.is_shared(b"{a}1")) == ([b"{a}4", b"{a}1"], True)
     node.run(1, "RPUSH {a}1 y")

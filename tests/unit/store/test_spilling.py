@@ -6,13 +6,14 @@ import pytest
 
 from chaos.tier import MemoryEngine
 from raftkv import fast
-from raftkv.fast import ColdValue, plain_accounting
+from raftkv.fast import ColdValue, HashValue, IndexedSet, ListValue, ZSet, plain_accounting
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.cold_keys import ENTRY_BYTES_MAX, ColdKeys
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.tier import FixedTier
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.cold import ColdStore
+from raftkv.store.cold_memory import resident_bytes
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.spilling import Spiller
 from raftkv.store.value_types.registry import value_type_of
@@ -78,13 +79,32 @@ def test_one_batch_finds_the_few_large_values_among_tiny_ones(spiller):
 
 def test_a_large_collection_stays_until_it_shrinks(spiller):
     keyspace = Keyspace()
-    fields = {b"%d" % number: b"v" for number in range(value_type_of({}).spill_length_max + 1)}
+    fields = HashValue((b"%d" % number, b"v") for number in range(value_type_of(HashValue()).spill_length_max + 1))
     keyspace[0].set(b"hash", fields)
     assert spiller.trim(keyspace, 0) == 0
     fields.popitem()
     keyspace[0].touch(b"hash")
     assert spiller.trim(keyspace, 0) > 0
     assert keyspace[0].get(b"hash") == fields
+
+
+def test_a_collection_spills_however_small_it_is(spiller):
+    keyspace = Keyspace()
+    keyspace[0].set(b"hash", HashValue({b"f": b"v"}))
+    keyspace[0].set(b"string", b"v" * 200)
+    spiller.trim(keyspace, 0)
+    assert cold_keys(keyspace[0]) == {b"hash"}
+
+
+@pytest.mark.parametrize("length", [10, 2000])
+@pytest.mark.parametrize("kind", [HashValue, ListValue, IndexedSet, ZSet])
+def test_the_size_of_a_cold_collection_is_estimated_within_a_factor_of_two(spiller, kind, length):
+    names = [b"element:%d" % number for number in range(length)]
+    value = kind({HashValue: dict.fromkeys(names, b"a value"), ZSet: dict.fromkeys(names, 1.5)}.get(kind, names))
+    keyspace = Keyspace()
+    keyspace[0].set(b"k", value)
+    spiller.trim(keyspace, 0)
+    assert 0.5 < resident_bytes(keyspace[0].stored(b"k")) / value.memory(0) < 2
 
 
 def test_a_value_that_cannot_move_is_not_chosen_again(spiller):
@@ -150,14 +170,14 @@ def test_unchanged_values_of_every_type_return_to_their_records(spiller):
 @pytest.mark.parametrize("is_touched", [True, False])
 def test_a_changed_collection_does_not_return_to_its_record(spiller, is_touched):
     keyspace = Keyspace()
-    keyspace[0].set(b"hash", {b"a": bytes(1000), b"b": b"1"})
+    keyspace[0].set(b"hash", HashValue({b"a": bytes(1000), b"b": b"1"}))
     spiller.trim(keyspace, 0)
     fields = keyspace[0].get(b"hash")
     if is_touched:
-        fields[b"a"] = fields.pop(b"a")  # the digest ignores the order
+        fields.update({b"a": fields.pop(b"a")})  # the digest ignores the order
         keyspace[0].touch(b"hash")
     else:
-        fields[b"b"] = b"2"
+        fields.update({b"b": b"2"})
     spiller.trim(keyspace, 0)
     assert cold_keys(keyspace[0]) == {b"hash"}
     assert [*keyspace[0].get(b"hash").items()] == [*fields.items()]
@@ -175,7 +195,8 @@ def test_kept_stubs_are_freed_with_their_keys(spiller):
     assert spiller.store.count == 0
 
 
-def test_both_ledgers_index_the_same_values():
+def test_both_ledgers_index_the_same_values(monkeypatch):
+    monkeypatch.setattr(plain_accounting, "weigh_key", fast.weigh_key)  # the two forms lay keys out differently
     rng, ledgers = Random(1), (fast.MemoryAccounting(1), plain_accounting.MemoryAccounting(1))
     for ledger in ledgers:
         ledger.spill_bytes_min = 304
@@ -222,7 +243,7 @@ def test_one_entry_does_not_hold_all_the_cold_values_that_it_changes(kind, colle
     machine = StateMachine(collect_replies=collect_replies)
     machine.tier = FixedTier(store, 1 << 20)
     for key in keys:
-        machine.keyspace[0].set(key, {b"field": bytes(100_000)})
+        machine.keyspace[0].set(key, HashValue({b"field": bytes(100_000)}))
     machine.keyspace[0].spill(store, keys)
     data = encode_commands([[b"HSET", key, b"flag", b"1"] for key in keys])
     entry = header(1000) + encode_group(Group(kind, 0, len(keys), data))

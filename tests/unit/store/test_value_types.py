@@ -224,7 +224,7 @@ def test_an_eventual_database_refuses_it(node):
         ({"number": 1}, "the number 1 is already registered"),
         ({"number": 5}, "cannot have the number 5"),
         ({"number": 256}, "cannot have the number 256"),
-        ({"value_class": dict}, "the class .*dict.* is already registered"),
+        ({"value_class": bytes}, "the class .*bytes.* is already registered"),
         ({"rdb_readers": {4: iter}}, "the RDB type 4 is already registered"),
         ({"module_readers": {module_id("ReJSON-RL", 3): iter}}, "the module ID .* is already registered"),
     ],

@@ -9,8 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from raftkv.store import zset as zset_module
-from raftkv.store.zset import CHUNK, LAZY_MAX, LexRange, ScoreRange, ZSet
+from raftkv.fast import ZSet
+from raftkv.fast.containers import zsets as zset_module
+from raftkv.fast.containers.zsets import CHUNK, LAZY_MAX
+from raftkv.store.zset import LexRange, ScoreRange, span_of_members, span_of_scores
 from tests.unit.examples import examples
 
 MEMBERS = st.binary(max_size=2)
@@ -48,10 +50,10 @@ class AgainstSorting(RuleBasedStateMachine):
     def ordered(self) -> list[tuple[bytes, float]]:
         return sorted(self.model.items(), key=lambda item: (item[1], item[0]))
 
-    @initialize(pairs=st.dictionaries(MEMBERS, SCORES, max_size=40))
-    def load(self, pairs: dict[bytes, float]) -> None:
+    @initialize(kind=st.sampled_from([ZSet, zset_module.ZSet]), pairs=st.dictionaries(MEMBERS, SCORES, max_size=40))
+    def load(self, kind: type, pairs: dict[bytes, float]) -> None:
         self.model = dict(pairs)
-        self.zset = ZSet(pairs.items())
+        self.zset = kind(pairs.items())
 
     @rule(member=MEMBERS, score=SCORES)
     def add(self, member: bytes, score: float) -> None:
@@ -77,21 +79,21 @@ class AgainstSorting(RuleBasedStateMachine):
         start = data.draw(st.integers(0, len(self.model)))
         stop = start + int((len(self.model) - start) * share)
         gone = self.ordered[start:stop]
-        assert self.zset.remove_span(start, stop) == len(gone)
+        assert self.zset.pop_span(start, stop) == gone
         for member, _ in gone:
             del self.model[member]
 
     @rule(count=st.integers(0, 9))
     def pop_min(self, count: int) -> None:
         expected = self.ordered[:count]
-        assert self.zset.pop_min(count) == expected
+        assert self.zset.pop_span(0, len(expected)) == expected
         for member, _ in expected:
             del self.model[member]
 
     @rule(count=st.integers(0, 9))
     def pop_max(self, count: int) -> None:
         expected = self.ordered[::-1][:count]
-        assert self.zset.pop_max(count) == expected
+        assert self.zset.pop_span(len(self.model) - len(expected), len(self.model))[::-1] == expected
         for member, _ in expected:
             del self.model[member]
 
@@ -107,18 +109,17 @@ class AgainstSorting(RuleBasedStateMachine):
         start = data.draw(st.integers(0, len(self.model)))
         stop = data.draw(st.integers(0, len(self.model)))
         assert self.zset.slice(start, stop) == self.ordered[start:stop]
-        assert self.zset.slice(start, stop, reverse=True) == self.ordered[start:stop][::-1]
 
     @rule(wanted=SCORE_RANGES)
     def by_score(self, wanted: ScoreRange) -> None:
-        start, stop = self.zset.span_of_scores(wanted)
+        start, stop = span_of_scores(self.zset, wanted)
         assert self.zset.slice(start, stop) == [item for item in self.ordered if in_scores(wanted, item[1])]
 
     @rule(wanted=LEX_RANGES, reverse=st.booleans())
     def by_member_needs_no_index(self, wanted: LexRange, reverse: bool) -> None:
         """The span must not depend on whether an index exists or on its chunks, even when scores differ."""
         fresh = ZSet(reversed(self.ordered))
-        assert self.zset.span_of_members(wanted, reverse=reverse) == fresh.span_of_members(wanted, reverse=reverse)
+        assert span_of_members(self.zset, wanted, reverse=reverse) == span_of_members(fresh, wanted, reverse=reverse)
 
     @rule()
     def copy_is_independent(self) -> None:
@@ -137,7 +138,7 @@ class AgainstSorting(RuleBasedStateMachine):
         assert all(self.zset.score(member) == score for member, score in ordered)
 
 
-AgainstSorting.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=25, deadline=None)
+AgainstSorting.TestCase.settings = settings(max_examples=examples(120), stateful_step_count=25, deadline=None)
 
 
 class TestAgainstSorting(AgainstSorting.TestCase):
@@ -152,20 +153,20 @@ class TestAgainstSorting(AgainstSorting.TestCase):
 @settings(deadline=None, max_examples=examples(150))
 def test_lexical_range_of_one_score(members: set[bytes], wanted: LexRange, reverse: bool, skip: int) -> None:
     zset = ZSet((member, 7.0) for member in members)
-    start, stop = zset.span_of_members(wanted, reverse=reverse, skip=skip)
-    found = [member for member, _ in zset.slice(start, stop, reverse=reverse)]
+    start, stop = span_of_members(zset, wanted, reverse=reverse, skip=skip)
+    found = [member for member, _ in zset.slice(start, stop)[:: -1 if reverse else 1]]
     assert found == sorted((m for m in members if in_lex(wanted, m)), reverse=reverse)[skip:]
 
 
 def test_lexical_range_of_different_scores_is_one_run() -> None:
     zset = ZSet([(b"c", 1), (b"a", 2), (b"d", 3), (b"b", 4), (b"e", 5)])
-    assert zset.span_of_members(LexRange(b"b", b"d")) == (0, 4)
-    assert zset.span_of_members(LexRange(b"b", b"d"), skip=2) == (2, 4)
-    assert zset.span_of_members(LexRange(b"b", b"d"), skip=9) == (5, 5)
-    assert zset.span_of_members(LexRange(b"a", b"b")) == (0, 0)
-    assert zset.span_of_members(LexRange(b"b", b"c"), reverse=True) == (2, 4)
-    assert zset.span_of_members(LexRange(None, None)) == (0, 5)
-    assert zset.span_of_members(LexRange(b"f", None)) == (0, 0)
+    assert span_of_members(zset, LexRange(b"b", b"d")) == (0, 4)
+    assert span_of_members(zset, LexRange(b"b", b"d"), skip=2) == (2, 4)
+    assert span_of_members(zset, LexRange(b"b", b"d"), skip=9) == (5, 5)
+    assert span_of_members(zset, LexRange(b"a", b"b")) == (0, 0)
+    assert span_of_members(zset, LexRange(b"b", b"c"), reverse=True) == (2, 4)
+    assert span_of_members(zset, LexRange(None, None)) == (0, 5)
+    assert span_of_members(zset, LexRange(b"f", None)) == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -191,7 +192,7 @@ def test_negative_zero_is_zero() -> None:
 
 
 def test_large_set_builds_its_index_while_it_grows() -> None:
-    zset = ZSet((b"%06d" % at, at) for at in range(LAZY_MAX))
+    zset = zset_module.ZSet((b"%06d" % at, at) for at in range(LAZY_MAX))
     assert zset._index is None
     zset.add(b"last", -1.0)
     assert zset._index is not None
@@ -199,7 +200,7 @@ def test_large_set_builds_its_index_while_it_grows() -> None:
 
 
 def test_iteration_builds_no_index() -> None:
-    zset = ZSet({b"b": 2.0, b"a": 2.0, b"c": 1.0})
+    zset = zset_module.ZSet({b"b": 2.0, b"a": 2.0, b"c": 1.0})
     assert list(zset.items()) == [(b"c", 1.0), (b"a", 2.0), (b"b", 2.0)]
     assert zset._index is None
 
@@ -208,7 +209,7 @@ def test_chunks_stay_within_their_bounds(monkeypatch: pytest.MonkeyPatch) -> Non
     """Scattered removals must not leave many nearly empty chunks."""
     monkeypatch.setattr(zset_module, "CHUNK", CHUNK)
     monkeypatch.setattr(zset_module, "CHUNK_MIN", CHUNK // 4)
-    zset = ZSet((b"%06d" % at, float(at % 977)) for at in range(20 * CHUNK))
+    zset = zset_module.ZSet((b"%06d" % at, float(at % 977)) for at in range(20 * CHUNK))
     zset.rank(b"000000")
     for at in range(20 * CHUNK):
         if at % 10:

@@ -7,8 +7,8 @@ from functools import partial
 from typing import ClassVar, Final
 
 from raftkv.fast import weigh
+from raftkv.fast.plain_accounting import measure_objects
 from raftkv.store.consumers import EXTENDED_VERSION
-from raftkv.store.memory import measure_objects
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.store.stream import Stream
 from raftkv.store.value_types.base import Replay, ValueType
@@ -29,6 +29,8 @@ from raftkv.store.value_types.streams.commands import (
 from raftkv.versions import V2, V4, V8
 
 _PENDING_BYTES: Final = 56
+_SAMPLED_BLOCKS_MAX: Final = 16
+"""Blocks are similar in size, so more samples would add time rather than accuracy."""
 
 
 def _restore_commands(steps: list[KeylessCommand], key: bytes, version: int) -> Iterator[list[bytes]]:
@@ -82,12 +84,15 @@ class StreamType(ValueType[Stream]):
     def estimate_memory(self, value: Stream, _samples: int, /) -> int:
         return value.memory()
 
-    def measure_memory(self, value: Stream, _samples: int, /) -> int:
-        blocks = value.blocks
+    def measure_memory(self, value: Stream, samples: int, /) -> int:
+        blocks = (
+            value.blocks[:: len(value.blocks) // min(samples, _SAMPLED_BLOCKS_MAX) + 1] if samples else value.blocks
+        )
         fields = {id(block.fields): block.fields for block in blocks}.values()  # neighbours may share them
         parts = [part for block in blocks for part in (block, block.first, block.rows, block.data)]
         groups = sum([group.memory() for group in value.groups.values()])
-        return measure_objects((*value.containers(), *parts, *fields)) + sum(map(weigh, fields)) + groups
+        sampled = measure_objects((*parts, *fields)) + sum(map(weigh, fields))
+        return measure_objects(value.containers()) + sampled * len(value.blocks) // max(len(blocks), 1) + groups
 
     def elements(self, value: Stream, /) -> list[KeylessCommand]:
         return list(stream_commands(value))

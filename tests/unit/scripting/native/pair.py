@@ -86,14 +86,6 @@ class Observed(Replica):
         return self.engine._shared_state().lua.globals()[b"lua_codec_calls"] or 0
 
 
-def _snapshot(machine: Any) -> bytes:
-    """Dump with the deadlines in key order. No reply depends on their order, and INCR moves a key's only in Python."""
-    for database in machine.keyspace.databases:
-        for key in sorted(database.expiries):
-            database._expires[key] = database._expires.pop(key)
-    return b"".join(machine.dump())
-
-
 class Pair:
     """Runs each command on both replicas, and checks that the replies and the charges are equal."""
 
@@ -111,5 +103,5 @@ class Pair:
     def check_state(self) -> None:
         fast, plain = self.fast.machine, self.plain.machine
         assert fast.digest() == plain.digest()
-        assert _snapshot(fast) == _snapshot(plain)
+        assert b"".join(fast.dump()) == b"".join(plain.dump())
         assert [db.size for db in fast.keyspace.databases] == [db.size for db in plain.keyspace.databases]

@@ -8,14 +8,15 @@ from random import Random
 
 import pytest
 
-from raftkv.commands.scripts.runtime import _FAST_COMMANDS
+from raftkv.commands.scripts.runtime import FAST_COMMANDS
 from raftkv.errors import ApplyFailedError
 from raftkv.fast import FORM
 from raftkv.machine import blocked_clients
 from raftkv.machine.batch import encode_group, header
 from raftkv.machine.events import KeyspaceNotifier
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.memory import ANY, NONE
 from raftkv.scripting import engine, native
-from raftkv.store.zset import ZSet
 from raftkv.versions import LATEST
 from tests.repetition import in_soak, scaled
 from tests.unit.scripting.native.pair import Pair, needs_extension
@@ -113,7 +114,7 @@ def test_random_commands(monkeypatch: pytest.MonkeyPatch, pair: Pair, seeds: ran
         if seed % 200 == 199:
             pair.check_state()
     assert pair.fast.restarts >= len(seeds) // 60
-    for name in _FAST_COMMANDS:
+    for name in FAST_COMMANDS:
         assert pair.fast.python_commands.count(name) < pair.plain.python_commands.count(name), name
 
 
@@ -191,6 +192,40 @@ def test_restrictions_apply_to_commands_that_could_run_in_c(pair: Pair) -> None:
 
 
 @needs_extension
+@pytest.mark.parametrize(
+    "rules", ["+@all -@admin ~*", "+@all -hset -mget ~s* ~h0* %R~l* %W~z* ~m?", "+@read +set|s0 ~*"]
+)
+def test_permissions_growth_and_events_are_the_same_in_c(pair: Pair, rules: str) -> None:
+    seen: list[list[object]] = [[], []]
+    for replica, found in zip(pair.replicas, seen, strict=True):
+        machine = replica.machine
+        machine.refused = lambda *denial, found=found: found.append(denial)
+        notifier = KeyspaceNotifier(
+            lambda machine=machine: machine.keyspace, lambda *event, found=found: found.append(event)
+        )
+        notifier.prefixes = lambda: {0: [b"s1", b"h"]}
+        machine.observe(notifier, wanted=True)
+    for seed in range(120):
+        if seed % 10 == 0:
+            for replica in pair.replicas:
+                replica.machine.runner.set_full(full=False)
+                replica.machine.memory._set_ceiling(
+                    replica.machine.runner.growth.grown + 3000, ANY if seed % 20 else NONE
+                )
+        pair.run("RAFT.AS", rules, "ada", "EVAL", SCRIPT, 0, *random_calls(Random(seed)))
+        assert growth_of(pair.fast.machine) == growth_of(pair.plain.machine)
+    pair.check_state()
+    assert seen[0] == seen[1] != []
+    assert len(pair.fast.python_commands) < len(pair.plain.python_commands) - 50
+
+
+def growth_of(machine: StateMachine) -> object:
+    growth, databases = machine.runner.growth, machine.keyspace.databases
+    charges = [(databases.index(database), key, size) for (database, key), size in growth.charges.items()]
+    return growth.grown, charges, machine.runner.full
+
+
+@needs_extension
 def test_a_replica_with_an_observer_agrees_with_one_without(pair: Pair) -> None:
     events: list[bytes] = []
     machine = pair.plain.machine
@@ -216,9 +251,18 @@ def test_watches_and_blocked_clients_see_the_writes(pair: Pair) -> None:
 
 
 @needs_extension
-def test_a_script_cannot_catch_an_exception_of_a_command_in_c(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
-    monkeypatch.setattr(ZSet, "add", lambda *_: 1 / 0)
+def test_a_script_cannot_catch_an_exception_of_a_command_in_c(pair: Pair) -> None:
+    class FailsToCompare:
+        def __hash__(self) -> int:
+            return hash(b"z")
+
+        def __eq__(self, _other: object) -> bool:
+            raise ZeroDivisionError
+
+    pair.fast.eval("redis.call('SET', 'allocates', 1)")
+    pair.fast.python_commands.clear()
+    pair.fast.machine.keyspace[0]._expiring_hashes[FailsToCompare()] = 0, 0
     with pytest.raises(ApplyFailedError, match="ZeroDivisionError"):
-        pair.fast.eval("pcall(redis.pcall, 'ZADD', 'z', 1, 'a') redis.call('SET', 'after', 1)")
+        pair.fast.eval("pcall(redis.pcall, 'ZCARD', 'z') redis.call('SET', 'after', 1)")
     assert pair.fast.python_commands == []
     assert pair.fast.eval("return redis.call('EXISTS', 'after')") == 0

@@ -25,6 +25,7 @@ def test_a_request_without_rights_is_not_submitted(tmp_path, monkeypatch, lines)
     host = Host(tmp_path)
     host.catalog = Mock(enabled=False)
     host.restrict("~app:* +@all")
+    host.routing.table = {}  # scanned scripts get their rights elsewhere, as test_scanned_permits.py shows
     assert b"-NOPERM the command did not run" in host.connect().send(*lines)
     assert not host.requests
 

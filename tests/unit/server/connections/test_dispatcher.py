@@ -211,7 +211,7 @@ def test_the_scripts_of_a_restricted_user_are_examined_in_linear_time(node):
             return self[name]
 
     node.restrict("+@all ~app:*")
-    node.routing.kinds = Kinds(node.routing.kinds)
+    node.routing.kinds, node.routing.table = Kinds(node.routing.kinds), {}
     node.connect().send(*["EVALSHA ab 1 app:k"] * 50)
-    assert len(node.requests) == 50
+    assert [[argv[0] for argv in request.commands] for request in node.requests] == [[b"RAFT.AS"] * 50]
     assert len(looked_up) <= 100

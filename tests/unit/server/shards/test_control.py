@@ -269,16 +269,17 @@ class TestFailures:
 
     def test_a_large_slot_that_the_samples_miss_is_left_and_not_tried_over_and_over(self, monkeypatch):
         monkeypatch.setattr(mover, "SLOT_BYTES_MAX", 100_000)
+        monkeypatch.setattr(mover, "BATCH_KEYS", 64)
         world = World(shards=2)
-        world[1].run(["HSET", "a", *(word for number in range(500) for word in (number, 1))])
-        world[1].run(["HSET", "a", "last", b"x" * 1_000_000])
+        world[1].run(["MSET", *(word for number in range(500) for word in (f"{{a}}{number}", 1))])
+        world[1].run(["SET", "a", b"x" * 1_000_000])
         world.change(MoveSlots(0, SLOTS - 1, 0))
         world.wait(20)
         assert f"slot {SLOT} holds about" in world.status()["last_error"]
         assert (world.slots(), world.events.count("move aborted")) == ([SLOTS - 1, 1], 1)
         world.change(Rebalance(force=True))
         world.finish()
-        assert world[0].run(["HLEN", "a"]) == [501]
+        assert world[0].run(["STRLEN", "a"]) == [1_000_000]
 
     def test_a_shard_that_cannot_reach_shard_0_is_named(self):
         world = World(shards=2)

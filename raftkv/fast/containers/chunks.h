@@ -1,0 +1,195 @@
+/* The structure behind lists: a ring of chunks, each with up to CHUNK_MAX encoded elements in one allocation.
+ *
+ * No chunk is empty. An index is reached from the nearer end. A change that fails for lack of memory changes no element. */
+#ifndef RAFTKV_CHUNKS_H
+#define RAFTKV_CHUNKS_H
+
+#include "elements.h"
+
+enum { CHUNK_MAX = 64 };
+
+typedef struct Chunk {
+    struct Chunk *previous, *next;
+    uint16_t count, size;
+    uint8_t elements[];
+} Chunk;
+
+typedef struct {
+    PyObject_HEAD
+    Chunk *head; /* NULL if the list is empty */
+    uint32_t count;
+    uint32_t grains; /* the memory of the chunks and their long strings, in units of GRAIN */
+} List;
+
+/* An element's position, valid until the list changes. */
+typedef struct {
+    Chunk *chunk;
+    size_t offset;
+} Spot;
+
+static inline size_t chunk_bytes(size_t size) { return offsetof(Chunk, elements) + size; }
+
+static inline uint32_t chunk_grains(size_t size) { return (uint32_t)(allocated_bytes(chunk_bytes(size)) / GRAIN); }
+
+static inline uint32_t referenced_grains(const uint8_t *run, size_t size) { return (uint32_t)(referenced_bytes(run, size) / GRAIN); }
+
+static inline size_t list_memory(const List *list) { return allocated_bytes(Py_TYPE(list)->tp_basicsize) + (size_t)list->grains * GRAIN; }
+
+/* ---------------------------------------------------------------- positions */
+static inline Spot spot_in(Chunk *chunk, size_t index)
+{
+    Spot spot = {chunk, 0};
+    while (index--)
+        spot.offset += encoded_size(chunk->elements + spot.offset);
+    return spot;
+}
+
+/* Return the chunk of an index, which must exist, and make the index relative to it. */
+static inline Chunk *chunk_of(const List *list, size_t *index)
+{
+    Chunk *chunk = list->head;
+    size_t first = list->count;
+    if (*index < list->count / 2) {
+        for (; *index >= chunk->count; chunk = chunk->next)
+            *index -= chunk->count;
+        return chunk;
+    }
+    while (first > *index) {
+        chunk = chunk->previous;
+        first -= chunk->count;
+    }
+    *index -= first;
+    return chunk;
+}
+
+static inline Spot list_seek(const List *list, size_t index)
+{
+    Chunk *chunk = chunk_of(list, &index);
+    return spot_in(chunk, index);
+}
+
+static inline uint8_t *spot_bytes(Spot spot) { return spot.chunk->elements + spot.offset; }
+
+/* Return the element at a spot, and advance the spot. */
+static inline Element list_next(Spot *spot)
+{
+    const uint8_t *at = spot_bytes(*spot);
+    if ((spot->offset += encoded_size(at)) == spot->chunk->size)
+        *spot = (Spot){spot->chunk->next, 0};
+    return decode_element(at);
+}
+
+/* ---------------------------------------------------------------- chunks */
+/* Link a bytewise copy of a run as a new chunk after `previous`, which is NULL in an empty list. The caller counts its
+ * elements and their references. Return NULL if memory runs out. */
+static Chunk *add_chunk(List *list, Chunk *previous, const uint8_t *run, size_t size, size_t count)
+{
+    Chunk *chunk = data_malloc(Py_MAX(chunk_bytes(size), sizeof(Chunk)));
+    if (!chunk)
+        return (Chunk *)PyErr_NoMemory();
+    chunk->count = (uint16_t)count;
+    chunk->size = (uint16_t)size;
+    memcpy(chunk->elements, run, size);
+    chunk->previous = previous ? previous : chunk;
+    chunk->next = previous ? previous->next : chunk;
+    chunk->previous->next = chunk->next->previous = chunk;
+    list->head = previous ? list->head : chunk;
+    list->grains += chunk_grains(size);
+    return chunk;
+}
+
+static void remove_chunk(List *list, Chunk *chunk)
+{
+    chunk->previous->next = chunk->next;
+    chunk->next->previous = chunk->previous;
+    if (list->head == chunk)
+        list->head = chunk->next == chunk ? NULL : chunk->next;
+    list->count -= chunk->count;
+    list->grains -= chunk_grains(chunk->size) + referenced_grains(chunk->elements, chunk->size);
+    release_elements(chunk->elements, chunk->size);
+    data_free(chunk);
+}
+
+/* Like splice_elements(), at a spot, where the number of elements changes by `more`. Some element must remain. */
+static inline int splice_chunk(List *list, Spot spot, size_t removed, const uint8_t *with, size_t added, int more)
+{
+    Chunk *chunk = spot.chunk;
+    int is_head = list->head == chunk, is_alone = chunk->next == chunk;
+    uint32_t before = chunk_grains(chunk->size) + referenced_grains(spot_bytes(spot), removed);
+    if (!(chunk = splice_elements(chunk, chunk_bytes(chunk->size), chunk_bytes(spot.offset), removed, with, added)))
+        return 0;
+    if (is_alone)
+        chunk->previous = chunk->next = chunk;
+    chunk->previous->next = chunk->next->previous = chunk;
+    list->head = is_head ? chunk : list->head;
+    chunk->size = (uint16_t)(chunk->size - removed + added);
+    chunk->count = (uint16_t)(chunk->count + more);
+    list->count += more;
+    list->grains += chunk_grains(chunk->size) + referenced_grains(with, added) - before;
+    return 1;
+}
+
+/* Move the second half of a full chunk to a new one. Return false if memory runs out. */
+static int split_chunk(List *list, Chunk *chunk)
+{
+    Spot half = spot_in(chunk, CHUNK_MAX / 2);
+    size_t size = chunk->size - half.offset;
+    Chunk *added = add_chunk(list, chunk, spot_bytes(half), size, CHUNK_MAX / 2);
+    if (!added)
+        return 0;
+    retain_elements(added->elements, size, 0);
+    list->count += CHUNK_MAX / 2;
+    list->grains += referenced_grains(added->elements, size);
+    return splice_chunk(list, half, size, NULL, 0, -CHUNK_MAX / 2);
+}
+
+/* ---------------------------------------------------------------- change */
+static inline int insert_encoded(List *list, size_t index, const uint8_t *encoded, size_t size)
+{
+    Chunk *chunk = list->head, *tail = chunk ? chunk->previous : NULL;
+    if (index && index < list->count) {
+        size_t within = index;
+        chunk = chunk_of(list, &within);
+        return (chunk->count < CHUNK_MAX || split_chunk(list, chunk)) && splice_chunk(list, list_seek(list, index), 0, encoded, size, 1);
+    }
+    chunk = index ? tail : chunk;
+    if (chunk && chunk->count < CHUNK_MAX)
+        return splice_chunk(list, (Spot){chunk, index ? chunk->size : 0}, 0, encoded, size, 1);
+    if (!(chunk = add_chunk(list, tail, encoded, size, 1)))
+        return 0;
+    list->head = index ? list->head : chunk;
+    list->count++;
+    list->grains += referenced_grains(encoded, size);
+    return 1;
+}
+
+/* Insert before an index, which may be the length. Return false if memory runs out. */
+static int list_insert(List *list, size_t index, Element element)
+{
+    uint8_t encoded[ENCODED_MAX];
+    size_t size = list->count < UINT32_MAX ? encode_element(encoded, element) : (PyErr_NoMemory(), 0);
+    if (size && insert_encoded(list, index, encoded, size))
+        return 1;
+    release_elements(encoded, size);
+    return 0;
+}
+
+static inline int list_replace(List *list, Spot spot, Element element)
+{
+    uint8_t encoded[ENCODED_MAX];
+    size_t size = encode_element(encoded, element);
+    if (size && splice_chunk(list, spot, encoded_size(spot_bytes(spot)), encoded, size, 0))
+        return 1;
+    release_elements(encoded, size);
+    return 0;
+}
+
+static void list_remove(List *list, Spot spot)
+{
+    if (spot.chunk->count == 1)
+        remove_chunk(list, spot.chunk);
+    else
+        (void)splice_chunk(list, spot, encoded_size(spot_bytes(spot)), NULL, 0, -1);
+}
+
+#endif

@@ -1,0 +1,113 @@
+/* Frees a large container in steps, once nothing refers to it. raftkv/store/lazy_free.py drives the steps. */
+#ifndef RAFTKV_LAZY_FREE_H
+#define RAFTKV_LAZY_FREE_H
+
+#include "containers.h"
+
+enum {
+    LAZY_ELEMENTS_MIN = 1 << 15,   /* fewer are freed in about a millisecond */
+    LAZY_BYTES_MAX = 64 << 20,     /* beyond this backlog containers are freed at once, as one script may drop many */
+    LAZY_STEP_ELEMENTS = 1024,
+};
+
+/* The contents of a former table or list, as an iterator that frees some of them per step. */
+typedef struct {
+    PyObject_HEAD
+    Table table; /* neither is an object */
+    List list;
+    size_t bytes;
+} Remains;
+
+static PyObject *lazy_queue_add; /* NULL if nothing would take the steps */
+static size_t lazy_bytes;
+
+/* Free the last slots of a subtree, with their entries if it has an `owner`. Return what is left of the budget. */
+static size_t prune_subtree(Node **place, const Table *owner, size_t budget)
+{
+    Node *node = *place;
+    if (!node)
+        return budget;
+    while (node->count && budget)
+        if (node->is_inner) {
+            budget = prune_subtree(&inner(node)->children[node->count - 1], owner, budget);
+            node->count -= !inner(node)->children[node->count - 1];
+        } else {
+            if (owner)
+                discard_entry(owner, node->entries[node->count - 1]);
+            node->count = owner ? node->count - 1 : 0;
+            budget--;
+        }
+    if (!node->count) {
+        PyMem_RawFree(node);
+        *place = NULL;
+    }
+    return budget;
+}
+
+/* Return whether more is left. */
+static int free_remains(Remains *self, size_t budget)
+{
+    Indexes *indexes = indexes_of(&self->table);
+    if (indexes) {
+        budget = prune_subtree(&indexes->by_order.root, &self->table, budget);
+        budget = prune_subtree(&indexes->by_name.root, NULL, budget);
+        return !prune_subtree(&indexes->by_score.root, NULL, budget);
+    }
+    while (self->list.head && budget) {
+        budget -= Py_MIN(budget, self->list.head->count);
+        remove_chunk(&self->list, self->list.head);
+    }
+    return self->list.head != NULL;
+}
+
+static PyObject *Remains_next(Remains *self) { return free_remains(self, LAZY_STEP_ELEMENTS) ? Py_NewRef(Py_None) : NULL; }
+
+static void Remains_dealloc(Remains *self)
+{
+    (void)free_remains(self, SIZE_MAX);
+    data_free(self->table.rows);
+    lazy_bytes -= self->bytes;
+    Py_TYPE(self)->tp_free(self);
+}
+
+static PyTypeObject RemainsType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast.Remains",
+    .tp_basicsize = sizeof(Remains),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_dealloc = (destructor)Remains_dealloc,
+    .tp_iter = PyObject_SelfIter,
+    .tp_iternext = (iternextfunc)Remains_next,
+};
+
+/* Called by the destructors, with either an indexed table or a list. The container ends up empty or unchanged, and a
+ * pending exception stays as it is. */
+static void free_later_if_large(Table *table, List *list)
+{
+    PyObject *type, *value, *traceback;
+    Remains *remains;
+    if ((table ? table->count : list->count) < LAZY_ELEMENTS_MIN || !lazy_queue_add || lazy_bytes >= LAZY_BYTES_MAX)
+        return;
+    PyErr_Fetch(&type, &value, &traceback);
+    if ((remains = (Remains *)PyType_GenericAlloc(&RemainsType, 0))) {
+        lazy_bytes += remains->bytes = table ? table_memory(table) : list_memory(list);
+        if (table) {
+            remains->table = *table;
+            table->rows = NULL;
+            table->count = table->size = table->is_indexed = table->had_references = 0;
+        } else {
+            remains->list = *list;
+            list->head = NULL;
+        }
+        Py_XDECREF(PyObject_CallOneArg(lazy_queue_add, (PyObject *)remains));
+        Py_DECREF(remains);
+    }
+    PyErr_Restore(type, value, traceback);
+}
+
+static PyObject *set_lazy_queue(PyObject *Py_UNUSED(module), PyObject *add)
+{
+    Py_XSETREF(lazy_queue_add, add == Py_None ? NULL : Py_NewRef(add));
+    Py_RETURN_NONE;
+}
+
+#endif

@@ -1,0 +1,299 @@
+/* A counted B+ tree of entries, ordered by a 64-bit key and then by name. It does not own the entries.
+ *
+ * An inner node holds the size and the first slot of each child, so a search gives a rank and a rank gives an entry,
+ * both in O(log n). All changes are by rank. A tree grows one node at a time, so it never stops to rehash, and no
+ * choice of names can unbalance it. */
+#ifndef RAFTKV_TREE_H
+#define RAFTKV_TREE_H
+
+#include "elements.h"
+
+enum {
+    FANOUT = 31,     /* a leaf takes 512 bytes with malloc's header */
+    MERGED_MAX = 20, /* neighbours merge if together they have at most this many slots */
+    HEIGHT_MAX = 24, /* 2^32 entries need about ten levels */
+};
+
+typedef struct {
+    uint64_t order;
+    uint8_t row[]; /* encoded elements, starting with the name */
+} TreeEntry;
+
+typedef struct {
+    int count, is_inner;
+    uint64_t keys[FANOUT];
+    TreeEntry *entries[FANOUT];
+} Node;
+
+typedef struct {
+    Node node;
+    Node *children[FANOUT];
+    uint32_t sizes[FANOUT];
+} Inner;
+
+typedef struct {
+    Node *root; /* NULL if the tree is empty */
+    size_t size, bytes;
+    int height; /* the number of inner levels */
+} Tree;
+
+/* A slot of a leaf, and the way to it from the root. */
+typedef struct {
+    Node *nodes[HEIGHT_MAX];
+    int at[HEIGHT_MAX];
+    int leaf;
+} Path;
+
+static inline Inner *inner(Node *node) { return (Inner *)node; }
+
+/* ---------------------------------------------------------------- nodes
+ * They come from malloc, not from Python's pools, whose free space large strings cannot use and nothing returns. */
+static inline size_t node_bytes(int is_inner) { return is_inner ? sizeof(Inner) : sizeof(Node); }
+
+static Node *new_node(Tree *tree, int is_inner)
+{
+    Node *node = PyMem_RawMalloc(node_bytes(is_inner));
+    if (!node)
+        return (Node *)PyErr_NoMemory();
+    node->count = 0;
+    node->is_inner = is_inner;
+    tree->bytes += allocated_bytes(node_bytes(is_inner));
+    return node;
+}
+
+static void free_node(Tree *tree, Node *node)
+{
+    tree->bytes -= allocated_bytes(node_bytes(node->is_inner));
+    PyMem_RawFree(node);
+}
+
+/* Copy slots within a node, or between nodes of one level. */
+static inline void move_slots(Node *to, int at, Node *from, int start, size_t count)
+{
+    memmove(to->keys + at, from->keys + start, count * sizeof(uint64_t));
+    memmove(to->entries + at, from->entries + start, count * sizeof(TreeEntry *));
+    if (to->is_inner) {
+        memmove(inner(to)->children + at, inner(from)->children + start, count * sizeof(Node *));
+        memmove(inner(to)->sizes + at, inner(from)->sizes + start, count * sizeof(uint32_t));
+    }
+}
+
+static inline void open_slot(Node *node, int at) { move_slots(node, at + 1, node, at, node->count++ - at); }
+
+static inline void close_slot(Node *node, int at) { move_slots(node, at, node, at + 1, --node->count - at); }
+
+static inline void copy_first_slot(Node *parent, int at)
+{
+    parent->keys[at] = inner(parent)->children[at]->keys[0];
+    parent->entries[at] = inner(parent)->children[at]->entries[0];
+}
+
+static void add_child(Node *parent, int at, Node *child, size_t size)
+{
+    open_slot(parent, at);
+    inner(parent)->children[at] = child;
+    inner(parent)->sizes[at] = (uint32_t)size;
+    copy_first_slot(parent, at);
+}
+
+/* Move the last `moved` slots of a child to a new neighbour. Return false if memory runs out. */
+static int split_child(Tree *tree, Node *parent, int at, int moved)
+{
+    Node *left = inner(parent)->children[at], *right = new_node(tree, left->is_inner);
+    uint32_t size = 0;
+    if (!right)
+        return 0;
+    left->count -= moved;
+    right->count = moved;
+    move_slots(right, 0, left, left->count, moved);
+    for (int i = 0; i < moved; i++)
+        size += right->is_inner ? inner(right)->sizes[i] : 1;
+    inner(parent)->sizes[at] -= size;
+    add_child(parent, at + 1, right, size);
+    return 1;
+}
+
+/* Merge the children at `at` and `at + 1`, if both exist and are small. */
+static inline int merge_children(Tree *tree, Node *parent, int at)
+{
+    Node *left, *right;
+    if (at < 0 || at + 1 >= parent->count)
+        return 0;
+    left = inner(parent)->children[at];
+    right = inner(parent)->children[at + 1];
+    if (left->count + right->count > MERGED_MAX)
+        return 0;
+    move_slots(left, left->count, right, 0, right->count);
+    left->count += right->count;
+    inner(parent)->sizes[at] += inner(parent)->sizes[at + 1];
+    close_slot(parent, at + 1);
+    free_node(tree, right);
+    return 1;
+}
+
+/* ---------------------------------------------------------------- search */
+/* Count the slots before (key, name), and with `inclusive` also one that equals it. */
+static inline int count_before(const Node *node, uint64_t key, Element name, int inclusive)
+{
+    int low = 0, high;
+    for (int i = 0; i < node->count; i++)
+        low += node->keys[i] < key;
+    for (high = low; high < node->count && node->keys[high] == key;)
+        high++;
+    while (low < high) {
+        int middle = (low + high) / 2;
+        if (compare_elements(decode_element(node->entries[middle]->row), name) < inclusive)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low;
+}
+
+/* Return the number of entries before (key, name). If `found` is given, set it to the equal entry or to NULL. */
+static size_t tree_search(const Tree *tree, uint64_t key, Element name, TreeEntry **found)
+{
+    Node *node = tree->root;
+    size_t rank = 0;
+    int at;
+    if (found)
+        *found = NULL;
+    if (!node)
+        return 0;
+    for (; node->is_inner; node = inner(node)->children[at]) {
+        at = count_before(node, key, name, 1);
+        at -= at > 0;
+        for (int i = 0; i < at; i++)
+            rank += inner(node)->sizes[i];
+    }
+    at = count_before(node, key, name, 0);
+    if (found && at < node->count && node->keys[at] == key && !compare_elements(decode_element(node->entries[at]->row), name))
+        *found = node->entries[at];
+    return rank + at;
+}
+
+/* Find the slot of a rank, which must exist. */
+static void tree_seek(const Tree *tree, size_t rank, Path *path)
+{
+    Node *node = tree->root;
+    for (path->leaf = 0; node->is_inner; path->leaf++) {
+        int at = 0;
+        while (rank >= inner(node)->sizes[at])
+            rank -= inner(node)->sizes[at++];
+        path->nodes[path->leaf] = node;
+        path->at[path->leaf] = at;
+        node = inner(node)->children[at];
+    }
+    path->nodes[path->leaf] = node;
+    path->at[path->leaf] = (int)rank;
+}
+
+static inline TreeEntry *path_entry(const Path *path) { return path->nodes[path->leaf]->entries[path->at[path->leaf]]; }
+
+/* Move to the next slot. After the last one, the path is invalid. */
+static inline void path_advance(Path *path)
+{
+    int level = path->leaf;
+    while (++path->at[level] == path->nodes[level]->count)
+        if (!level--)
+            return;
+    for (; level < path->leaf; level++) {
+        path->nodes[level + 1] = inner(path->nodes[level])->children[path->at[level]];
+        path->at[level + 1] = 0;
+    }
+}
+
+/* ---------------------------------------------------------------- change */
+static void update_ancestors(const Path *path, int added)
+{
+    for (int level = path->leaf; level--;) {
+        inner(path->nodes[level])->sizes[path->at[level]] += added;
+        copy_first_slot(path->nodes[level], path->at[level]);
+    }
+}
+
+static int raise_root(Tree *tree)
+{
+    Node *root = tree->height + 2 <= HEIGHT_MAX ? new_node(tree, 1) : (Node *)PyErr_NoMemory();
+    if (!root)
+        return 0;
+    add_child(root, 0, tree->root, tree->size);
+    tree->root = root;
+    tree->height++;
+    return 1;
+}
+
+/* Insert an entry at the rank where it belongs. Full nodes are split on the way down, so that a failed allocation
+ * leaves a valid tree with the same entries. Return false then. */
+static int tree_insert(Tree *tree, size_t rank, uint64_t key, TreeEntry *entry)
+{
+    int moved = rank == tree->size ? 1 : FANOUT / 2; /* appending leaves the nodes full */
+    Path path;
+    Node *node;
+    if (tree->root ? tree->root->count == FANOUT && !raise_root(tree) : !(tree->root = new_node(tree, 0)))
+        return 0;
+    for (node = tree->root, path.leaf = 0; node->is_inner; path.leaf++) {
+        const uint32_t *sizes = inner(node)->sizes;
+        int at = 0;
+        while (rank > sizes[at])
+            rank -= sizes[at++];
+        if (inner(node)->children[at]->count == FANOUT && !split_child(tree, node, at, moved))
+            return 0;
+        if (rank > sizes[at])
+            rank -= sizes[at++];
+        path.nodes[path.leaf] = node;
+        path.at[path.leaf] = at;
+        node = inner(node)->children[at];
+    }
+    open_slot(node, (int)rank);
+    node->keys[rank] = key;
+    node->entries[rank] = entry;
+    update_ancestors(&path, 1);
+    tree->size++;
+    return 1;
+}
+
+/* Put another entry at a rank. It takes over the key. */
+static void tree_replace(Tree *tree, size_t rank, TreeEntry *entry)
+{
+    Path path;
+    tree_seek(tree, rank, &path);
+    path.nodes[path.leaf]->entries[path.at[path.leaf]] = entry;
+    update_ancestors(&path, 0);
+}
+
+static void tree_remove(Tree *tree, size_t rank)
+{
+    Path path;
+    Node *root;
+    tree_seek(tree, rank, &path);
+    close_slot(path.nodes[path.leaf], path.at[path.leaf]);
+    for (int level = path.leaf; level--;) {
+        Node *parent = path.nodes[level];
+        int at = path.at[level];
+        if (!--inner(parent)->sizes[at]) {
+            free_node(tree, inner(parent)->children[at]);
+            close_slot(parent, at);
+            continue;
+        }
+        copy_first_slot(parent, at);
+        if (!merge_children(tree, parent, at - 1))
+            (void)merge_children(tree, parent, at);
+    }
+    tree->size--;
+    while ((root = tree->root) && root->count <= root->is_inner) {
+        tree->root = root->count ? inner(root)->children[0] : NULL;
+        tree->height = root->count ? tree->height - 1 : 0;
+        free_node(tree, root);
+    }
+}
+
+/* The depth of this recursion is at most HEIGHT_MAX. */
+static void free_subtree(Node *node)
+{
+    for (int i = 0; node && node->is_inner && i < node->count; i++)
+        free_subtree(inner(node)->children[i]);
+    PyMem_RawFree(node);
+}
+
+#endif

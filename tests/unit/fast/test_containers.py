@@ -1,0 +1,313 @@
+"""The containers in C behave like those in Python, across every change of layout and when allocations fail."""
+
+from __future__ import annotations
+
+import gc
+import math
+import operator
+import sys
+import threading
+import tracemalloc
+from contextlib import suppress
+from itertools import count
+from random import Random
+
+import pytest
+
+from raftkv.fast.containers import hashes, lists, sets, zsets
+from raftkv.fast.plain_key_table import COPY_BYTES_MAX
+from tests.repetition import in_soak, scaled
+
+compiled = pytest.importorskip("raftkv.fast._fast", reason="no compiler was there when this was installed")
+
+MODELS = {"HashValue": hashes, "ListValue": lists, "IndexedSet": sets, "ZSet": zsets}
+SCORES = (0.0, -0.0, 1.0, -1.0, 2.5, 5e-324, -1e300, math.inf, -math.inf)
+CRC_POLYNOMIAL = 0x1DB710641
+"""Adding any multiple of this to a string's bits leaves its CRC-32 as it is."""
+
+
+def detached(slot):
+    table = compiled.KeyTable()
+    for key, value in slot.items():
+        table.put(key, value)
+    return table.detach()
+
+
+def colliding(number):
+    """Return one of many names with the same CRC-32."""
+    bits = 0
+    for shift in range(number.bit_length()):
+        bits ^= (number >> shift & 1) * CRC_POLYNOMIAL << shift
+    return bits.to_bytes(8, "little")
+
+
+class Calls:
+    """Draws method calls that make a container grow or shrink."""
+
+    def __init__(self, seed):
+        self.rng = Random(seed)
+        self.long = [bytes([seed % 256]) * size + b"%d" % digit for size in (253, 254, 700) for digit in range(4)]
+        self.long_share = self.rng.choice((0, 0.02, 0.3))
+        self.score = self.rng.choice((lambda: 7.0, lambda: self.rng.choice(SCORES), self.rng.random))
+
+    def string(self):
+        rng = self.rng
+        if rng.random() < self.long_share:
+            return rng.choice(self.long)
+        number = rng.randrange(5000)
+        return rng.choice((b"%d" % number, colliding(number), b"%0200d" % number, b"\xff" * (number % 3)))
+
+    def span(self, size, most):
+        start = self.rng.randint(0, size)
+        return start, min(start + self.rng.randint(0, most), size)
+
+    def fill(self, kind, count):
+        if kind == "HashValue":
+            return {self.string(): self.string() for _ in range(count)}
+        if kind == "ZSet":
+            return [(self.string(), self.score()) for _ in range(count)]
+        return [self.string() for _ in range(count)]
+
+    def draw(self, kind, model, *, grows):
+        """Return a method's name and its arguments."""
+        rng, size, new = self.rng, len(model), self.string()
+        at = rng.choice((0, size - 1, rng.randrange(size))) if size else 0
+        old = new if not size or kind == "ListValue" else self.name_at(kind, model, at)
+        if kind == "HashValue":
+            adds = [("update", self.fill(kind, 6))]
+            removes = [("pop", old), ("pop", new, None), ("popitem",)]
+            others = [("update", {old: new}), ("get", old), ("get", new), ("names_at", [at, 0, at])]
+        elif kind == "ListValue":
+            adds = [("append", new), ("appendleft", new), ("insert", at, new), ("insert", size, new)]
+            adds += [(name, self.fill(kind, 9)) for name in ("extend", "extendleft")]
+            removes = [("pop",), ("popleft",), ("__delitem__", at)]
+            others = [("__setitem__", at, new), ("__getitem__", at - size), ("slice", *self.span(size, 70))]
+        elif kind == "IndexedSet":
+            adds = [("add", new), ("update", self.fill(kind, 9))]
+            removes = [("discard", old), ("discard", new), ("pop_at", at)]
+            others = [("add", old), ("at", at), ("__contains__", new), ("slice", *self.span(size, 70))]
+        else:
+            score = self.score()
+            adds = [("add", new, score)]
+            removes = [("remove", old), ("remove", new), ("popitem",), ("pop_span", *self.span(size, 9))]
+            others = [("add", old, score), ("score", old), ("rank", old), ("rank", new), ("at", at)]
+            others += [("count_up_to", score), ("count_before", score, new), ("slice", *self.span(size, 70))]
+        share = rng.random()
+        return rng.choice(adds if not size or share < (0.6 if grows else 0.02) else removes if share < 0.75 else others)
+
+    @staticmethod
+    def name_at(kind, model, at):
+        if kind == "HashValue":
+            return model.names_at([at])[0]
+        return model.at(at)[0] if kind == "ZSet" else model.at(at)
+
+
+def contents(value):
+    """Return everything that can be seen of a container, in every order that it has."""
+    mapping = getattr(value, "scores", value)
+    if not hasattr(mapping, "names_by_crc"):
+        return len(value), list(value), list(reversed(value)) if hasattr(value, "popleft") else None
+    windows = [sorted(mapping.names_by_crc(low, low + 2**30)) for low in range(0, 2**32, 2**30)]
+    by_order = [list(mapping), list(mapping.keys()), list(mapping.values()), list(mapping.items())]
+    return len(value), list(value), list(value.items()), by_order, windows
+
+
+@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize("seeds", [range(3), in_soak(range(3, 3 + scaled(60)))], ids=str)
+def test_c_and_python_agree_while_growing_and_shrinking(kind, seeds):
+    for seed in seeds:
+        calls = Calls(seed)
+        references = list(map(sys.getrefcount, calls.long))
+        grow_and_shrink(kind, calls)
+        assert list(map(sys.getrefcount, calls.long)) == references, f"seed {seed}"
+
+
+def grow_and_shrink(kind, calls):
+    value, model = getattr(compiled, kind)(), getattr(MODELS[kind], kind)()
+    for target in (20, 0, 300, 100, 1500, 0, 70):
+        grows = target > len(model)
+        while len(model) < target if grows else len(model) > target:
+            name, *args = calls.draw(kind, model, grows=grows)
+            assert getattr(value, name)(*args) == getattr(model, name)(*args), name
+        assert contents(value) == contents(model)
+        copied = calls.rng.choice((value.copy(), detached({b"k": value})[b"k"]))
+        assert copied == value
+        assert contents(copied) == contents(model)
+        if calls.rng.random() < 0.3:
+            value = copied
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_a_container_of_several_batches_and_tree_levels(kind):
+    calls, names = Calls(1), [b"%d" % number for number in range(40_000)]
+    calls.rng.shuffle(names)
+    items = {"HashValue": dict.fromkeys(names, b"v"), "ZSet": [(name, len(name)) for name in names]}.get(kind, names)
+    value, model = getattr(compiled, kind)(items), getattr(MODELS[kind], kind)(items)
+    assert contents(value.copy()) == contents(model)
+    for name in {"HashValue": [], "ZSet": ["slice", "pop_span"]}.get(kind, ["slice"]):
+        assert getattr(value, name)(7, 30_000) == getattr(model, name)(7, 30_000)
+    assert contents(value) == contents(model)
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_a_failed_allocation_changes_nothing(kind):
+    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+    calls, failures = Calls(2), 0
+    calls.long_share = 0.1
+    value, model = getattr(compiled, kind)(), getattr(MODELS[kind], kind)()
+    while len(model) < 400:
+        name, *args = calls.draw(kind, model, grows=True)
+        if name in {"update", "extend", "extendleft"}:  # these keep the elements before the failure
+            args = [dict([args[0].popitem()]) if kind == "HashValue" else args[0][:1]]
+        method, args = getattr(value, name), tuple(args)
+        for allowed in range(1000):
+            try:
+                hooks.set_nomemory(allowed, allowed + 1)
+                try:
+                    result = method(*args)
+                finally:
+                    hooks.remove_mem_hooks()
+                break
+            except MemoryError:
+                failures += 1
+                if len(value) != len(model):  # only the result could not be allocated
+                    pytest.fail(f"{name} failed after it had changed the container")
+        assert result == getattr(model, name)(*args)
+    assert contents(value) == contents(model)
+    assert failures > 400
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_a_failed_copy_leaves_the_original_whole(kind):
+    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+    calls = Calls(3)
+    calls.long_share = 0.1
+    items = calls.fill(kind, 500)
+    value, model = getattr(compiled, kind)(items), getattr(MODELS[kind], kind)(items)
+    references, copy = list(map(sys.getrefcount, calls.long)), value.copy
+    for allowed in count():
+        with suppress(MemoryError):
+            hooks.set_nomemory(allowed, allowed + 1)
+            try:
+                copy()
+            finally:
+                hooks.remove_mem_hooks()
+            break
+    assert allowed > 5
+    assert list(map(sys.getrefcount, calls.long)) == references
+    while len(model) > 100:
+        name, *args = calls.draw(kind, model, grows=False)
+        assert getattr(value, name)(*args) == getattr(model, name)(*args), name
+    assert contents(value) == contents(model)
+
+
+@pytest.mark.parametrize("kind", MODELS)
+@pytest.mark.parametrize("size", [10, 200, 3000])
+def test_memory_is_what_was_allocated_and_all_is_freed(kind, size):
+    calls = Calls(size)
+    items = calls.fill(kind, size)
+    gc.collect()
+    tracemalloc.start()
+    try:
+        value = detached({b"k": getattr(compiled, kind)(items)})[b"k"]
+        reported = value.memory(0)
+        before = tracemalloc.get_traced_memory()[0]
+        del value
+        freed = before - tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert 0.9 * freed <= reported <= 1.1 * freed + 128
+
+
+def test_small_containers_take_little_more_than_their_elements():
+    fields = compiled.HashValue((b"field%d" % number, b"value12345") for number in range(10))
+    members = [b"%d" % number for number in range(100_000, 100_010)]
+    assert fields.memory(0) == 224
+    assert compiled.IndexedSet(members).memory(0) == 112
+    assert compiled.ZSet((member, int(member)) for member in members).memory(0) <= 160
+    assert compiled.ListValue(members).memory(0) == 128
+    assert not gc.is_tracked(fields)
+
+
+def test_a_long_element_is_shared_instead_of_copied():
+    long = bytes(1000)
+    fields, items = compiled.HashValue({long: long}), compiled.ListValue([long])
+    assert fields[long] is fields.names_at([0])[0] is items[0] is items.copy().pop() is long
+
+
+@pytest.mark.parametrize("size", [3, 1000])
+def test_a_copy_for_a_forked_child_holds_no_reference_to_a_long_element(size):
+    long, other = bytes(1000), object()
+    names = [long, *(b"%d" % number for number in range(size))]
+    slot = {
+        b"hash": compiled.HashValue(dict.fromkeys(names, long)),
+        b"list": compiled.ListValue(names),
+        b"set": compiled.IndexedSet(names),
+        b"other": other,
+        b"huge": bytes(COPY_BYTES_MAX + 1),
+    }
+    references = sys.getrefcount(long)
+    copied = detached(slot)
+    assert sys.getrefcount(long) == references
+    assert copied == slot
+    assert copied[b"huge"] is slot[b"huge"]
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        (lambda: compiled.HashValue({b"a": 1}), TypeError),
+        (lambda: compiled.HashValue([b"ab"]), TypeError),
+        (lambda: compiled.HashValue()[b"a"], KeyError),
+        (lambda: compiled.HashValue().pop(b"a"), KeyError),
+        (lambda: compiled.HashValue().popitem(), KeyError),
+        (lambda: compiled.HashValue({b"a": b"b"}).names_at([1]), IndexError),
+        (lambda: compiled.ListValue(["text"]), TypeError),
+        (lambda: compiled.ListValue().pop(), IndexError),
+        (lambda: compiled.ListValue([b"a"])[-2], IndexError),
+        (lambda: compiled.ListValue([b"a"]).insert(2, b"b"), IndexError),
+        (lambda: compiled.ListValue([b"a"]).slice(0, 2), IndexError),
+        (lambda: compiled.IndexedSet([b"a"]).slice(-1, 1), IndexError),
+        (lambda: compiled.IndexedSet([b"a"]).pop_at(2**70), OverflowError),
+        (lambda: compiled.ZSet({b"a": b"1"}), TypeError),
+        (lambda: compiled.ZSet().add(b"a"), TypeError),
+        (lambda: compiled.ZSet().pop_span(0, 1), IndexError),
+        (compiled.Scores, TypeError),
+    ],
+)
+def test_wrong_arguments_raise(call, error):
+    with pytest.raises(error):
+        call()
+
+
+def test_an_iterator_notices_that_its_container_has_shrunk():
+    items = compiled.ListValue([b"x"] * 1000)
+    rest = iter(items)
+    next(rest)
+    items.clear()
+    with pytest.raises(RuntimeError, match="changed size"):
+        list(rest)
+
+
+@pytest.mark.parametrize("work", [list, compiled.IndexedSet, compiled.IndexedSet.copy])
+def test_other_threads_run_during_work_on_a_large_container(work):
+    """The heartbeat thread needs the GIL. ``map`` calls both functions from C, so no bytecode runs between them."""
+    members, turns, done = compiled.IndexedSet(b"%d" % number for number in range(50_000)), [], threading.Event()
+
+    def take_turns():
+        while not done.wait(0.0001):
+            turns.append(None)
+
+    thread, interval = threading.Thread(target=take_turns), sys.getswitchinterval()
+    sys.setswitchinterval(0.0001)
+    thread.start()
+    try:
+        for _ in range(200):
+            before, _, after = map(operator.call, (len, work, len), (turns, members, turns))
+            if after > before:
+                break
+    finally:
+        done.set()
+        thread.join()
+        sys.setswitchinterval(interval)
+    assert after > before

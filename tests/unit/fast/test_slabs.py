@@ -1,0 +1,59 @@
+"""The allocator of a node's data keeps every value intact, and returns memory whatever else stays allocated."""
+
+import os
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.unit.fast import test_containers, test_key_table
+
+compiled = pytest.importorskip("raftkv.fast._fast", reason="no compiler was there when this was installed")
+
+
+@pytest.fixture(autouse=True)
+def slabs():
+    compiled.use_slabs(True)
+    yield
+    compiled.use_slabs(False)
+
+
+def resident_bytes():
+    return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+def test_tables_behave_as_with_pythons_allocator():
+    test_key_table.test_random_calls_agree_with_the_model_and_leave_copies_alone(100)
+    test_key_table.test_a_table_keeps_its_order_as_its_index_widens_and_narrows()
+
+
+@pytest.mark.parametrize("kind", test_containers.MODELS)
+def test_containers_behave_as_with_pythons_allocator(kind):
+    test_containers.grow_and_shrink(kind, test_containers.Calls(100))
+
+
+def test_values_survive_while_slabs_are_returned_and_reused_and_the_allocator_changes():
+    rng, lists = Random(1), {}
+    for step in range(6):
+        compiled.use_slabs(step != 3)
+        for number in range(step * 4000, step * 4000 + 12_000):
+            element = rng.randbytes(rng.randrange(255))
+            value, model = lists.setdefault(number, (compiled.ListValue(), []))
+            value.append(element)
+            model.append(element)
+        assert all(list(value) == model for value, model in lists.values())
+        lists = {number: pair for number, pair in lists.items() if number % 3000 < 300 * step}
+
+
+@pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer keeps freed memory")
+def test_memory_returns_although_other_objects_were_allocated_in_between():
+    before, tables, others = resident_bytes(), [], []
+    for slot in range(4000):
+        tables.append(table := compiled.KeyTable())
+        for number in range(30):
+            table.put(b"%d" % number, compiled.ListValue([bytes(200)]) if number % 2 else bytes(200))
+        others.append(bytes(slot % 200))
+    added = resident_bytes() - before
+    tables.clear()
+    assert added > 20 << 20
+    assert resident_bytes() - before < added / 5
