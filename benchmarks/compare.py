@@ -22,6 +22,7 @@ from rich.console import Console
 
 from benchmarks import (
     branches,
+    complexity,
     costs,
     failover,
     handover,
@@ -35,6 +36,7 @@ from benchmarks import (
     tiering,
     timeseries,
     tools,
+    values,
     vectors,
 )
 from benchmarks.lineup import EXTRA, Lineup, prepare
@@ -113,10 +115,12 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "persistence": disk,
     "members": eventual_members,
     "branches": branches.measure,
+    "complexity": complexity.measure,
     "costs": costs.measure,
     "shards": shards.measure,
     "tiering": tiering.measure,
     "timeseries": timeseries.measure,
+    "values": values.measure,
     "vectors": vectors.measure,
 }
 """Parts that are measured once, after the rounds."""

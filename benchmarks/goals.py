@@ -128,6 +128,9 @@ TIME_SERIES_GOALS: Final = (
 )
 
 GOALS: Final = (
+    Goal("commands that grow too fast", "complexity/rows that grow faster than declared", (), 0, at_most=True),
+    Goal("memory of values : Redis 8.8, mean", "values/memory : Redis 8.8, geometric mean", (), 1.2, at_most=True),
+    Goal("memory of values : Redis 8.8, worst", "values/memory : Redis 8.8, worst", (), 2.0, at_most=True),
     Goal("SET 50x16 : plain Redis", "raftkv/set 50x16", ("redis/set 50x16",), PIPELINED_SET_TO_REDIS.wanted),
     Goal("SET 50x100 : plain Redis", "raftkv/set 50x100", ("redis/set 50x100",), 0.5),
     Goal("GET 50x1 : plain Redis", "raftkv/get 50x1", ("redis/get 50x1",), GET_TO_REDIS.wanted),
@@ -151,6 +154,7 @@ GOALS: Final = (
     ),
     Goal("EVAL 50x16 : plain Redis", "raftkv/EVAL 50x16", ("redis/EVAL 50x16",), 0.3),
     Goal("XADD 50x16 : SET", "raftkv/XADD 50x16", ("raftkv/SET 50x16",), 1.0),
+    Goal("BRPOP 50x1 : RPOP", "raftkv/BRPOP 50x1", ("raftkv/RPOP 50x1",), 0.8),
     Goal("PUBLISH to 100 : plain Redis", "raftkv/PUBLISH 50x1", ("redis/PUBLISH 50x1",), 0.3),
     Goal(
         "RPUSH to BLPOP, p50 : SET",

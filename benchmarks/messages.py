@@ -16,6 +16,7 @@ from benchmarks import tools
 from benchmarks.default_tests import CLIENTS, KEYS, PIPELINE
 from benchmarks.systems import LoadedSystem
 from benchmarks.tools import BenchError, Sample
+from benchmarks.turns import send_command
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import LOOPBACK
 from raftkv.protocol.encoder import encode_command
@@ -26,6 +27,7 @@ SUBSCRIBERS: Final = 100
 PAUSE_S: Final = 0.004
 """The pause before each individually timed command, so that the consumer has blocked and the nodes are idle."""
 WITHIN_S: Final = 30.0
+FILL_ITEMS: Final = 5000
 
 Measure = Callable[[LoadedSystem, float], Sample]
 """Runs one measurement with the given fraction of the usual number of requests."""
@@ -35,6 +37,20 @@ def _pipelined(requests: int, *args: str) -> Measure:
     return lambda system, share: tools.redis_benchmark(
         system.port, args, clients=CLIENTS, pipeline=PIPELINE, requests=int(requests * share), random=KEYS
     )
+
+
+def _pops(*args: str) -> Measure:
+    """Return a measurement of workers that take one job at a time from a list that never runs empty."""
+
+    def measure(system: LoadedSystem, share: float) -> Sample:
+        requests = int(60_000 * share)
+        for _ in range(0, requests + FILL_ITEMS, FILL_ITEMS):
+            send_command(system.port, "RPUSH", "backlog", *[VALUE] * FILL_ITEMS)
+        sample = tools.redis_benchmark(system.port, args, clients=CLIENTS, pipeline=1, requests=requests, random=KEYS)
+        send_command(system.port, "DEL", "backlog")
+        return sample
+
+    return measure
 
 
 def _publish(system: LoadedSystem, share: float) -> Sample:
@@ -94,6 +110,8 @@ def _latency(*, queue: bool) -> Measure:
 MEASURES: Final[dict[str, Measure]] = {
     "SET at rest 1x1": _latency(queue=False),
     "RPUSH to BLPOP 1x1": _latency(queue=True),
+    "RPOP 50x1": _pops("RPOP", "backlog"),
+    "BRPOP 50x1": _pops("BRPOP", "backlog", "1"),
     "PUBLISH 50x1": _publish,
     "SET 50x16": _pipelined(400_000, "SET", "key:__rand_int__", VALUE),
     "XADD 50x16": _pipelined(400_000, "XADD", "stream", "*", "field", VALUE),

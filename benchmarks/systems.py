@@ -343,6 +343,14 @@ class RedisReplicated(RedisStandalone):
     count = 3
 
 
+class Redis8(RedisStandalone):
+    """A single Redis 8.8 without persistence or replication."""
+
+    name = "redis8"
+    title = "Redis 8.8"
+    program = str(tools.EXTRA_PEERS / "bin" / "redis-server")
+
+
 class ValkeyStandalone(RedisStandalone):
     """A single Valkey without persistence or replication."""
 

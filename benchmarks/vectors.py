@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from benchmarks import tools
 from benchmarks.run import FULL, Run
-from benchmarks.systems import LoadedSystem, RaftKV, RedisStandalone, wait_until
+from benchmarks.systems import LoadedSystem, RaftKV, Redis8, wait_until
 from benchmarks.tools import BenchError
 from raftkv.admin.topology import LOOPBACK
 from raftkv.protocol.encoder import encode_command
@@ -34,14 +34,6 @@ CLIENTS: Final = 8
 _LATENT_DIMENSIONS: Final = 32
 _LOAD_BATCH: Final = 500
 _INDEX_WITHIN_S: Final = 600.0
-
-
-class Redis8(RedisStandalone):
-    """A single Redis 8.8, which has vector sets."""
-
-    name = "redis8"
-    title = "Redis 8.8"
-    program = str(tools.EXTRA_PEERS / "bin" / "redis-server")
 
 
 class Dataset:
