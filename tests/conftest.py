@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
+from tests.allocations import allocation_hooks, pytest_pyfunc_call  # noqa: F401 -- pytest finds them here
 from tests.ports import WORKER, WORKERS
 from tests.unit.examples import SOAKING
 

@@ -150,8 +150,7 @@ def test_a_container_of_several_batches_and_tree_levels(kind):
 
 
 @pytest.mark.parametrize("kind", MODELS)
-def test_a_failed_allocation_changes_nothing(kind):
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+def test_a_failed_allocation_changes_nothing(kind, allocation_hooks):
     calls, failures = Calls(2), 0
     calls.long_share = 0.1
     value, model = getattr(compiled, kind)(), getattr(MODELS[kind], kind)()
@@ -162,11 +161,11 @@ def test_a_failed_allocation_changes_nothing(kind):
         method, args = getattr(value, name), tuple(args)
         for allowed in range(1000):
             try:
-                hooks.set_nomemory(allowed, allowed + 1)
+                allocation_hooks.set_nomemory(allowed, allowed + 1)
                 try:
                     result = method(*args)
                 finally:
-                    hooks.remove_mem_hooks()
+                    allocation_hooks.remove_mem_hooks()
                 break
             except MemoryError:
                 failures += 1
@@ -178,8 +177,7 @@ def test_a_failed_allocation_changes_nothing(kind):
 
 
 @pytest.mark.parametrize("kind", MODELS)
-def test_a_failed_copy_leaves_the_original_whole(kind):
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+def test_a_failed_copy_leaves_the_original_whole(kind, allocation_hooks):
     calls = Calls(3)
     calls.long_share = 0.1
     items = calls.fill(kind, 500)
@@ -187,11 +185,11 @@ def test_a_failed_copy_leaves_the_original_whole(kind):
     references, copy = list(map(sys.getrefcount, calls.long)), value.copy
     for allowed in count():
         with suppress(MemoryError):
-            hooks.set_nomemory(allowed, allowed + 1)
+            allocation_hooks.set_nomemory(allowed, allowed + 1)
             try:
                 copy()
             finally:
-                hooks.remove_mem_hooks()
+                allocation_hooks.remove_mem_hooks()
             break
     assert allowed > 5
     assert list(map(sys.getrefcount, calls.long)) == references

@@ -166,9 +166,8 @@ def test_commands_leak_no_memory():
     sys.version_info >= (3, 12),
     reason="CPython 3.12.1 and 3.13.0 free the code of a function that they have no memory to make, and crash later",
 )
-def test_allocation_failure_raises_or_changes_nothing():
+def test_allocation_failure_raises_or_changes_nothing(allocation_hooks):
     """Fail each allocation once. A half-applied command must end in an exception, which stops the node."""
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
     machine = StateMachine()
     machine.keyspace.now_ms = NOW_MS
     context, database = Context(machine.keyspace, 0, 1), machine.keyspace[0]
@@ -194,14 +193,14 @@ def test_allocation_failure_raises_or_changes_nothing():
         while whole < 3 and fails < 100:  # then no allocation was left that could fail
             state_again()
             done = -1
-            hooks.set_nomemory(fails, fails + 1)
+            allocation_hooks.set_nomemory(fails, fails + 1)
             try:
                 _, done, _, _ = database.run(raw, 0, 1, 2, writes=True)
             except MemoryError:
                 raised += 1
                 database.size = sum(map(len, database._buckets))
             finally:
-                hooks.remove_mem_hooks()
+                allocation_hooks.remove_mem_hooks()
             if done >= 0:
                 assert repr(content()) == (after if done else before), (argv, fails)
             whole = whole + 1 if done == 1 else 0

@@ -86,19 +86,18 @@ def test_an_adopted_value_shares_names_but_no_containers(module):
     assert first["name"] is not value[0]["name"]
 
 
-def test_a_failed_allocation_raises_memory_error():
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+def test_a_failed_allocation_raises_memory_error(allocation_hooks):
     value = [{"name": [1.5, "text"], f"other{at % 2}": {}} for at in range(300)]
     failures = 0
     for allowed in range(0, 1500, 7):
         names, uses, zeros = {}, {}, bytearray(REGISTERS)
         try:
-            hooks.set_nomemory(allowed, allowed + 1)
+            allocation_hooks.set_nomemory(allowed, allowed + 1)
             try:
                 compiled.count_registers(zeros)
                 compiled.release_json(compiled.adopt_json(value, names, uses)[0], names, uses)
             finally:
-                hooks.remove_mem_hooks()
+                allocation_hooks.remove_mem_hooks()
         except MemoryError:
             failures += 1
     assert failures > 50

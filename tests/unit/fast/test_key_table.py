@@ -201,29 +201,27 @@ def failing(hooks, function, *args):
         yield
 
 
-def test_a_failed_allocation_changes_no_key():
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+def test_a_failed_allocation_changes_no_key(allocation_hooks):
     rng, table, model, failures = Random(1), compiled.KeyTable(), plain_key_table.KeyTable(), 0
     for step in range(1500):
         name, *args = draw_call(rng, 120, grows=step % 1000 < 500)
-        for _ in failing(hooks, getattr(table, name), *args):
+        for _ in failing(allocation_hooks, getattr(table, name), *args):
             failures += 1
             if name not in {"set_deadline", "patch"}:  # they have their effect before their result is allocated
                 assert contents(table) == contents(model)
         outcome(model, name, *args)
         for read in (table.copy, table.detach, table.deadlines) if step % 100 == 0 else ():
-            failures += sum(1 for _ in failing(hooks, read))
+            failures += sum(1 for _ in failing(allocation_hooks, read))
         assert contents(table) == contents(model)
     assert failures > 1000
 
 
-def test_the_expiry_index_holds_keys_of_any_length_even_if_allocations_fail():
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+def test_the_expiry_index_holds_keys_of_any_length_even_if_allocations_fail(allocation_hooks):
     rng, index, model, copies = Random(2), compiled.ExpiryIndex(), plain_expiry_index.ExpiryIndex(), []
     for step in range(12_000):
         number = rng.randrange(1200)
         name, item = "add" if step % 8000 < 3000 else "discard", (number % 5, name_of(number).ljust(number % 3 * 127))
-        for _ in failing(hooks, getattr(index, name), *item):
+        for _ in failing(allocation_hooks, getattr(index, name), *item):
             assert len(index) == len(model)
         getattr(model, name)(*item)
         if step % 500 == 0:
