@@ -111,6 +111,7 @@ def check_redis_formats(keyspace: Keyspace) -> None:
         payload = writer.payload(keyspace[number].raw(key))
         restores.append((number, [b"RESTORE", key, b"%d" % (expiry_ms or 0), payload, b"ABSTTL"]))
     copy = Keyspace()
+    copy.grow(len(keyspace.databases))
     copy.now_ms = keyspace.now_ms
     for kind, commands in (("RDB round trip", imports), ("DUMP round trip", restores)):
         for number, argv in commands:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Sequence
 from random import Random
 from types import SimpleNamespace
@@ -29,8 +30,6 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
 from raftkv.machine.stepper import ABORTED, QUARANTINED
 from raftkv.protocol.encoder import encode, encode_commands, encode_many
-from raftkv.store.keyspace import DATABASES
-from raftkv.store.slots import SLOTS
 from raftkv.versions import V4, V8
 
 _ABORT_REPLIES: Final = re.compile(
@@ -243,7 +242,7 @@ def _reload(machine: StateMachine, snapshot: list[bytes]) -> None:
     """Replace the state in place, as a node does after a failed apply."""
     scratch = machine.scratch()
     scratch.load(snapshot)
-    machine.discard().keyspace.release(SLOTS * DATABASES * 2)
+    machine.discard().keyspace.release(sys.maxsize)
     machine.take_over(scratch)
 
 

@@ -22,7 +22,6 @@ from raftkv.history.state import History
 from raftkv.machine import batch
 from raftkv.machine.batch import Group, commands_in
 from raftkv.machine.machine import StateMachine
-from raftkv.store.keyspace import DATABASES
 from raftkv.store.value_types.timeseries import TIME_SERIES
 
 _UNPREDICTED: Final = frozenset({"MEMORY USAGE", "SWAPDB"})
@@ -94,7 +93,8 @@ def _without_history(machine: StateMachine, keys: set[bytes]) -> set[bytes]:
     history = History.find(machine.keyspace)
     if history is None:
         return keys
-    return {key for key in keys if not any(history.rule_for(number, key) for number in range(DATABASES))}
+    numbers = range(machine.database_count)
+    return {key for key in keys if not any(history.rule_for(number, key) for number in numbers)}
 
 
 def run(steps: Sequence[Step]) -> None:

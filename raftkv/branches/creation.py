@@ -10,7 +10,6 @@ from raftkv.errors import CommandError
 from raftkv.indexes.definitions import definitions_of
 from raftkv.store.extensions import extensions_of
 from raftkv.store.index_builds import add_index, estimated_bytes
-from raftkv.store.keyspace import DATABASES
 from raftkv.versions import V10
 
 NAME_BYTES_MAX: Final = 128
@@ -47,7 +46,7 @@ def create_branch(ctx: Context, name: bytes, number: int | None, *, indexes: boo
 
 def _highest_unused(ctx: Context) -> int:
     # Database 0 is left out because every client begins in it, so it is in use even while it is empty.
-    for number in reversed(range(1, DATABASES)):
+    for number in reversed(range(1, len(ctx.keyspace.databases))):
         if number not in ctx.keyspace.use and _use_of(ctx, number) is None:
             return number
     if ctx.version >= V10:

@@ -9,7 +9,7 @@ In a snapshot, the first record lists the branches. Each further record holds so
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -20,17 +20,15 @@ from raftkv.errors import CommandError
 from raftkv.serialization import encode_msgpack
 from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.extensions import Extension, extensions_of, register
-from raftkv.store.keyspace import DATABASES, Keyspace
-
-_Number = Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)]
+from raftkv.store.keyspace import Keyspace
 
 
 class BranchHeader(msgspec.Struct, array_like=True, frozen=True):
     """The facts about a branch that never change."""
 
     name: bytes
-    database: _Number
-    parent: _Number
+    database: int
+    parent: int
     index: int
     """The log entry that created the branch."""
     time_ms: int
@@ -119,6 +117,7 @@ class Branches(Extension):
         if not headers:
             raise ValueError("the table of branches is empty")
         for header in headers:
+            self.check_databases(header.database, header.parent)
             if header.name in self.by_name or header.database == header.parent or self._role(header.database):
                 raise ValueError(f"{header} does not fit the other branches")
             self.add(header)

@@ -35,6 +35,11 @@ def conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]
                     f"set them (or their ..._file; admin_password can replace requirepass), listen on 127.0.0.1, or accept the risk with insecure"
                 ),
             )
+    if (highest := max(settings.eventual, default=0)) >= settings.database_count:
+        yield (
+            ("eventual", "databases"),
+            f"eventual lists database {highest}, but there are {settings.database_count}; set databases = {highest + 1}",
+        )
     if settings.redirect == "moved" and not settings.cluster_enabled:
         yield (
             ("redirect", "cluster_enabled"),

@@ -24,6 +24,7 @@ from raftkv.util.setting_types import (
     Members,
     MemoryLimit,
     Name,
+    NamedDatabases,
     Names,
     Password,
     Secret,
@@ -36,6 +37,8 @@ from raftkv.util.setting_types import (
 from raftkv.versions import LATEST, V1
 
 T = TypeVar("T")
+_DATABASES: Final = 16
+_DATABASES_MAX: Final = 256
 
 ENVIRONMENT_PREFIX: Final = "RAFTKV_"
 INT31_MAX: Final = 2**31 - 1
@@ -505,8 +508,9 @@ class SettingsSchema:
 
     databases: dict[str, int] = _setting(
         {},
-        DatabaseNames(16),
-        "Database names for SELECT, `raftkv cli -n` and the Python client; same on every node.",
+        DatabaseNames(_DATABASES, _DATABASES_MAX),
+        "The number of databases, and their names for SELECT, `raftkv cli -n` and the Python client; same on every node. "
+        "There are 16, or as many as the names need. The cluster keeps the highest number that any node has asked for.",
     )
 
     # -- Memory
@@ -562,7 +566,7 @@ class SettingsSchema:
     # -- Eventual databases
     eventual: tuple[int, ...] = _setting(
         (),
-        Databases(16),
+        Databases(_DATABASES_MAX),
         "Eventually consistent databases: every node accepts writes, even when partitioned, and replicas converge. Only an empty "
         "database can be converted, and the conversion is permanent.",
     )
@@ -712,6 +716,12 @@ class SettingsSchema:
     )
     logfile_bytes: int = _setting(100 * MIB, Size(MIB, 1024 * GIB), "Size at which the logfile is rotated.")
     logfile_keep: int = _setting(14, Integer(1, 100_000), "Number of rotated logfiles to keep; older ones are deleted.")
+
+    @property
+    def database_count(self) -> int:
+        """The number of databases that the setting ``databases`` asks for."""
+        given = self.databases.count if isinstance(self.databases, NamedDatabases) else 0
+        return max(_DATABASES, given, *(number + 1 for number in self.databases.values()))
 
 
 GROUPS: Final = {

@@ -141,7 +141,7 @@ def view(settings: Settings) -> dict[str, str]:
     shown["appendonly"] = "yes"
     shown["appendfsync"] = settings.fsync
     shown["save"] = ""
-    shown["databases"] = "16"
+    shown["databases"] = str(settings.database_count)
     return shown | {name: default for name, (_, default) in IGNORED_REDIS_SETTINGS.items()}
 
 

@@ -96,6 +96,7 @@ class Store:
         """Return the eventual database ``number``, creating it if necessary."""
         view = self.views.get(number)
         if view is None:
+            self.keyspace.grow(number + 1)
             view = self.views[number] = self.keyspace.databases[number] = EventualDatabase(self.keyspace, self.clock)
         return view
 

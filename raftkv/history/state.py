@@ -11,7 +11,7 @@ import sys
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -23,7 +23,7 @@ from raftkv.history.versions import Natural, Recorder, Version
 from raftkv.serialization import encode_msgpack
 from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.extensions import Extension, register
-from raftkv.store.keyspace import DATABASES, Keyspace
+from raftkv.store.keyspace import Keyspace
 
 RULES_MAX: Final = 64
 """The most rules in all databases together. Every log entry visits each rule."""
@@ -40,9 +40,7 @@ SCANNING_WORK: Final = 20_000
 """The work that an entry spends on baselines."""
 
 _PREFIX: Final = attrgetter("prefix")
-_decode_rules: Final = msgspec.msgpack.Decoder(
-    list[tuple[Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)], RuleHeader]]
-).decode
+_decode_rules: Final = msgspec.msgpack.Decoder(list[tuple[int, RuleHeader]]).decode
 _decode_versions: Final = msgspec.msgpack.Decoder(tuple[Natural, bytes, list[Version]]).decode
 
 
@@ -165,6 +163,7 @@ class History(Extension):
     def load_record(self, record: bytes, /) -> None:
         if not self._all:
             for number, header in _decode_rules(record):
+                self.check_databases(number)
                 self._add(number, Rule(header))
             if not self._all:
                 raise ValueError("history has no rules")

@@ -19,7 +19,6 @@ from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
 from raftkv.hooks.hook import Hook
 from raftkv.protocol.replies import Reply
-from raftkv.store.keyspace import DATABASES
 from raftkv.versions import V10
 
 _MSETEX_OPTIONS: Final = re.compile(rb"((NX|XX|KEEPTTL|[EP]X(AT)? [0-9]+) ){0,2}", re.IGNORECASE)
@@ -39,13 +38,13 @@ def key_spans(command: Command, argv: Argv) -> list[tuple[bytes, slice]] | None:
     return [(argv[at], slice(at, at + step)) for at in range(1, len(argv), step)]
 
 
-def destination(command: Command, argv: Argv) -> KeyRef | None:
+def destination(ctx: Context, command: Command, argv: Argv) -> KeyRef | None:
     """Return the key that MOVE or COPY ... DB writes, with its database. Return None for any other call."""
     if not command.cross_database(argv):
         return None
     numbers = [argv[2], *(number for word, number in pairwise(argv[3:]) if word.upper() == b"DB")]
     try:
-        return parse_int(numbers[-1], low=0, high=DATABASES - 1), command.keys_of(argv)[-1]
+        return parse_int(numbers[-1], low=0, high=len(ctx.keyspace.databases) - 1), command.keys_of(argv)[-1]
     except CommandError:
         return None  # the command will fail by itself
 

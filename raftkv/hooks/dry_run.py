@@ -17,7 +17,7 @@ from raftkv.hooks.hook import HookIndex
 from raftkv.hooks.limits import Budget
 from raftkv.store.cold import is_cold
 from raftkv.store.key_filter import Claim, KeyCallback, KeyFilter
-from raftkv.store.keyspace import DATABASES, Keyspace
+from raftkv.store.keyspace import Keyspace
 from raftkv.store.scratch import SparseDatabase, scratch_keyspace
 from raftkv.store.sizes import freeing_work
 from raftkv.store.value_types.registry import known_type_of, value_type_of
@@ -46,7 +46,8 @@ def footprint(ctx: Context, command: Command, argv: Argv) -> list[tuple[KeyRef, 
         if value_type is not None and value_type.has_links:
             found += [((selected, other), "RW") for other in value_type.linked_keys(db.raw(key))]
     if command.cross_database(argv):
-        found += [((number, key), "OW") for number in range(DATABASES) if number != selected for key, _ in named]
+        others = [number for number in range(len(ctx.keyspace.databases)) if number != selected]
+        found += [((number, key), "OW") for number in others for key, _ in named]
     return found
 
 
@@ -80,6 +81,7 @@ class Copies:
                 continue
             self._added.add(key_ref)
             number, key = key_ref
+            scratch.grow(number + 1)
             if type(scratch.databases[number]) is not SparseDatabase:
                 scratch.databases[number] = SparseDatabase(scratch)
             source, target = self._source.databases[number], scratch.databases[number]

@@ -147,7 +147,7 @@ class HookGate:
         write = _Write(command, argv, changed, {})
         if self._has_stream_hooks and not command.checks_writes:
             named = [(ctx.db_index, key) for key, mode in key_modes(command, argv) if mode == "OW"]
-            self._note_replaced(ctx, write, [target] if (target := destination(command, argv)) else named)
+            self._note_replaced(ctx, write, [target] if (target := destination(ctx, command, argv)) else named)
         self._current = write
         try:
             reply = command.function(ctx, argv)
@@ -223,7 +223,7 @@ class HookGate:
     # ------------------------------------------------------------ BEFORE
     def _transform(self, ctx: Context, command: Command, sent: Argv, on_read: ReadCallback | None = None) -> Argv:
         argv = self._rewrite(ctx, command, sent, on_read)
-        if (target := destination(command, argv)) is not None and target[0] != ctx.db_index:
+        if (target := destination(ctx, command, argv)) is not None and target[0] != ctx.db_index:
             self._ask_before(ctx, command, argv, target, on_read)
         return argv
 

@@ -7,7 +7,7 @@ first is also what the shards of a cluster share.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -21,7 +21,7 @@ from raftkv.hooks.gate import HookGate
 from raftkv.hooks.hook import CHECK, LUA, Hook
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import Extension, register
-from raftkv.store.keyspace import DATABASES, Keyspace
+from raftkv.store.keyspace import Keyspace
 
 HOOKS_MAX: Final = 64
 """The most hooks of one kind in a database. A write to a key with hooks tries the pattern of each."""
@@ -30,7 +30,7 @@ PATTERN_BYTES_MAX: Final = 1024
 TABLE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The most bytes of all definitions together, which are loaded and copied to other shards in one piece."""
 
-_decode: Final = msgspec.msgpack.Decoder(list[tuple[Annotated[int, msgspec.Meta(ge=0, lt=DATABASES)], Hook]]).decode
+_decode: Final = msgspec.msgpack.Decoder(list[tuple[int, Hook]]).decode
 
 
 def _is_valid(hook: Hook) -> bool:
@@ -83,6 +83,7 @@ class HookTable(Extension):
     def set_definitions(self, definitions: bytes | None, /) -> None:
         try:
             rows = [] if definitions is None else _decode(definitions)
+            self.check_databases(*(database for database, _ in rows))
             if not all(_is_valid(hook) for _, hook in rows) or len(definitions or b"") > TABLE_BYTES_MAX:
                 raise ValueError("a hook is invalid, or of a kind that this release does not know")
             self.set_hooks({(database, hook.kind, hook.name): hook for database, hook in rows})

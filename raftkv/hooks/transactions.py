@@ -20,7 +20,6 @@ from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
 from raftkv.hooks.dry_run import Copies, footprint
 from raftkv.hooks.hook import HookIndex
-from raftkv.store.keyspace import DATABASES
 from raftkv.versions import V10
 
 
@@ -51,7 +50,7 @@ def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
         with suppress(CommandError):  # the command will fail by itself
             command = lookup(argv)
             if command.name == "SELECT":
-                view.db_index = parse_int(argv[1], low=0, high=DATABASES - 1)
+                view.db_index = parse_int(argv[1], low=0, high=len(ctx.keyspace.databases) - 1)
             elif command.write:
                 if "write" not in command.flags or not command.keys_of(argv):
                     return

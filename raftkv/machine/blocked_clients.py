@@ -65,7 +65,7 @@ from raftkv.machine.shards.guard import SlotError
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.serialization import encode_msgpack
-from raftkv.store.keyspace import DATABASES, Keyspace, type_name
+from raftkv.store.keyspace import DATABASES_MAX, Keyspace, type_name
 from raftkv.store.slots import key_slot
 from raftkv.versions import V5, V8
 
@@ -881,7 +881,7 @@ def check_packed(rows: Iterable[PackedCommand]) -> None:
     for row in rows:
         command = unpacked(row)
         if (
-            command.database >= DATABASES
+            command.database >= DATABASES_MAX
             or (command.reply is None and not command.argv)
             or (command.argv and not (_has_outcome(command) if command.is_batch else _blocks(command.argv)))
             or any(len(argv) < 2 for argv in command.undo)

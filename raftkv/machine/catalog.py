@@ -39,7 +39,7 @@ from raftkv.schemas.commands import has_version_10_schema
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import set_shared_definitions, shared_definitions
 from raftkv.store.index_builds import add_index, finish_builds
-from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.rdb.functions import load_functions
 from raftkv.versions import V8, V9, V10
 
@@ -76,7 +76,7 @@ class Copy(Struct, frozen=True, tag=True):
     users: dict[str, User] | None = None
     functions: list[tuple[bytes, bytes]] | None = None
     indexes: list[list[AnyDefinition]] | None = None
-    """The definitions of each database."""
+    """The definitions of each database. A shard adds databases to match, so a longer list than 16 is always sent."""
 
 
 class ExtendedCopy(Copy, frozen=True, tag=True):
@@ -128,8 +128,9 @@ class Content(NamedTuple):
         if piece or known is None:
             yield AddScripts(self.generation, piece)
         copy = self._copy_after(base)
-        is_extended = self.extensions != ({} if base is None else base.extensions)
-        extended = Version10Copy if self.needs_version_10 else ExtendedCopy
+        has_more_databases = len(self.indexes) > DATABASES
+        is_extended = has_more_databases or self.extensions != ({} if base is None else base.extensions)
+        extended = Version10Copy if has_more_databases or self.needs_version_10 else ExtendedCopy
         yield extended(**asdict(copy), extensions=self.extensions) if is_extended else copy
 
     def _copy_after(self, base: Content | None) -> Copy:
@@ -140,7 +141,7 @@ class Content(NamedTuple):
             base.revision,
             None if self.users == base.users else self.users,
             None if self.functions == base.functions else self.functions,
-            None if self.indexes == base.indexes else self.indexes,
+            None if self.indexes == base.indexes and len(self.indexes) <= DATABASES else self.indexes,
         )
 
 
@@ -285,8 +286,11 @@ class Catalog:
                 raise CommandError("hooks need cluster version 9 on every shard; upgrade the nodes of this shard")
             if context.version < V10 and isinstance(order, Version10Copy):
                 raise CommandError(
-                    "new schemas need cluster version 10 on every shard; upgrade the nodes of this shard"
+                    "new schemas and more than 16 databases need cluster version 10 on every shard; upgrade the nodes "
+                    "of this shard"
                 )
+            if isinstance(order, Version10Copy):
+                keyspace.grow(len(order.indexes or ()))
             set_shared_definitions(keyspace, order.extensions)
         elif order.base is None:
             set_shared_definitions(keyspace, {})

@@ -6,13 +6,13 @@ The stream depends on the log alone, so every replica, and any later replay of t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from raftkv.commands.registry import Argv, Context
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.state import Handover
-from raftkv.store.keyspace import DATABASES, type_name
+from raftkv.store.keyspace import EVERY_KEY, type_name
 
 FILTERED_MAX: Final = 1024
 """The most subscriptions that get their own prefix in the key filter, which is rebuilt for each new subscriber. With
@@ -108,10 +108,10 @@ class InterestIndex(Generic[T]):
         """Return whether any subscription is to keys of ``database``."""
         return any(number == database for number, _, _ in self._subscribers)
 
-    def prefixes(self) -> dict[int, list[bytes]]:
+    def prefixes(self) -> Mapping[int, Iterable[bytes]]:
         """Return key prefixes, by database number, that cover all subscribed keys and possibly others."""
         if len(self._subscribers) > FILTERED_MAX:
-            return {database: [b""] for database in range(DATABASES)}
+            return EVERY_KEY
         found: dict[int, list[bytes]] = {}
         for database, name, _ in self._subscribers:
             found.setdefault(database, []).append(name)
@@ -144,7 +144,7 @@ class ChangeCollector(Generic[T]):
         found, self._buffer = self._buffer, {}
         return found
 
-    def prefixes(self) -> dict[int, list[bytes]]:
+    def prefixes(self) -> Mapping[int, Iterable[bytes]]:
         return self._interests.prefixes()
 
     def begin(self) -> None:

@@ -23,7 +23,7 @@ from raftkv.machine.batch import FORWARDED, ORDER, PLAIN, TXN, WAITING, Group, c
 from raftkv.machine.components import ReadsKeys
 from raftkv.machine.idempotency import RECEIPTS
 from raftkv.store.cold_memory import loaded_bytes
-from raftkv.store.keyspace import DATABASES
+from raftkv.store.keyspace import Database, Keyspace
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
@@ -58,6 +58,9 @@ def key_ranges() -> KeyRanges:
     return ranges
 
 
+_EMPTY: Final = Keyspace()[0]
+
+
 class ColdKeys:
     """A set of keys with their stubs, as they were when they were added."""
 
@@ -68,6 +71,11 @@ class ColdKeys:
         self._by_database: dict[int, dict[bytes, ColdValue]] = {}
         self.size = 0
         """The bytes of the values. A value counts each time that it was added."""
+
+    def _database(self, number: int) -> Database:
+        """Return a database, or an empty one if it does not exist, or is added by an entry that is not applied yet."""
+        databases = self._machine.keyspace.databases
+        return databases[number] if number < len(databases) else _EMPTY
 
     def stubs(self) -> list[ColdValue]:
         """Return the stubs, in the order in which they were found within each database."""
@@ -81,9 +89,8 @@ class ColdKeys:
 
     def install(self, records: Mapping[ColdValue, bytes]) -> None:
         """Replace the stubs that are still in place, and whose records are given, by their values."""
-        databases = self._machine.keyspace.databases
         for number, found in self._by_database.items():
-            install = databases[number].install
+            install = self._database(number).install
             for key, stub in found.items():
                 if (record := records.get(stub)) is not None:
                     install(key, stub, stub.store.decode(stub, record))
@@ -92,11 +99,11 @@ class ColdKeys:
         """Add the keys of the RESP commands in ``data``, up to the command with which :attr:`size` reaches ``room``.
         Return the number of bytes and of commands examined.
         """
-        databases, ranges = self._machine.keyspace.databases, key_ranges()
+        ranges = key_ranges()
         at = count = 0
         while True:
             found = self._by_database.setdefault(database, {})
-            at, examined, size = databases[database].find_cold(data, at, ranges, found, room - self.size)
+            at, examined, size = self._database(database).find_cold(data, at, ranges, found, room - self.size)
             count += examined
             self.size += size
             if at == len(data) or self.size >= room:
@@ -112,7 +119,7 @@ class ColdKeys:
         """Add the keys of the pipelines ``rows[start:]``, except those that would take :attr:`size` beyond ``room``.
         Return the indexes of the rows that added keys, and those of the others.
         """
-        find, ranges = self._machine.keyspace.databases[database].find_cold, key_ranges()
+        find, ranges = self._database(database).find_cold, key_ranges()
         kept = self._by_database.setdefault(database, {})
         added: list[int] = []
         others: list[int] = []
@@ -165,14 +172,14 @@ class ColdKeys:
     def _add_command(self, database: int, argv: Argv) -> int:
         """Add the keys of one command, and return the database of the next. Raises CommandError if it is invalid."""
         if argv[0].upper() == _SELECT:
-            return parse_int(argv[1], low=0, high=DATABASES - 1) if len(argv) == 2 else database
+            return parse_int(argv[1], low=0, high=self._machine.database_count - 1) if len(argv) == 2 else database
         argv = unwrap_script(argv)
         for key in lookup(argv).values_read(argv):
             self._add_key(database, key)
         return database
 
     def _add_key(self, database: int, key: bytes) -> None:
-        value = self._machine.keyspace.databases[database].stored(key)
+        value = self._database(database).stored(key)
         if type(value) is ColdValue:
             self._by_database.setdefault(database, {})[key] = value
             self.size += value.size

@@ -7,14 +7,14 @@ unused, they cost nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from raftkv.commands.events import EVICTED, EXPIRED, GENERIC, HASH, NEW, default_event, emits
 from raftkv.commands.registry import TABLE, Argv, Context
 from raftkv.commands.traits import Event, EventRule, KeyRef, Write
-from raftkv.store.keyspace import DATABASES, Keyspace
+from raftkv.store.keyspace import EVERY_KEY, Keyspace
 
 Notify: TypeAlias = Callable[[str, bytes, int, bytes], None]
 """Called with (class, event, database, key)."""
@@ -61,8 +61,8 @@ class KeyspaceNotifier:
     def replaced(self) -> None:
         """Do nothing: installing a snapshot emits no events."""
 
-    def prefixes(self) -> dict[int, list[bytes]]:
-        return {database: [b""] for database in range(DATABASES)}
+    def prefixes(self) -> Mapping[int, Iterable[bytes]]:
+        return EVERY_KEY
 
     def begin(self) -> None:
         """Start collecting the keys that the next command changes."""

@@ -96,14 +96,14 @@ def _noop() -> None:
 
 
 class StateMachine:
-    """The replicated state machine: sixteen databases, client sessions, watches, blocked clients and alarms."""
+    """The replicated state machine: the databases, client sessions, watches, blocked clients and alarms."""
 
     def __init__(self, *, digest_interval: int = 4096, collect_replies: bool = True) -> None:
         """Pass ``collect_replies=False`` if replies are needed only for entries that requests on this node are waiting
         for (see :meth:`prepare`).
         """
         self.keyspace = Keyspace()
-        self.keyspace.on_all_changed = self._all_changed
+        self.keyspace.on_all_changed, self.keyspace.on_grown = self._all_changed, self._grown
         self.sessions = Sessions()
         self.watches = Watches(self.keyspace)
         self.index = 0
@@ -166,6 +166,11 @@ class StateMachine:
     def _alarms_changed(self) -> None:
         self.runner.set_refusal(self.alarms.refusal())
         self.on_alarms()
+
+    @property
+    def database_count(self) -> int:
+        """The number of databases. It never goes down."""
+        return len(self.keyspace.databases)
 
     @property
     def refusal(self) -> CommandError | None:
@@ -416,7 +421,7 @@ class StateMachine:
             self._alarms_changed()
             return changed
         if kind == MODES:
-            return self._change_modes(modes_of(commands))
+            return self._change_modes(modes_of(commands, self.database_count))
         if kind == ORDER:
             return self._apply_order(context, commands)
         msg = f"group of kind {kind} in entry {self.index}"
@@ -568,10 +573,17 @@ class StateMachine:
             listener.all_changed(database)
         self.on_copies()
 
-    def _keyspace_replaced(self) -> None:
-        self.keyspace.on_all_changed = self._all_changed
+    def _grown(self) -> None:
+        self.watches.update_hooks()
+        self._filter_for_observers()
+
+    def _filter_for_observers(self) -> None:
         for observer in self.runner.observers:
             self.keyspace.filter_keys(observer, observer.prefixes(), observer.changed)
+
+    def _keyspace_replaced(self) -> None:
+        self.keyspace.on_all_changed, self.keyspace.on_grown = self._all_changed, self._grown
+        self._filter_for_observers()
         for listener in (*self.watches.listeners, *self.runner.observers):
             listener.replaced()
 
@@ -657,6 +669,7 @@ class StateMachine:
         ACL users and settings stay in force.
         """
         staging = StagedSnapshot()
+        staging.keyspace.grow(self.database_count)  # clients keep the databases that they have selected
         staging.keyspace, self.keyspace = self.keyspace, staging.keyspace
         self._digest = StateDigest(self.keyspace)
         if self.blocked.listener is not None:

@@ -12,7 +12,7 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import MODES, Group
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.extensions import check_may_become_eventual
-from raftkv.store.keyspace import DATABASES, Database, Keyspace
+from raftkv.store.keyspace import Database, Keyspace
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -82,12 +82,12 @@ def modes_group(databases: Iterable[int]) -> Group:
     return Group(MODES, 0, 1, encode_command([EVENTUAL, *(b"%d" % number for number in databases)]))
 
 
-def check(commands: Sequence[Argv]) -> list[int]:
+def check(commands: Sequence[Argv], database_count: int) -> list[int]:
     """Return the database numbers in a logged ``EVENTUAL number ...`` command. Raise InvariantError if it is
     malformed.
     """
     args = commands[0] if len(commands) == 1 else []
-    numbers = [int(word) for word in args[1:] if word.isdigit() and int(word) < DATABASES]
+    numbers = [int(word) for word in args[1:] if word.isdigit() and int(word) < database_count]
     if args[:1] != [EVENTUAL] or len(numbers) != len(args) - 1:
         msg = f"malformed MODES group: it has {len(commands)} commands and begins with {args[:3]!r}"
         raise InvariantError(msg)

@@ -52,7 +52,7 @@ _POLICIES: Final = {b"tier": TIERING, b"allkeys-learned": VersionRequirement(V9,
 _COMPONENTS: Final = {
     **dict.fromkeys((SHARDS, CATALOG), VersionRequirement(V7, "sharding")),
     PLUGINS: VersionRequirement(V9, "a plugin"),
-    DATABASE_USE: VersionRequirement(V10, "a claim of databases"),
+    DATABASE_USE: VersionRequirement(V10, "more than 16 databases, or a claim of one"),
 }
 
 

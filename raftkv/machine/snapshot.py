@@ -141,13 +141,13 @@ class StagedSnapshot:
         if self.state.version < VERSION:
             self.state.cluster_version = _implied_cluster_version(self.state, self.keyspace)
 
-    def release(self, slots: int) -> bool:
-        """Free about ``slots`` hash slots of the keyspace that this object holds, once that keyspace is no longer in
+    def release(self, units: int) -> bool:
+        """Free about ``units`` times 64 keys of the keyspace that this object holds, once that keyspace is no longer in
         use. Return False when nothing is left to free.
         """
         for extension in extensions_of(self.keyspace):
             extension.release()
-        return self.keyspace.release(slots)
+        return self.keyspace.release(units)
 
 
 def _implied_cluster_version(state: SnapshotHeader, keyspace: Keyspace) -> int:

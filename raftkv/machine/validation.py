@@ -13,14 +13,16 @@ from raftkv.machine.components import Component, target_component
 from raftkv.store.keyspace import DATABASES
 
 
-def validate_group(group: Group, components: Mapping[bytes, Component]) -> list[Argv] | None:
+def validate_group(
+    group: Group, components: Mapping[bytes, Component], database_count: int = DATABASES
+) -> list[Argv] | None:
     """Validate a group of commands, such as a pipeline or transaction, for a state machine with these ``components``.
 
     Return the parsed commands, or None if all are common commands that the fast path recognizes, since those need no
     further checks. Raise InvariantError if applying the group would halt every replica.
     """
     databases = (group.database, *(watched.database for watched in group.watches))
-    if max(databases) >= DATABASES or group.kind == FORWARDED:  # only the leader creates FORWARDED groups
+    if max(databases) >= database_count or group.kind == FORWARDED:  # only the leader creates FORWARDED groups
         msg = f"a group of kind {group.kind} for database {max(databases)}"
         raise InvariantError(msg)
     if group.kind == PLAIN and group.run is None:
@@ -34,7 +36,7 @@ def validate_group(group: Group, components: Mapping[bytes, Component]) -> list[
     if group.kind == ALARM:
         alarms.command_of(commands)
     if group.kind == MODES:
-        modes.check(commands)
+        modes.check(commands, database_count)
     if group.kind == WAITING:
         blocked_clients.check(commands)
     if group.kind == ORDER:

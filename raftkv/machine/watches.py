@@ -74,7 +74,8 @@ class Watches:
             watch.changed_index = index  # earlier watchers must see the expiry, even before the key is removed
         watch.registered_ms, watch.expired = now_ms, expired
         self.by_key[db_key] = watch
-        self.update_hooks()
+        if self._keyspace.databases[database].watched is None:
+            self.update_hooks()
 
     def unchanged(self, watched: WatchedKey) -> bool:
         """Return whether the key is unchanged since the watch was registered."""

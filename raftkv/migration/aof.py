@@ -16,7 +16,7 @@ from raftkv.errors import CommandError, ProtocolError
 from raftkv.migration.command_translation import translate_command
 from raftkv.migration.left_out import key_name
 from raftkv.protocol.inline import split_inline
-from raftkv.store.keyspace import DATABASES, Database, Keyspace
+from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
 from raftkv.store.rdb.reader import STRING_BYTES_MAX, ImportedFileError, Skipped, Source, UnsupportedError
 
 LINE_BYTES_MAX: Final = 64
@@ -127,8 +127,8 @@ def _check_known(argv: list[bytes]) -> None:
 
 def _database(source: Source, argv: list[bytes]) -> int:
     number = argv[1] if len(argv) == 2 else b""
-    if not number.isdigit() or int(number) >= DATABASES:
-        raise source.error_here(f"SELECT {number[:20]!r}; raftkv has databases 0 to {DATABASES - 1}")
+    if not number.isdigit() or int(number) >= DATABASES_MAX:
+        raise source.error_here(f"SELECT {number[:20]!r}; raftkv has at most {DATABASES_MAX} databases")
     return int(number)
 
 

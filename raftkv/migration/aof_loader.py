@@ -18,7 +18,7 @@ from raftkv.migration.command_translation import translate_command
 from raftkv.migration.left_out import PLACEHOLDER, around_placeholders, created_keys, dependent_key, key_name, leave_out
 from raftkv.migration.pending_entries import with_lost_entries
 from raftkv.offline.tier import TemporaryTier
-from raftkv.store.keyspace import Keyspace
+from raftkv.store.keyspace import DATABASES_MAX, Keyspace
 from raftkv.store.rdb.reader import Library, Skipped
 from raftkv.store.rdb.rebuild import Piece, commands, pieces
 from raftkv.store.value_types.strings import STRING
@@ -48,8 +48,9 @@ class AofLoader:
     memory go to a temporary tier.
     """
 
-    def __init__(self, now_ms: int) -> None:
+    def __init__(self, now_ms: int, database_count: int = DATABASES_MAX) -> None:
         self.keyspace = Keyspace()
+        self.keyspace.grow(database_count)
         self.keyspace.now_ms = _BEFORE_ALL_EXPIRIES
         self._context = _LoadingContext(self.keyspace, now_ms)
         self._runner = Runner()

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias, TypeVar
 from raftkv.migration import aof
 from raftkv.migration.aof import AofCommands, Truncated
 from raftkv.migration.pending_entries import with_lost_entries
-from raftkv.store.keyspace import DATABASES
+from raftkv.store.keyspace import DATABASES_MAX
 from raftkv.store.rdb.reader import (
     MAGIC,
     VALKEY_MAGIC,
@@ -42,12 +42,22 @@ def parse_databases(chosen: Iterable[str]) -> dict[int, int] | None:
     for text in chosen:
         source, _, target = text.partition(":")
         target = target or source
-        if not (source.isdecimal() and target.isdecimal() and int(target) < DATABASES):
+        if not (source.isdecimal() and target.isdecimal() and int(target) < DATABASES_MAX):
             raise ValueError(
-                f"--database {text}: expected SOURCE or SOURCE:TARGET with a target of 0 to {DATABASES - 1}, such as 17:3"
+                f"--database {text}: expected SOURCE or SOURCE:TARGET with a target of 0 to {DATABASES_MAX - 1}, such as 17:3"
             )
         databases[int(source)] = int(target)
     return databases or None
+
+
+def check_database(number: int, count: int) -> None:
+    """Raise ImportedFileError unless a cluster with ``count`` databases can take keys for database ``number``."""
+    if number >= count:
+        more = f"start its nodes with --databases {number + 1}, or " if number < DATABASES_MAX else ""
+        raise ImportedFileError(
+            f"there are keys for database {number}, but the cluster has databases 0 to {count - 1}: {more}map the ones "
+            f"you want, for example --database {number}:0"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,11 +157,7 @@ class ImportSource:
         if self.databases is not None:
             number = self.databases.get(event.database)
             return None if number is None else event._replace(database=number)
-        if event.database >= DATABASES:
-            raise ImportedFileError(
-                f"the file has keys in database {event.database}, raftkv has databases 0 to {DATABASES - 1}: map the ones you "
-                f"want, for example --database {event.database}:0"
-            )
+        check_database(event.database, DATABASES_MAX)
         return event
 
     @staticmethod
@@ -161,9 +167,9 @@ class ImportSource:
         Keys of unselected databases are checked too: AOF commands that follow may move keys between databases, so no
         key can be filtered out before the replay.
         """
-        if isinstance(event, Piece) and event.database >= DATABASES:
+        if isinstance(event, Piece) and event.database >= DATABASES_MAX:
             raise ImportedFileError(
-                f"commands follow keys of database {event.database}, and can only be run for 0 to {DATABASES - 1}: have Redis "
+                f"commands follow keys of database {event.database}, and can only be run for 0 to {DATABASES_MAX - 1}: have Redis "
                 "write an RDB file (SAVE), and import that with --database"
             )
         return event

@@ -23,6 +23,7 @@ from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.migration.aof_loader import AofLoader
+from raftkv.migration.file_source import check_database
 from raftkv.migration.left_out import dependent_key, is_left_out, key_name
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import DATABASES, Database
@@ -80,19 +81,20 @@ class MirrorBatch:
 class Mirror:
     """An in-memory copy of one Redis master's data, which turns its replication stream into commands for the cluster.
 
-    ``databases`` maps each source database to import to a distinct target. None imports all databases.
+    ``databases`` maps each source database to import to a distinct target. None imports all databases. The cluster
+    has ``database_count`` of them.
     """
 
-    def __init__(self, databases: Mapping[int, int] | None, now_ms: int) -> None:
-        self._wants_all = databases is None
-        self._targets = databases or {number: number for number in range(DATABASES)}
+    def __init__(self, databases: Mapping[int, int] | None, now_ms: int, database_count: int = DATABASES) -> None:
+        self._wants_all, self._database_count = databases is None, database_count
+        self._targets = databases or {number: number for number in range(database_count)}
         self._sources = {target: source for source, target in self._targets.items()}
         self._changed: set[KeyRef] = set()
         self.clear(now_ms)
 
     def clear(self, now_ms: int) -> None:
         """Discard all data before a new full copy is loaded."""
-        self._loader = AofLoader(now_ms)
+        self._loader = AofLoader(now_ms, self._database_count)
         self._left_out: set[KeyRef] = set()
         """The keys that hold placeholders."""
         self._keyspace = self._loader.keyspace
@@ -106,10 +108,7 @@ class Mirror:
         databases = self._keyspace.databases
         if source >= len(databases):
             if self._wants_all:
-                raise RaftKVError(
-                    f"Redis uses database {source}, raftkv has databases 0 to {DATABASES - 1}: map the ones you want, "
-                    f"for example --database {source}:0"
-                )
+                check_database(source, self._database_count)
             databases += [Database(self._keyspace) for _ in range(source + 1 - len(databases))]
         return databases[source]
 

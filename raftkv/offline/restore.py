@@ -126,7 +126,8 @@ def restore(
         )
     machine.reset_for_new_cluster()
     views = {} if point.eventual is None else point.eventual.views
-    try:  # a stale snapshot may be from before a database became eventual
+    machine.keyspace.grow(max(views, default=0) + 1)
+    try:  # a stale snapshot may be from before a database existed or became eventual
         machine.eventual = make_eventual(machine.keyspace, machine.eventual, views)
     except CommandError as error:
         raise RaftKVError(

@@ -187,14 +187,11 @@ class ServerContext:
 
 
 def databases_of(node: Node) -> list[Database]:
-    """Return the node's sixteen databases. For an eventually consistent database, the list holds a view of its CRDT
+    """Return the node's databases. For an eventually consistent database, the list holds a view of its CRDT
     data in place of the Raft-replicated database.
     """
-    found = list(node.machine.keyspace.databases)
-    if node.eventual is not None:
-        for number, view in node.eventual.store.views.items():
-            found[number] = view
-    return found
+    views = {} if node.eventual is None else node.eventual.store.views
+    return [views.get(number, database) for number, database in enumerate(node.machine.keyspace.databases)]
 
 
 def hot_keys(node: Node) -> int:

@@ -1,4 +1,6 @@
-"""Logs the databases that this node's settings name or its clients have selected, so that no branch takes them."""
+"""Logs what a node knows about databases: how many its settings ask for, and those that the settings name or its clients
+have selected, so that no branch takes them.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from typing import Final
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
-from raftkv.machine.database_use import claim_group
+from raftkv.machine.database_use import claim_group, count_group
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import ClientRegistry, PendingGroup, PendingRequest
 from raftkv.server.runtime import Component
@@ -26,6 +28,7 @@ class DatabaseClaims(Component):
     ) -> None:
         self._raft, self._machine, self._clients, self._submit = raft, machine, clients, submit
         self._node = raft.me.node_id.encode()
+        self._count = 0
         self._named: set[int] = set()
         self._last_sent: list[int] = []
         self._pending = 0
@@ -33,7 +36,11 @@ class DatabaseClaims(Component):
         machine.on_upgrade = lambda: loop.call_soon_threadsafe(self.step)
 
     def apply_settings(self, settings: Settings) -> None:
-        self._named = set(settings.databases.values())
+        self._named, self._count = set(settings.databases.values()), settings.database_count
+
+    def add_databases(self, done: Callable[[object, RaftKVError | None], None]) -> None:
+        """Raise the cluster's number of databases to this node's setting."""
+        self._submit(PendingGroup(count_group(self._count), [], 2, done))
 
     def selected(self, number: int) -> None:
         """Claim a database that a client has just selected, without waiting for the next step."""
@@ -43,6 +50,9 @@ class DatabaseClaims(Component):
     def step(self) -> None:
         if self._pending:
             return
+        if self._count > self._machine.database_count and self._machine.cluster_version >= V10:
+            self._pending += 1
+            self.add_databases(self._sent)
         self._update()
         if (claims := self._machine.keyspace.use.claims) and self._raft.is_leader:
             members = {member.node_id.encode() for member in self._raft.replica.membership.latest.members}
@@ -55,7 +65,11 @@ class DatabaseClaims(Component):
 
     def _needs_claim(self, number: int) -> bool:
         keyspace = self._machine.keyspace
-        if not number or keyspace.cluster_version < V10 or keyspace.slot_states is not None:
+        if (
+            not 0 < number < len(keyspace.databases)
+            or keyspace.cluster_version < V10
+            or keyspace.slot_states is not None
+        ):
             return False
         return not (number in keyspace.use.written or number in self._machine.eventual or keyspace[number].is_copy)
 

@@ -174,7 +174,7 @@ class ServerNode:
         await self._components.start()
         await http.use(make_app(self))
         listener.clients_max = lambda: self.clients_max
-        listener.open(lambda known: Connection(self, known))
+        listener.open(lambda known: Connection(self, known), self.machine.database_count)
         self.tunnels.serve = self._serve_tunnel
         self._housekeeper.start()
         self.log.info(

@@ -226,7 +226,7 @@ async def _run_node(
     try:
         await node.start(listener, http)
         proxy_listener.clients_max = listener.clients_max
-        proxy_listener.open(node.proxy.accept)
+        proxy_listener.open(node.proxy.accept, node.machine.database_count)
         for api in apis:
             api.node = node
         gc.collect()

@@ -8,7 +8,7 @@ from raftkv.store.database import Database
 
 
 class DatabaseUse:
-    """Remembers the use of databases 1 to 15. :mod:`raftkv.machine.database_use` replicates it."""
+    """Remembers the use of all databases but 0. :mod:`raftkv.machine.database_use` replicates it."""
 
     def __init__(self, databases: list[Database]) -> None:
         self._databases = databases

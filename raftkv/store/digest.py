@@ -32,7 +32,7 @@ from raftkv.fast import ColdValue, KeyTable
 from raftkv.indexes.definitions import Definition, definitions_of
 from raftkv.store.cold import read_through, value_digest
 from raftkv.store.extensions import copied_databases, extensions_of
-from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.parts import hash_parts
 from raftkv.store.slots import SLOTS
 from raftkv.store.value_types.json import JSON
@@ -133,8 +133,10 @@ def _definition_parts(database: Database) -> Iterator[bytes]:
 
 
 def _non_key_digest(keyspace: Keyspace, *, cached: bool = True) -> bytes:
-    """Return a digest of the scripts, functions, index definitions and extensions, or empty bytes if there are none."""
+    """Return a digest of the state other than keys, such as scripts and indexes, or empty bytes if there is none."""
     found = keyspace.library.digest()
+    if len(keyspace.databases) > DATABASES:
+        found += b"%d databases" % len(keyspace.databases)
     for index, database in enumerate(keyspace.databases if keyspace.may_hold(JSON) else ()):
         if database.collections is not None:
             found += hash_parts([bytes([index]), *_definition_parts(database)])

@@ -26,6 +26,7 @@ from raftkv.store.dump_format import (
     COLD_TYPE,
     COLD_VERSION,
     COPY,
+    COUNT,
     END,
     EXPIRY,
     EXTENSIONS_VERSION,
@@ -37,7 +38,7 @@ from raftkv.store.dump_format import (
     VALUES,
 )
 from raftkv.store.extensions import copied_databases, extensions_of
-from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.parts import pack_parts
 from raftkv.store.value_types.registry import value_type_of
 
@@ -106,6 +107,8 @@ def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
         yield HEADER.pack(b"H", MAGIC, max(version, needed), keyspace.now_ms) + TYPES_VERSION.pack(version)
     else:
         yield HEADER.pack(b"H", MAGIC, version, keyspace.now_ms)
+    if len(keyspace.databases) > DATABASES:
+        yield COUNT.pack(b"N", len(keyspace.databases))
     copies = copied_databases(keyspace)
     for index, database in enumerate(keyspace.databases):
         if index not in copies:

@@ -6,6 +6,7 @@ first byte of a body gives the frame type:
 =====  =======  ==================================================================================================
 ``H``  header   magic ``raftkv``, version (u16), ``now_ms`` (i64); if there are ``V`` or ``P`` frames, then the
                 version that the value types need (u16)
+``N``  count    the number of databases (u16), if it is above 16; before any key (cluster version 10)
 ``I``  index    database (u8), then the collection, prefix and path of a JSON index as a packed list of strings
 ``S``  search   database (u8), then the arguments of FT.CREATE as a packed list of strings (version 5)
 ``K``  keys     database (u8), then a table stored by column: slots, key counts per slot, value types, key lengths,
@@ -59,6 +60,7 @@ VALUES: Final = struct.Struct("<cBI")
 MAGIC: Final = b"raftkv"
 FRAME: Final = struct.Struct("<QQ")
 HEADER: Final = struct.Struct("<c6sHq")
+COUNT: Final = struct.Struct("<cH")
 KEYS: Final = struct.Struct("<cBIIB")
 """The header of a keys frame: ``K``, database, slot count, key count, and whether a type column follows (if not, all
 values are strings).

@@ -45,6 +45,11 @@ class Extension(ABC):
             found = keyspace.extensions[cls.name] = cls(keyspace)
         return found
 
+    def check_databases(self, *numbers: int) -> None:
+        """Raise ValueError unless the keyspace has the databases that a stored record names."""
+        if not all(0 <= number < len(self.keyspace.databases) for number in numbers):
+            raise ValueError(f"a record of the extension {self.name.decode()} names a database that does not exist")
+
     def detach(self) -> None:
         """Remove this instance from the keyspace. Call this once it holds nothing."""
         del self.keyspace.extensions[self.name]

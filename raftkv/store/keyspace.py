@@ -16,9 +16,14 @@ from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import value_type_of
 from raftkv.versions import V1, V10
 
-__all__ = ["DATABASES", "Database", "Keyspace", "type_name"]
+__all__ = ["DATABASES", "DATABASES_MAX", "EVERY_KEY", "Database", "Keyspace", "type_name"]
 
 DATABASES: Final = 16
+"""The number of databases with which a keyspace begins."""
+DATABASES_MAX: Final = 256
+"""Logs and snapshots hold a database's number in one byte."""
+EVERY_KEY: Final[Mapping[int, Iterable[bytes]]] = dict.fromkeys(range(DATABASES_MAX), (b"",))
+"""The prefixes with which :meth:`Keyspace.filter_keys` selects all keys."""
 
 _EXPIRES: Final = attrgetter("_by_deadline")
 
@@ -29,7 +34,7 @@ def type_name(value: Any) -> str:
 
 
 class Keyspace(KeyspaceContext):
-    """The sixteen databases, their key filters, and the library of scripts and functions."""
+    """The databases, their key filters, and the library of scripts and functions."""
 
     __slots__ = (
         "_claims",
@@ -39,6 +44,7 @@ class Keyspace(KeyspaceContext):
         "job_limits",
         "library",
         "on_all_changed",
+        "on_grown",
         "rebalancing",
         "use",
         "write_gate",
@@ -63,13 +69,23 @@ class Keyspace(KeyspaceContext):
         """Call this with the number of a database that has just become a copy, or is about to be discarded. Neither
         reports each key.
         """
+        self.on_grown: Callable[[], None] = lambda: None
+        """Called after :meth:`grow` has added databases, which have no callbacks or key filters yet."""
         self._claims: list[dict[object, Claim]] = [{} for _ in range(DATABASES)]
 
     def __getitem__(self, index: int) -> Database:
-        if not 0 <= index < DATABASES:
+        if not 0 <= index < len(self.databases):
             msg = "DB index is out of range"
             raise CommandError(msg)
         return self.databases[index]
+
+    def grow(self, count: int) -> None:
+        """Add empty databases until there are ``count``. Databases are never removed."""
+        if added := range(len(self.databases), min(count, DATABASES_MAX)):
+            self.databases += [Database(self) for _ in added]
+            self._claims += [{} for _ in added]
+            self.track_use()
+            self.on_grown()
 
     def set_cluster_version(self, version: int) -> None:
         """Follow the state machine to a new cluster version."""
@@ -102,8 +118,14 @@ class Keyspace(KeyspaceContext):
     def expiring(self) -> list[Database]:
         """Return the databases in which some key or hash field has a TTL."""
         if self.snapshot_version >= EXPIRING_HASH.snapshot_version:
-            return [database for database in self.databases if database._by_deadline or database._expiring_hashes]
-        return [*filter(_EXPIRES, self.databases)]
+            return [database for database in self._allocated() if database._by_deadline or database._expiring_hashes]
+        return [*filter(_EXPIRES, self._allocated())]
+
+    def _allocated(self) -> list[Database]:
+        """Return the databases that may hold keys, in order, so that unused ones add nothing to the cost of an entry."""
+        if self.allocated is None:
+            self.allocated = [database for database in self.databases if database.is_allocated]
+        return self.allocated
 
     def overdue(self) -> list[Database]:
         """Return the databases that hold expired keys or hash fields."""
@@ -114,7 +136,9 @@ class Keyspace(KeyspaceContext):
                 if database._by_deadline.due(self.now_ms, 1) or database._by_field_deadline.due(self.now_ms, 1)
             ]
         found = []
-        for database in self.databases:  # runs for every entry, and is faster than a comprehension or a filter
+        for database in (
+            self.allocated or self._allocated()
+        ):  # runs for every entry, and is faster than a comprehension or a filter
             if database._by_deadline and database._by_deadline.due(self.now_ms, 1):
                 found.append(database)  # noqa: PERF401 -- see above
         return found
@@ -131,6 +155,7 @@ class Keyspace(KeyspaceContext):
         if one is two:
             return
         self.databases[a], self.databases[b] = two, one
+        self.allocated = None
         one.watched, two.watched = two.watched, one.watched
         one.awaited, two.awaited = two.awaited, one.awaited
         one.key_filter, two.key_filter = two.key_filter, one.key_filter
@@ -144,12 +169,10 @@ class Keyspace(KeyspaceContext):
                 for key in changed:
                     database.watched(key)
 
-    def release(self, slots: int) -> bool:
-        """Free part of a discarded keyspace: about ``slots`` hash slots. Return False once everything has
-        been freed.
-        """
+    def release(self, units: int) -> bool:
+        """Free about ``units`` times 64 keys of a discarded keyspace. Return False once everything has been freed."""
         for database in self.databases:
-            slots -= database.release(slots)
-            if slots <= 0:
+            units -= database.release(units)
+            if units <= 0:
                 return True
         return False

@@ -23,6 +23,7 @@ from raftkv.store.dump_format import (
     COLD_TYPE,
     COLD_VERSION,
     COPY,
+    COUNT,
     END,
     EXPIRY,
     EXTENSIONS_VERSION,
@@ -35,7 +36,7 @@ from raftkv.store.dump_format import (
 )
 from raftkv.store.extensions import EXTENSION_TYPES, copied_databases, extensions_of
 from raftkv.store.index_builds import add_index, all_indexes, finish_builds, is_pending
-from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
 from raftkv.store.parts import corrupt_snapshot, split_by_lengths, unpack_parts
 from raftkv.store.slots import key_slot
@@ -45,7 +46,7 @@ from raftkv.store.value_types.timeseries import TIME_SERIES
 
 _AWAITED: Final = object()
 """Holds the place of a cold value in its slot's table until the loader reaches that value."""
-_KINDS: Final = b"HISKVXCDPE"
+_KINDS: Final = b"HNISKVXCDPE"
 _FRAME_BODY_MAX: Final = 1 << 40
 """The largest valid frame length. A larger length indicates corruption."""
 _decode_layouts: Final = msgspec.msgpack.Decoder(list[Layout]).decode
@@ -190,6 +191,8 @@ class _FrameLoader:
             raise corrupt_snapshot("frames are out of order")
         if kind == b"H":
             self._header(body)
+        elif kind == b"N":
+            self._count(body)
         elif kind == b"K":
             self._keys(body)
         elif kind == b"V":
@@ -234,7 +237,14 @@ class _FrameLoader:
             version = types_version
         self.keyspace.now_ms = now_ms
         self.keyspace.snapshot_version = version
-        self._allowed = b"ISKVXCPE"
+        self._allowed = b"NISKVXCPE"
+
+    def _count(self, body: bytes) -> None:
+        _, count = COUNT.unpack(body)
+        if not len(self.keyspace.databases) < count <= DATABASES_MAX:
+            raise corrupt_snapshot(f"it has {count} databases")
+        self.keyspace.grow(count)
+        self._targets = dict(enumerate(self.keyspace.databases))
 
     def _index(self, body: bytes) -> None:
         database, (name, *rest) = self.keyspace.databases[body[1]], unpack_parts(body[2:])[0]

@@ -31,5 +31,6 @@ def scratch_keyspace(db_index: int, now_ms: int) -> Keyspace:
     """
     keyspace = Keyspace()
     keyspace.now_ms = now_ms
+    keyspace.grow(db_index + 1)
     keyspace.databases[db_index] = SparseDatabase(keyspace)
     return keyspace

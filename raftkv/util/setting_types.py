@@ -330,27 +330,44 @@ def _pairs(raw: object, form: str) -> list[tuple[str, str]]:
     return pairs
 
 
+class NamedDatabases(dict[str, int]):
+    """Database numbers by name, and the number of databases if that was given."""
+
+    count = 0
+
+
 @dataclass(frozen=True, slots=True)
 class DatabaseNames:
-    """A mapping from database names to database numbers."""
+    """A number of databases, names for them, or both: ``64``, ``jobs=2,cache=3`` or ``64,jobs=20``."""
 
-    count: int
+    count_min: int
+    count_max: int
 
     @property
     def allowed(self) -> str:
-        return f"name=number,name=number,... (in TOML also a table), names of letters, digits, _ and -, numbers below {self.count}"
+        return (
+            f"a number from {self.count_min} to {self.count_max}, or name=number,name=number,... (in TOML also a table), "
+            f"or both in that order; names of letters, digits, _ and -, numbers below {self.count_max}"
+        )
 
-    def read(self, raw: object) -> dict[str, int]:
-        names: dict[str, int] = {}
+    def read(self, raw: object) -> NamedDatabases:
+        names = NamedDatabases()
+        if isinstance(raw, NamedDatabases):
+            names.count = raw.count
+        elif isinstance(raw, int | str):
+            first, _, rest = str(raw).partition(",")
+            if _INTEGER.match(first.strip()):
+                names.count, raw = Integer(self.count_min, self.count_max).read(first.strip()), rest
         for name, number in _pairs(raw, "name=number"):
             if not _DATABASE_NAME.match(name) or name in names:
                 msg = f"'{name}' is a duplicate, does not start with a letter, or has characters other than letters, digits, _ and -"
                 raise ValueError(msg)
-            names[name] = Integer(0, self.count - 1).read(number)
+            names[name] = Integer(0, (names.count or self.count_max) - 1).read(number)
         return names
 
     def show(self, value: Mapping[str, int]) -> str:
-        return ",".join(f"{name}={number}" for name, number in value.items())
+        count = [str(value.count)] if isinstance(value, NamedDatabases) and value.count else []
+        return ",".join([*count, *(f"{name}={number}" for name, number in value.items())])
 
 
 @dataclass(frozen=True, slots=True)

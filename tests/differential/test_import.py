@@ -259,13 +259,13 @@ def test_rdb_import_matches_redis(tmp_path: Path, seed: int, settings: dict[str,
 
 
 def test_databases_can_be_selected_and_remapped(tmp_path: Path) -> None:
-    with running(tmp_path, databases="40") as client:
-        for number in (0, 3, 17, 39):
+    with running(tmp_path, databases="300") as client:
+        for number in (0, 3, 17, 299):
             client.execute_command("SELECT", number)
             client.set("in", number)
         client.save()
     file = tmp_path / "dump.rdb"
-    with pytest.raises(ImportedFileError, match=r"keys in database 17, raftkv has databases 0 to 15.*--database 17:0"):
+    with pytest.raises(ImportedFileError, match=r"keys for database 299, but .* 0 to 255: map .*--database 299:0"):
         list(ImportSource.of(file))
     found = [(item.database, item.elements) for item in ImportSource.of(file, databases={17: 3, 0: 0})]
     assert found == [(0, [b"0"]), (3, [b"17"])]

@@ -74,7 +74,7 @@ from raftkv.machine.batch import (
 )
 from raftkv.machine.blocked_clients import block_group
 from raftkv.machine.components import control_group
-from raftkv.machine.database_use import claim_group
+from raftkv.machine.database_use import claim_group, count_group
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import evict_group, full_group, jobs_group, settings_group
@@ -401,6 +401,14 @@ def version_10_machine() -> StateMachine:
     machine.apply(8, header(STAMP_MS, V9) + encode_group(old))
     machine.apply(9, version_10_batch())
     machine.apply(10, header(STAMP_MS, V10) + encode_group(new))
+    return machine
+
+
+def machine_with_more_databases() -> StateMachine:
+    """Return a state with 256 databases, and a key in the last."""
+    machine = StateMachine()
+    write = Group(PLAIN, 255, 1, encode_command([b"SET", b"last", b"database"]))
+    machine.apply(10, header(STAMP_MS, V10) + encode_group(count_group(256)) + encode_group(write))
     return machine
 
 
@@ -816,6 +824,10 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"orders-{V7}", write_shard_orders
     yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
     yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())
+    yield (
+        "snapshot-1-state-6-cluster-10-databases",
+        lambda path: write_machine_snapshot(path, machine_with_more_databases()),
+    )
     yield "snapshot-1-state-6-cluster-10-shards", write_incarnation_snapshot
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:

@@ -269,7 +269,7 @@ def test_a_rebuild_continues_while_the_abort_record_waits_for_a_quorum():
         group.write(3)
         leader = group.leader()
         group.shut_down(group.followers()[0])
-        with mock.patch("raftkv.consensus.repair.apply_recovery.RELEASE_SLOTS", 1):  # holds the rebuild back
+        with mock.patch("raftkv.consensus.repair.apply_recovery.RELEASE_UNITS", 1):  # holds the rebuild back
             send(group)
             group.until(paused(leader))
         group.shut_down(group.followers()[0])

@@ -71,7 +71,7 @@ def _select(connection: Connection, database: str) -> None:
         if error.code != "ERR":
             raise
         raise RaftKVError(
-            f"there is no database '{database}': use 0 to 15, or a name from the nodes' `databases` setting"
+            f"there is no database '{database}': use 0 to 15, or one that the nodes' `databases` setting adds or names"
         ) from None
 
 

@@ -50,7 +50,7 @@ from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, ApplyFailedError, CommandEr
 from raftkv.replicator import Applied
 from raftkv.versions import V4
 
-RELEASE_SLOTS: Final = 512
+RELEASE_UNITS: Final = 512
 """How many hash slots of the keyspace discarded after a failed apply are freed per tick."""
 TRANSFER_INTERVAL_S: Final = 1.0
 REBUILD_RETRY_S: Final = 5.0
@@ -265,7 +265,7 @@ class ApplyRecovery:
     def tick(self) -> None:
         """Take the next step in recovering from a log entry that could not be applied."""
         core = self._core
-        if self._garbage is not None and not self._garbage.release(RELEASE_SLOTS):
+        if self._garbage is not None and not self._garbage.release(RELEASE_UNITS):
             self._garbage = None
         if 0 < (self.paused_at or self._conflict_at) <= core.applied:
             self._resume()  # the leader's snapshot has replaced the state

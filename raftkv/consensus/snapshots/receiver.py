@@ -35,7 +35,7 @@ from raftkv.errors import InvariantError
 
 SLICE_BYTES: Final = 64 * 1024
 """The bytes loaded per tick, which take a few milliseconds with the smallest keys."""
-RELEASE_SLOTS: Final = 64
+RELEASE_UNITS: Final = 64
 """How many hash slots of the old keyspace are freed per tick, after a received snapshot has replaced it."""
 RETRY_S: Final = 1.0
 RETRY_S_MAX: Final = 60.0
@@ -73,7 +73,7 @@ class Staged(Protocol):
         ...
 
     def finish(self) -> None: ...
-    def release(self, slots: int) -> bool: ...
+    def release(self, units: int) -> bool: ...
 
 
 class Repair(Protocol):
@@ -327,7 +327,7 @@ class SnapshotReceiver:
         """Do a few milliseconds of work: load more of the received snapshot, and free more of the state that a snapshot
         replaced.
         """
-        if self._released and not self._released[0].release(RELEASE_SLOTS):
+        if self._released and not self._released[0].release(RELEASE_UNITS):
             del self._released[0]
         if self._dropped is not None:
             self._delete_dropped(self._dropped)

@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
-from raftkv.store.keyspace import DATABASES
+from raftkv.store.keyspace import DATABASES_MAX
 from raftkv.store.slots import SLOTS
 from raftkv.versions import V10
 
@@ -67,7 +67,7 @@ class Directory(Struct, frozen=True):
     """Identifies the sharded cluster, so that a group cannot become a shard of two."""
     cancelled: bool = False
     """Whether the plan was stopped. It remains until every shard has closed its move."""
-    eventual: tuple[Annotated[int, Meta(ge=0, lt=DATABASES)], ...] = ()
+    eventual: tuple[Annotated[int, Meta(ge=0, lt=DATABASES_MAX)], ...] = ()
     """The eventual databases, which exist on shard 0 only. That shard sets this field when it is enlisted."""
 
     @property

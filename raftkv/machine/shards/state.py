@@ -28,8 +28,9 @@ from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import check_may_shard
-from raftkv.store.keyspace import Keyspace
+from raftkv.store.keyspace import DATABASES, Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
+from raftkv.versions import V10
 
 _EPOCH_MAX: Final = (1 << 62) - 1
 """The highest epoch that a snapshot can hold."""
@@ -156,6 +157,9 @@ class ShardState:
         order = orders.decode_order(args[0] if len(args) == 1 else b"")
         if self.number is None and not isinstance(order, orders.Enlist):
             raise CommandError("this cluster is not a shard")
+        eventual = order.directory.eventual if isinstance(order, orders.Enlist | orders.SetDirectory) else ()
+        if context.version < V10 and max(eventual, default=0) >= DATABASES:
+            raise CommandError("more than 16 databases need cluster version 10 on every shard; upgrade this shard")
         result = context.index
         match order:
             case orders.Enlist():
@@ -337,6 +341,7 @@ class ShardState:
         if self.outgoing is not None and self.outgoing.phase == "frozen":
             self._set_state(FROZEN, self.outgoing.first, self.outgoing.last)
         remote = self.directory.eventual if self.number else ()
+        keyspace.grow(max(remote, default=0) + 1)
         for number in remote:
             keyspace.databases[number] = RemoteDatabase(keyspace)
         self._host.runner.guard = SlotGuard(self._states, remote, self._thaw)

@@ -21,10 +21,11 @@ from raftkv.machine.idempotency import IdempotencyCache, belongs_to
 from raftkv.machine.modes import EventualPlaceholder
 from raftkv.serialization import encode_msgpack
 from raftkv.store.index_builds import deferred_indexing
-from raftkv.store.keyspace import DATABASES, Database, Keyspace
+from raftkv.store.keyspace import DATABASES, DATABASES_MAX, Database, Keyspace
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.base import ContainerType
 from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
+from raftkv.versions import V10
 
 PART_BYTES: Final = 256 * 1024
 PART_KEYS: Final = 4096
@@ -44,7 +45,7 @@ _UNREADABLE: Final = (
 class _Table(msgspec.Struct, array_like=True):
     """Keys of one database, by column. Values are packed as in snapshots."""
 
-    database: Annotated[int, Meta(ge=0, lt=DATABASES)]
+    database: Annotated[int, Meta(ge=0, lt=DATABASES_MAX)]
     keys: list[bytes] = []
     types: list[int] = []
     values: list[bytes] = []
@@ -153,6 +154,8 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
         raise CommandError("the staged keys cannot be read") from None
     others = [value for value in values if type(value) is not bytes]
     needed = max((value_type_of(value).cluster_version_of(value) for value in others), default=version)
+    if any(table.database >= DATABASES for table in part.tables):
+        needed = max(needed, V10)
     if needed > version:
         raise CommandError(
             f"the keys need cluster version {needed}, and the target is at version {version}. Upgrade all its members, "
@@ -165,7 +168,8 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
         and all(belongs_to(item, slots) for item in part.records.values())
     ):
         raise CommandError("the staged keys do not belong to the slots of their move")
-    if any(isinstance(keyspace.databases[table.database], EventualPlaceholder) for table in part.tables):
+    eventual = {number for number, item in enumerate(keyspace.databases) if isinstance(item, EventualPlaceholder)}
+    if any(table.database in eventual for table in part.tables):
         raise CommandError("the staged keys belong to an eventual database")
 
 
@@ -177,6 +181,7 @@ def install_part(machine: SlotData, data: bytes, given_ms: int, index: int) -> N
     now_ms, keyspace.now_ms = keyspace.now_ms, given_ms
     is_small = len(data) < PART_BYTES // 16  # one entry installs any number of full parts
     for table in part.tables:
+        keyspace.grow(table.database + 1)  # the nodes of this shard may have a lower setting
         for number in set(table.types):
             keyspace.mark_used(BY_NUMBER[number])
         with (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -9,7 +10,7 @@ from raftkv.admin.connection import Connection
 from raftkv.admin.endpoint import Endpoint
 from raftkv.errors import NoLeaderError
 from raftkv.protocol.typed import ErrorText
-from raftkv.store.keyspace import DATABASES
+from raftkv.store.keyspace import DATABASES, DATABASES_MAX
 from raftkv.store.rdb.reader import Skipped
 
 _REPLY_TIMEOUT_S: Final = 60.0
@@ -27,11 +28,29 @@ _NOT_AVAILABLE: Final = ("unknown command", "cluster version", "eventual", "shar
 """Parts of the errors of features that cannot be in use."""
 
 
+def count_databases(node: Endpoint) -> int:
+    """Return the number of databases of a cluster. Raises RaftKVError or OSError."""
+    with node.connect(_REPLY_TIMEOUT_S) as connection:
+        return _count_databases(connection)
+
+
+def _count_databases(connection: Connection) -> int:
+    # A user who may import need not have the right to CONFIG GET.
+    def is_missing(number: int) -> bool:
+        return isinstance(connection.call("SELECT", number), ErrorText)
+
+    count = (
+        bisect_left(range(DATABASES_MAX), True, DATABASES, key=is_missing) if not is_missing(DATABASES) else DATABASES
+    )
+    connection.call("SELECT", 0)
+    return count
+
+
 def list_definitions(node: Endpoint) -> list[Skipped]:
     """Return the definitions of a cluster. Those that belong to no database have none. Raises RaftKVError or OSError."""
     with node.connect(_REPLY_TIMEOUT_S) as connection:
         found = [item for kind, command in _OF_CLUSTER.items() for item in _list(connection, kind, command, None)]
-        for number in range(DATABASES):
+        for number in range(_count_databases(connection)):
             if isinstance(reply := connection.call("SELECT", number), ErrorText) and number:
                 found.append(Skipped(UNKNOWN, f"definitions in other databases ({reply})"))
                 break

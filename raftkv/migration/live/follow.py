@@ -22,7 +22,8 @@ from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.shard_hold import is_sharded, shard_endpoints
 from raftkv.commands.args import printable_arg
 from raftkv.errors import RaftKVError
-from raftkv.migration.live.definitions import list_definitions
+from raftkv.migration.file_source import check_database
+from raftkv.migration.live.definitions import count_databases, list_definitions
 from raftkv.migration.live.importer import BATCH_BYTES, Counts, Sender, format_skipped
 from raftkv.migration.live.lag import QUIET_S
 from raftkv.migration.live.link import POLL_S
@@ -97,7 +98,9 @@ class Follower:
         if databases and len(set(databases.values())) < len(databases):
             raise ValueError("--follow cannot merge two Redis databases into one: their key names may collide")
         self._remote = remote
-        self._new_shard = partial(Shard, databases=databases, skip_unsupported=skip_unsupported)
+        count, targets = count_databases(to), _target_databases(remote, databases)
+        check_database(max(targets, default=0), count)
+        self._new_shard = partial(Shard, databases=databases, database_count=count, skip_unsupported=skip_unsupported)
         self._show = Display(as_json=as_json).show
         self._view = view_from(remote)
         """The latest layout of the Redis Cluster; None for a standalone Redis."""
@@ -109,7 +112,7 @@ class Follower:
         sharded = is_sharded(to)
         for node in shard_endpoints(to).values() if sharded else [to]:
             refuse_eviction(node)
-        homes, used = rank_databases(sender.client, list_definitions(to), _target_databases(remote, databases))
+        homes, used = rank_databases(sender.client, list_definitions(to), targets)
         if state_database is not None:
             homes.insert(0, state_database)
         target_type = ShardedTarget if sharded else Target

@@ -25,7 +25,8 @@ from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from raftkv.migration.aof import AofCommands, Truncated
 from raftkv.migration.aof_loader import AofLoader
-from raftkv.migration.file_source import Event, ImportSource, ShardFile
+from raftkv.migration.file_source import Event, ImportSource, ShardFile, check_database
+from raftkv.migration.live.definitions import count_databases
 from raftkv.migration.whole_keys import WholeKeys
 from raftkv.store.rdb.reader import Library, Skipped
 from raftkv.store.rdb.rebuild import Piece, commands
@@ -215,9 +216,9 @@ def run(
             path = _spool_standard_input(stack) if file == "-" else Path(file)
             source = ImportSource.of(path, skip_unsupported=skip_unsupported, databases=databases)
             source.name = "standard input" if file == "-" else ""
-        for _ in _with_progress(source, "checking"):
-            pass
-        to.check()
+        checked = _with_progress(source, "checking")
+        used = {event.database for event in checked if isinstance(event, Piece | AofCommands)}
+        check_database(max(used if databases is None else databases.values(), default=0), count_databases(to))
         with Sender(to.address, to.user, to.password) as sender:
             _send(source, sender, counts)
     return _report(source, counts, sender.sent, time.monotonic() - began)

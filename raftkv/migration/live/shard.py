@@ -29,11 +29,13 @@ class Shard:
     Methods raise LinkError when the server cannot be reached, and RaftKVError when the import cannot go on.
     """
 
-    def __init__(self, remote: Remote, databases: Mapping[int, int] | None, *, skip_unsupported: bool) -> None:
+    def __init__(
+        self, remote: Remote, databases: Mapping[int, int] | None, database_count: int, *, skip_unsupported: bool
+    ) -> None:
         self.remote = remote
         self.node: Node | None = None
         """The server's Redis Cluster node; None for a standalone server."""
-        self.mirror = Mirror(databases, 0)
+        self.mirror = Mirror(databases, 0, database_count)
         self.counts = Counts()
         self.lag = Lag(0.0, 0)
         self.link: Link | None = None

@@ -31,7 +31,7 @@ def _holds_only_state(client: RaftKV[bytes]) -> bool:
 def rank_databases(
     client_of: Callable[[int], RaftKV[bytes]], definitions: Sequence[Skipped], targets: Collection[int]
 ) -> tuple[list[int], set[int]]:
-    """Return all databases, the most suitable first, and those of them that are in use.
+    """Return databases 0 to 15, the most suitable first, and those of them that are in use.
 
     ``targets`` are the databases that the import writes to. Every client begins in database 0, so that is always in use.
     """

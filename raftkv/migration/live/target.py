@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from itertools import chain
 from typing import Any, Final
 
@@ -95,9 +96,9 @@ class Target:
         aliases: Sequence[str] = (),
         homes: Sequence[int] = range(DATABASES - 1, -1, -1),
     ) -> None:
-        self._eventual = {number for number in range(DATABASES) if _is_eventual(client_of(number))}
+        self._is_eventual = cache(lambda number: _is_eventual(client_of(number)))
         manifests = [KEY_PREFIX + item.encode() for item in (*aliases, name)]
-        homes = [number for number in homes if number not in self._eventual] or [0]
+        homes = [number for number in homes if not self._is_eventual(number)] or [0]
         earlier = (
             (number, manifest)
             for number in homes
@@ -181,7 +182,7 @@ class Target:
         A key is added to the manifest (the set of imported keys) before it is written, and removed from the manifest
         only after it is deleted.
         """
-        if eventual := self._eventual.intersection(number for number, _ in db_keys):
+        if eventual := {*filter(self._is_eventual, {number for number, _ in db_keys} - {LIBRARIES})}:
             raise RaftKVError(
                 f"database {min(eventual)} is eventual, and --follow needs a linearizable one: import into another "
                 "database (--database N:M), or copy the keys once, without --follow"

@@ -21,7 +21,7 @@ from raftkv.server.client_state.requests import PendingRequest, errors_in_array
 from raftkv.server.client_state.resolved import SESSION_RUN_WORDS, ResolvedCommand
 from raftkv.server.client_state.shared_batch import SharedBatch
 from raftkv.server.telemetry import CommandStat, Metrics, Slowlog, contain, containment
-from raftkv.store.keyspace import DATABASES
+from raftkv.store.keyspace import DATABASES_MAX
 from raftkv.util.clock import Clock
 
 MAX_SLOWLOG_RECORDS: Final = 8
@@ -30,7 +30,7 @@ latency, so more records would add nothing.
 """
 _REJECTIONS: Final = frozenset({"ASK", "CLUSTERDOWN", "CROSSSLOT", "MOVED", "NOSPACE", "OOM", "TRYAGAIN"})
 """The codes of errors that refuse a command before it runs."""
-_DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES))
+_DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES_MAX))
 
 
 class Accounting:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from raftkv.commands.registry import Argv, Context
 from raftkv.machine.runner import Observer
 from raftkv.server.telemetry import containment
-from raftkv.store.keyspace import DATABASES
+from raftkv.store.keyspace import EVERY_KEY
 
 
 class ContainedObserver:
@@ -30,7 +30,7 @@ class ContainedObserver:
             return self._observer.prefixes()
         except Exception as error:  # noqa: BLE001 -- observing every key is always correct
             containment.handle("listener", error)
-            return {database: [b""] for database in range(DATABASES)}
+            return EVERY_KEY
 
     def begin(self) -> None:
         self._call(self._observer.begin)

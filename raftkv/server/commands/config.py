@@ -41,9 +41,11 @@ _FLAGS = "admin noscript loading stale"
 def config_get(context: ServerContext, argv: Argv) -> Reply:
     matches = [compile_glob(pattern.lower()) for pattern in argv[2:]]
     secret = {setting.config_name for setting in SETTINGS.values() if setting.secret}
+    node = context.node
+    databases = {"databases": str(max(node.settings.database_count, node.machine.database_count))}
     return {
         name.encode(): b"" if name in secret else value.encode()
-        for name, value in (view(context.node.settings) | shared_view(context.node)).items()
+        for name, value in (view(node.settings) | shared_view(node) | databases).items()
         if any(match(name.encode()) for match in matches)
     }
 

@@ -16,14 +16,13 @@ from raftkv.access.users import DEFAULT_NAME
 from raftkv.branches.table import BranchHeader, headers_of
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv, Command, command
-from raftkv.errors import AuthError, CommandError, RaftKVError
+from raftkv.errors import AuthError, BusyError, CommandError, RaftKVError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.client_state import LINEARIZABLE, Client, completed, parse_consistency
 from raftkv.server.commands.common import printable
 from raftkv.server.commands.modules import module_descriptions
 from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.context import ServerContext
-from raftkv.store.keyspace import DATABASES
 from raftkv.versions import V9, V10, redis_version
 
 _BRANCH_PREFIX: Final = b"branch:"
@@ -102,7 +101,9 @@ def select(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     index = parse_int(context.resolve_database(argv[1]))
     if not -_INT32_MAX - 1 <= index <= _INT32_MAX:
         raise CommandError(f"value is out of range, value must between {-_INT32_MAX - 1} and {_INT32_MAX}")
-    if not 0 <= index < DATABASES:
+    if not 0 <= index < context.node.machine.database_count:
+        if context.may_block and 0 <= index < context.node.settings.database_count:
+            return _select_when_added(context, index)
         raise CommandError("DB index is out of range")
     if _needs_current_branches(context) and any(one.database == index for one in _branches(context)):
         return _select_when_current(context, index)
@@ -134,6 +135,18 @@ async def _select_when_current(context: ServerContext, index: int) -> Reply:
     with suppress(RaftKVError):  # a failed SELECT would leave pipelined commands in the previous database
         await completed(context.node.replicator.read_barrier)
     context.client.db, context.client.deselected = index, ""
+    return OK
+
+
+async def _select_when_added(context: ServerContext, index: int) -> Reply:
+    """Select a database that the node's settings ask for, but that the log has not added yet."""
+    client, node = context.client, context.node
+    client.deselected = f"SELECT {index} has failed"
+    await completed(node.database_claims.add_databases)
+    await completed(node.replicator.read_barrier)
+    if index >= node.machine.database_count:
+        raise BusyError(f"this node has not applied the addition of database {index} yet; try again")
+    client.db, client.deselected = index, ""
     return OK
 
 

@@ -58,6 +58,8 @@ class StartingNode:
         self.replicator = self.machine = self
         self.cluster_version = V1
         """The lowest version, because the real one is not known yet."""
+        self.database_count = settings.database_count
+        """That of the settings, for the same reason."""
 
     def status(self) -> ReplicationStatus:
         """Return the status of a follower with no known leader."""
@@ -99,6 +101,7 @@ class LoadingListener(Protocol):
     """The interface that a :class:`LoadingConnection` needs from :class:`raftkv.server.connections.listener.ClientListener`."""
 
     node: StartingNode
+    database_count: int
 
     def register(self, client: LoadingConnection) -> None:
         """Register a new connection."""
@@ -218,12 +221,13 @@ class LoadingConnection(asyncio.Protocol):
         """Hand the connection over to the node, which has finished recovering.
 
         Close the connection instead if it is in the middle of a command, or if ``-LOADING`` rejected a command that
-        later ones may depend on, such as MULTI.
+        later ones may depend on, such as MULTI, or if the log has yet to add the database that it has selected.
         """
         if self._login is not None:
             self._serve = serve
             return
-        if self._parser.buffered or self._state_rejected or self.transport.is_closing():
+        lacks_database = self.client.db >= self._listener.database_count
+        if self._parser.buffered or self._state_rejected or lacks_database or self.transport.is_closing():
             self.transport.close()
             return
         protocol = serve(self.client)

@@ -220,8 +220,8 @@ class EventualDatabases:
         nothing while there is no leader.
         """
         if self._wanted and now - self._proposed_s > PROPOSE_RETRY_S and self._raft.leader_id:
-            self._proposed_s = now
-            for number in sorted(self._wanted):
+            for number in sorted(self._wanted.intersection(range(self._machine.database_count))):
+                self._proposed_s = now
                 self._submit(PendingGroup(modes_group([number]), [], 2, partial(self._on_modes_result, number)))
 
     def _on_modes_result(self, number: int, result: object, error: RaftKVError | None) -> None:

@@ -58,6 +58,11 @@ class Caller:
         """Return the shard that owns a slot, as far as this node knows."""
         return self._node.shards.owner(slot) if self.is_sharded else 0
 
+    @property
+    def database_count(self) -> int:
+        """The number of databases that the serving node has."""
+        return self._node.machine.database_count
+
     def eventual_databases(self) -> tuple[int, ...]:
         """Return the numbers of the eventual databases. In a sharded cluster, only shard 0 stores them."""
         machine = self._node.machine

@@ -99,7 +99,9 @@ class NodeConnection(ABC):
             if error.code == "ERR" and database.startswith("branch:"):
                 raise ProblemError("INVALID", error.message) from None
             if error.code == "ERR":
-                wrong = f"db is {database!r}; allowed: 0 to 15, the names of the setting databases, and branch:NAME"
+                wrong = (
+                    f"db is {database!r}; allowed: 0 to 15, what the setting databases adds or names, and branch:NAME"
+                )
                 raise ProblemError("INVALID", wrong) from None
             raise
 

@@ -19,7 +19,6 @@ from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.router import STILL_MOVING, Router, each_reply, keys_in, lost
 from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.upstream import Destination, Upstream
-from raftkv.store.keyspace import DATABASES
 from raftkv.store.slots import key_slot
 
 _PORTABLE: Final = frozenset({"SELECT", "UNWATCH", "PING", "ECHO", "TIME", "PUBLISH", "SPUBLISH"})
@@ -165,8 +164,9 @@ class _Prepared:
         return aborted if router.redirect_in(reply) else reply
 
     def _adopt_database(self) -> None:
+        numbers = range(self._router.node.machine.database_count)
         for item in self._queue:
-            if item.command.name == "SELECT" and item.argv[1] in {b"%d" % db for db in range(DATABASES)}:
+            if item.command.name == "SELECT" and item.argv[1] in {b"%d" % db for db in numbers}:
                 self._client.db = int(item.argv[1])
 
 

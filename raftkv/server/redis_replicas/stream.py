@@ -8,6 +8,7 @@ with absolute expiry times. A transaction may briefly be partly visible on the r
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain, islice, repeat
@@ -17,7 +18,7 @@ from raftkv.fast import ColdValue
 from raftkv.protocol.encoder import encode_command
 from raftkv.server.client_state import Client
 from raftkv.store.expiring_hash import ExpiringHash
-from raftkv.store.keyspace import DATABASES, Keyspace
+from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import writer
 from raftkv.store.value_types.expiring_hashes import deadline_commands
 
@@ -67,7 +68,7 @@ class ReplicaStream:
         self._keyspace = keyspace
         self._modules = modules
         self._monotonic = monotonic
-        self._changed: list[dict[bytes, None]] = [{} for _ in range(DATABASES)]
+        self._changed: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
         self._round: Iterator[tuple[int, bytes]] = iter(())
         """The remaining keys of the current round. Keys that change meanwhile wait for the next round."""
         self._remaining = 0
@@ -81,13 +82,13 @@ class ReplicaStream:
 
     def mark_field_ttls(self) -> None:
         """Mark the hashes with field TTLs as dirty, because the full copy has only their values."""
-        for changed, database in zip(self._changed, self._keyspace().databases, strict=True):
-            changed.update(dict.fromkeys(database.expiring_hashes))
+        for number, database in enumerate(self._keyspace().databases):
+            self._changed[number].update(dict.fromkeys(database.expiring_hashes))
 
     @property
     def pending(self) -> int:
         """The number of changed keys not yet sent."""
-        return self._remaining + sum(map(len, self._changed))
+        return self._remaining + sum(map(len, self._changed.values()))
 
     async def send(self, data: bytes) -> None:
         """Send data as fast as the replica reads it. Raises ConnectionError if the replica disconnects or stalls."""
@@ -128,9 +129,9 @@ class ReplicaStream:
         until none is left, the monotonic clock reaches ``until``, or CHUNK_BYTES must be read from the tier.
         """
         if not self._remaining:
-            changed, self._changed = self._changed, [{} for _ in range(DATABASES)]
-            self._remaining = sum(map(len, changed))
-            self._round = chain.from_iterable(zip(repeat(number), keys) for number, keys in enumerate(changed))
+            changed, self._changed = self._changed, defaultdict(dict)
+            self._remaining = sum(map(len, changed.values()))
+            self._round = chain.from_iterable(zip(repeat(number), keys) for number, keys in sorted(changed.items()))
         parts: list[bytes | _ColdKey] = [*self._libraries()]
         cold_bytes = 0
         while self._remaining and cold_bytes < CHUNK_BYTES and self._monotonic() < until:

@@ -83,7 +83,7 @@ class ForwardReceiver:
             raise InvariantError(msg)
         requests: list[PendingRequest] = []
         for number, proto, group in zip(numbers, protos, found, strict=True):
-            commands = validate_group(group, self._machine.components)
+            commands = validate_group(group, self._machine.components, self._machine.database_count)
             if group.kind == PLAIN and group.run is None:
                 requests.append(_RemoteRequest(self, peer, number, proto, group, commands))
             elif message.batch is None or group.kind in FORWARDABLE:

@@ -12,6 +12,7 @@ class KeyspaceContext:
     """The clock and the flags that every database consults. :class:`raftkv.store.keyspace.Keyspace` extends it."""
 
     __slots__ = (
+        "allocated",
         "cause",
         "frozen_slots",
         "loads",
@@ -38,6 +39,8 @@ class KeyspaceContext:
         """Whether the change that listeners are being told of is the removal of expired hash fields."""
         self.removes_keys = False
         """Likewise for the removal of expired keys."""
+        self.allocated: list[Any] | None = None
+        """A cache of the databases that have tables, or None after that may have changed."""
         self.loads = ColdLoads()
         self.local = False
         """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""

@@ -99,6 +99,12 @@ class Tables:
     # ---------------------------------------------------------------- keys
     def _use_buckets(self, buckets: list[KeyTable]) -> None:
         self._buckets, self.expiries = buckets, Deadlines(buckets)
+        self._keyspace.allocated = None
+
+    @property
+    def is_allocated(self) -> bool:
+        """Whether the database has tables, which it needs to hold a key."""
+        return self._buckets != []
 
     def _allocate(self) -> None:
         self._use_buckets([NO_KEYS] * SLOTS)

@@ -237,7 +237,7 @@ def test_expired_fields_are_no_change_on_either_side():
     "record", [b"\x90", b"\x91\x95\xc4\x01b\x01\x01\x00\x00", b"\x91\x95\xc4\x01b\x10\x00\x00\x00"]
 )
 def test_a_damaged_table_is_refused(record):
-    with pytest.raises(ValueError, match=r"empty|does not fit|Expected"):
+    with pytest.raises(ValueError, match=r"empty|does not fit|does not exist|Expected"):
         Branches(Node().machine.keyspace).load_record(record)
 
 

@@ -24,7 +24,7 @@ from raftkv.config import (
 )
 from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
 from raftkv.errors import ConfigError
-from raftkv.store.keyspace import DATABASES
+from raftkv.store.keyspace import DATABASES, DATABASES_MAX
 from raftkv.util.setting_types import (
     GIB,
     MIB,
@@ -524,3 +524,33 @@ def test_the_tier_does_not_share_a_directory_with_other_files(tier_dir):
     others = {"data_dir": Path("/srv/d"), "archive_dir": Path("/archive"), "logfile": Path("/var/log/raftkv")}
     with pytest.raises(ConfigError, match="give it a directory of its own"):
         Settings(tier_dir=Path(tier_dir), **others)
+
+
+@pytest.mark.parametrize(
+    ("given", "count", "names"),
+    [
+        ("", DATABASES, {}),
+        (64, 64, {}),
+        (f" {DATABASES_MAX} ", DATABASES_MAX, {}),
+        ("jobs=2", DATABASES, {"jobs": 2}),
+        ({"jobs": 200}, 201, {"jobs": 200}),
+        ("64, jobs=20", 64, {"jobs": 20}),
+    ],
+)
+def test_databases_takes_a_count_and_names(given, count, names):
+    settings = change(Settings(databases=given), "loglevel", "debug")
+    again = Settings(databases=SETTINGS["databases"].kind.show(settings.databases))
+    assert [(item.database_count, item.databases) for item in (settings, again)] == [(count, names)] * 2
+    assert view(settings)["databases"] == str(count)
+
+
+@pytest.mark.parametrize("given", [15, DATABASES_MAX + 1, -1, True, f"jobs={DATABASES_MAX}", "20,jobs=20", "jobs=2,20"])
+def test_an_impossible_number_of_databases_is_refused(given):
+    with pytest.raises(ConfigError, match="a number from 16 to 256"):
+        Settings(databases=given)
+
+
+def test_an_eventual_database_must_exist():
+    assert Settings(databases=21, eventual="20").eventual == (20,)
+    with pytest.raises(ConfigError, match="set databases = 21"):
+        Settings(eventual="20")

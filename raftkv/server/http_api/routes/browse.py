@@ -17,7 +17,6 @@ from raftkv.server.http_api.key_search import KeyInfo, Position
 from raftkv.server.http_api.problems import ProblemError
 from raftkv.server.http_api.routing import route
 from raftkv.server.http_api.schemas import QueryParams, ReadParams, Strict, Text, to_bytes, to_text
-from raftkv.store.keyspace import DATABASES
 from raftkv.store.slots import SLOTS
 
 PAGE_MAX: Final = 200
@@ -148,13 +147,14 @@ class _LogProgress:
 
 async def _counts(caller: Caller) -> list[int | None]:
     """Return the number of keys in each database. The count is a local read, which needs no leader."""
+    count = caller.database_count
     if not caller.allows([b"DBSIZE"]):
-        return [None] * DATABASES
-    selects = {number: [b"SELECT", b"%d" % number] for number in range(1, DATABASES)}
+        return [None] * count
+    selects = {number: [b"SELECT", b"%d" % number] for number in range(1, count)}
     with closing(await caller.connect(timeout_s=READ_TIMEOUT_S)) as connection:
         await connection.execute([b"READ", b"LOCAL"])
         # A new connection is in database 0, also for a user who may not run SELECT.
         numbers = [number for number, select in selects.items() if caller.allows(select)]
         replies = await connection.pipeline([b"DBSIZE"], *(argv for n in numbers for argv in (selects[n], [b"DBSIZE"])))
     sizes = dict(zip([0, *numbers], replies[::2], strict=True))
-    return [size if isinstance(size := sizes.get(number), int) else None for number in range(DATABASES)]
+    return [size if isinstance(size := sizes.get(number), int) else None for number in range(count)]

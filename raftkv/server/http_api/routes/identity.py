@@ -10,7 +10,6 @@ from raftkv import __version__
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.routes.commands import runnable_commands
 from raftkv.server.http_api.routing import route
-from raftkv.store.keyspace import DATABASES
 
 
 class Branch(Struct):
@@ -61,7 +60,7 @@ async def who_am_i(caller: Caller) -> Identity:
             Database(
                 number, names.get(number), "eventual" if number in eventual else "linearizable", branches.get(number)
             )
-            for number in range(DATABASES)
+            for number in range(caller.database_count)
         ],
         commands=[command.full_name for command in runnable_commands() if caller.may_run(command)],
     )

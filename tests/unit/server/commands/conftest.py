@@ -177,6 +177,7 @@ class FakeMachine:
         self.cluster_version = 3
         self.shards = SimpleNamespace(number=None)
         self.index = 0
+        self.database_count = len(self.keyspace.databases)
 
     def digest(self) -> tuple[str, int]:
         return ("ab" * 16, 99)

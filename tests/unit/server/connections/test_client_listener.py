@@ -122,7 +122,7 @@ def test_early_client_is_handed_over_without_reconnecting():
             await reader.readline()
         half[1].write(b"*2\r\n$3\r\nGET\r\n")
         await asyncio.sleep(0.05)
-        listener.open(Serving)
+        listener.open(Serving, 16)
         late = await connect()
         for reader, writer in (early, late):
             writer.write(b"x")
@@ -139,7 +139,7 @@ def test_client_accepted_just_as_the_node_starts_serving_is_served(monkeypatch):
     class Overtaken(listener_module.LoadingConnection):
         def __init__(self, listener, *rest):
             super().__init__(listener, *rest)
-            asyncio.get_running_loop().call_soon(listener.open, Serving)
+            asyncio.get_running_loop().call_soon(listener.open, Serving, 16)
 
     monkeypatch.setattr(listener_module, "LoadingConnection", Overtaken)
 
@@ -162,7 +162,7 @@ def test_connection_with_a_rejected_stateful_command_is_not_handed_over(command)
         writer.write(b"GET k\r\n" + command + b"\r\n")
         for _ in range(2):
             assert (await reader.readline()).startswith(b"-LOADING")
-        listener.open(Serving)
+        listener.open(Serving, 16)
         writer.write(b"SET k v\r\n")
         with suppress(ConnectionResetError):  # the SET reached a closed socket
             assert await reader.readline() == b""
@@ -189,7 +189,7 @@ def test_handshake_commands_work_and_their_state_carries_over():
         assert b"\r\nloading:1\r\n" in output
         assert b"\r\nloading_loaded_perc:50.00\r\n" in output
         served = []
-        listener.open(lambda known: served.append(known) or Serving(known))
+        listener.open(lambda known: served.append(known) or Serving(known), 16)
         writer.write(b"x")
         assert await reader.readexactly(8) == b"served x"
         [known] = served
@@ -197,6 +197,20 @@ def test_handshake_commands_work_and_their_state_carries_over():
         writer.close()
 
     run(scenario, requirepass=Secret("swordfish"))
+
+
+@pytest.mark.parametrize(("recovered", "reply"), [(64, b"served x"), (16, b"")])
+def test_a_connection_is_closed_if_the_log_has_yet_to_add_its_database(recovered, reply):
+    async def scenario(listener, connect):
+        reader, writer = await connect()
+        writer.write(b"SELECT 64\r\nSELECT 63\r\n")
+        assert await reader.readuntil(b"+OK\r\n") == b"-ERR DB index is out of range\r\n+OK\r\n"
+        listener.open(Serving, recovered)
+        writer.write(b"x" if reply else b"")
+        assert await reader.read(8) == reply
+        writer.close()
+
+    run(scenario, databases=64)
 
 
 def test_invalid_resp_gets_an_error_and_is_closed():
