@@ -9,12 +9,12 @@ from itertools import chain, count
 from random import Random
 from typing import Final, NamedTuple
 
-from chaos.fuzz import arguments, fixtures, lua
+from chaos.fuzz import arguments, fixtures, lua, sizes
 from chaos.fuzz.calls import Generator
 from raftkv.access.scripts import as_unrestricted
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
-from raftkv.machine import batch, blocked_clients, memory, quarantine
+from raftkv.machine import batch, blocked_clients, database_use, memory, quarantine
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey, commands_in
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.runner import SCALAR_COMMANDS
@@ -30,6 +30,9 @@ _ORIGIN: Final = b"n1"
 _BLOCKING_SEQUENCE: Final = 1 << 32
 """Blocking commands take their session sequence numbers from here on, apart from those of other commands."""
 _DATABASES_WITH_BRANCHES: Final = (*[0] * 10, 1, *[15] * 6, 14, 14)
+_ADDS_DATABASES_AT: Final = 12
+_DATABASES: Final = 17
+"""With this many, database 16 is out of range before the entry above, and valid from then on."""
 KIND_NAMES: Final = {
     getattr(batch, name): name.lower() for name in ("PLAIN", "TXN", "OPEN", "WATCH", "ALARM", "WAITING", "ORDER")
 }
@@ -78,6 +81,7 @@ class CaseGenerator:
         self._sequence = 0
         self._written = self._branch_at = 0
         self._end_of_limit: list[Group] = []
+        self._resizes: list[Group] = []
         self._blocking = [command for command in self._generator.commands(300) if command.blocking is not None]
         self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, arguments.START_MS).decode())
 
@@ -100,8 +104,11 @@ class CaseGenerator:
             self._generator.legacy, self._generator.version = now < V4, now
             self._generator.index, self._generator.now_ms = self._index, steps[-1].timestamp_ms
             self._generator.boundary_share = boundary_share if version or now >= V4 else 0.0
-            groups = self._branches() + [group for _ in range(rng.randint(1, 12)) for group in self._requests()]
+            groups = [*self._branches(), *self._resize()]
+            groups += [group for _ in range(rng.randint(1, 12)) for group in self._requests()]
             self._add_limits(groups, now)
+            if now >= V10 and self._index == _ADDS_DATABASES_AT:
+                groups.insert(0, database_use.count_group(_DATABASES))
             reads = [self._generator.call(command) for command in self._generator.commands(3) if not command.write]
             self._written += len(reads)
             timestamp_ms = steps[-1].timestamp_ms + rng.choice(_PAUSES_MS)
@@ -152,6 +159,14 @@ class CaseGenerator:
             return []
         self._branch_at = self._written + self._rng.choice((100, 300, 1000))
         return [group_of(batch.PLAIN, database, commands) for database, commands in fixtures.BRANCHES]
+
+    def _resize(self) -> list[Group]:
+        """Return the next request of a series that grows and shrinks one value."""
+        if not self._resizes and self._generator.version >= V4:
+            rng = Random(f"{self._index}/{self._written}")  # noqa: S311 -- seeded on purpose
+            database = rng.choice((0, 15)) if self._extended else 0
+            self._resizes = [group_of(batch.PLAIN, database, calls) for calls in sizes.resizes(rng)]
+        return [self._resizes.pop(0)] if self._resizes else []
 
     def _calls(self) -> list[Argv]:
         rng, generator = self._rng, self._generator

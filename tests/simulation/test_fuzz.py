@@ -12,7 +12,7 @@ from random import Random
 
 import pytest
 
-from chaos.fuzz import calls, fixtures, lua, search, syntax
+from chaos.fuzz import calls, fixtures, lua, search, sizes, syntax
 from chaos.fuzz.arguments import START_MS
 from chaos.fuzz.cases import Step, group_of, select, size_of
 from chaos.fuzz.modes import EXTENDED_EVERY, MIXED, Case
@@ -150,6 +150,23 @@ def test_every_data_command_succeeds_sometimes():
             never.add(command.full_name)
     containers = {command.full_name for command in calls.data_commands() if command.subcommands}
     assert never - containers == {"SCRIPT KILL", "FUNCTION KILL"}  # no script is ever running
+
+
+def test_values_cross_every_size_threshold_in_both_directions():
+    machine, crossed, rng = StateMachine(), set(), Random(1)
+    context = Context(machine.keyspace, version=LATEST)
+    for _ in range(300):
+        series, before = sizes.resizes(rng), 0
+        key = next(key for key in sizes.KEYS if key in series[1][0][:4])
+        for pipeline in series:
+            assert not any(isinstance(reply, CommandError) for reply in machine.runner.run(context, pipeline))
+            after = len(context.db.get(key))
+            limits = (sizes.ELEMENT_BYTES_MAX,) if key == b"string" else sizes.LENGTH_THRESHOLDS
+            crossed |= {
+                (key, limit, after > limit) for limit in limits if 0 < min(before, after) <= limit < max(before, after)
+            }
+            before = after
+    assert len(crossed) == 2 * (1 + (len(sizes.KEYS) - 1) * len(sizes.LENGTH_THRESHOLDS))
 
 
 def test_every_data_command_is_drawn():
