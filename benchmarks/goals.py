@@ -215,6 +215,16 @@ GOALS: Final = (
     *SHARD_GOALS,
     *TIER_GOALS,
     *TIME_SERIES_GOALS,
+    *(
+        Goal(
+            f"{figure}, 10 M keys : 1 M",
+            f"large-database/{figure}, ten million keys : one million",
+            (),
+            1.5,
+            at_most=True,
+        )
+        for figure in ("load", "memory", "snapshot", "restart", "memory after the restart", "failover")
+    ),
     Goal("BRANCH.CREATE of a million keys, ms", "branches/BRANCH.CREATE ms", (), 100.0, at_most=True),
     Goal("VSIM, recall@10", "vectors/raftkv recall@10", (), 0.95),
     Goal("VSIM, queries a second : Redis 8.8", "vectors/queries, raftkv : Redis 8.8", (), 0.5),
