@@ -110,6 +110,7 @@ class Watches:
         Each callback reports a fixed database number. SWAPDB does not invalidate these numbers, because it swaps the
         data but not the callbacks.
         """
+        self._keyspace.watched_keys = None if self.listeners else self.by_key
         for number, database in enumerate(self._keyspace.databases):
             database.watched = _Reporter(self, number) if self.by_key or self.listeners else None
 

@@ -160,7 +160,7 @@ class Keyspace(KeyspaceContext):
         one.awaited, two.awaited = two.awaited, one.awaited
         one.key_filter, two.key_filter = two.key_filter, one.key_filter
         self.track_use()
-        changed = [] if one.watched is None and two.watched is None else [*one.keys(), *two.keys()]
+        changed = [] if one.watched is None and two.watched is None else one.keys_to_report() + two.keys_to_report()
         for database, other in ((one, two), (two, one)):
             database.mark_all()
             if database.key_filter is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from raftkv.store.database.loads import ColdLoads
@@ -25,6 +26,7 @@ class KeyspaceContext:
         "sharing_databases",
         "slot_states",
         "snapshot_version",
+        "watched_keys",
     )
 
     def __init__(self) -> None:
@@ -41,6 +43,8 @@ class KeyspaceContext:
         """Likewise for the removal of expired keys."""
         self.allocated: list[Any] | None = None
         """A cache of the databases that have tables, or None after that may have changed."""
+        self.watched_keys: Collection[tuple[int, bytes]] | None = None
+        """The only keys, each after its database number, that the ``watched`` callbacks need. None stands for all."""
         self.loads = ColdLoads()
         self.local = False
         """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""

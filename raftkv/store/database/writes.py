@@ -190,11 +190,18 @@ class WritableDatabase(ReadableDatabase):
         call the change callbacks of watched and filtered keys and of keys that clients are blocked on.
         """
         if self.watched is not None:
-            for key in list(self.keys()):
+            for key in self.keys_to_report():
                 self.watched(key)
         if self.key_filter is not None:
             self.key_filter.report_all(filter(None, self._buckets))
         self._mark_slots_and_awaited()
+
+    def keys_to_report(self) -> list[bytes]:
+        """Return the unexpired keys, or a subset that includes every one that a ``watched`` callback needs."""
+        watched = self._keyspace.watched_keys
+        if watched is None or len(watched) >= self.size:
+            return [*self.keys()]
+        return [key for _, key in watched if self.stored(key) is not None and self._alive(key)]
 
     def _mark_slots_and_awaited(self) -> None:
         self._dirty = bytearray(b"\x01" * SLOTS)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from raftkv.commands.registry import Context, lookup
@@ -153,3 +155,18 @@ def test_oldest_watch_is_evicted(state, monkeypatch):
     state.watch(3, b"c")
     assert [state.unchanged(1, key) for key in (b"a", b"b")] == [True, False]
     assert state.unchanged(3, b"c")
+
+
+@pytest.mark.parametrize("has_listener", [False, True])
+@pytest.mark.parametrize("command", ["FLUSHALL", "SWAPDB 0 1"])
+def test_a_flush_visits_only_the_watched_keys_unless_there_is_a_listener(state, monkeypatch, command, has_listener):
+    reported, changed = [], Watches.changed
+    state.run(1, b"MSET", b"k", b"v", *(b"%d" % number for number in range(200)))
+    state.run(1, b"SET", b"expired", b"v", b"PX", b"1")
+    state.keyspace.now_ms += 10
+    state.watches.listeners = [SimpleNamespace(changed=lambda *_: None)] * has_listener
+    state.watch(2, b"k", b"absent", b"expired")
+    monkeypatch.setattr(Watches, "changed", lambda *args: reported.append(args[2]) or changed(*args))
+    state.run(3, *command.encode().split())
+    assert [state.unchanged(2, key) for key in (b"k", b"absent", b"expired")] == [False, True, True]
+    assert len({*reported}) == (101 if has_listener else 1)
