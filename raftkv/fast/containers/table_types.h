@@ -110,7 +110,14 @@ static Py_ssize_t update_table(PyObject *self, PyObject *given)
 static int Table_init(PyObject *self, PyObject *args, PyObject *Py_UNUSED(named))
 {
     PyObject *given = NULL;
-    return PyArg_UnpackTuple(args, Py_TYPE(self)->tp_name, 0, 1, &given) && (!given || update_table(self, given) >= 0) ? 0 : -1;
+    Table *table = (Table *)self;
+    if (!PyArg_UnpackTuple(args, Py_TYPE(self)->tp_name, 0, 1, &given))
+        return -1;
+    /* A sorted set iterates by score, so only its Scores have the order of a copy. */
+    if (given && !table->rows && (table->kind == SCORE_TABLE ? Py_IS_TYPE(given, &ScoresType) : is_table(given)) &&
+        table_behind(given)->kind == table->kind && !table_behind(given)->is_indexed)
+        return copy_rows(table, table_behind(given), 0) ? 0 : -1;
+    return !given || update_table(self, given) >= 0 ? 0 : -1;
 }
 
 static int put_objects(Table *self, PyObject *name, PyObject *value)
