@@ -91,11 +91,12 @@ static inline Outcome find(const Run *run, const Call *call, PyObject **value)
 
 static inline int is_type(PyObject *value, const void *type) { return (const void *)Py_TYPE(value) == type; }
 
-/* Like find(). A value that is not a `type` gives FALLBACK. */
+/* Like find(). A value that is not a `type` gives FALLBACK. So does any value that a command might edit in an eventual
+ * database, where Python must record the edit. */
 static inline Outcome lookup_typed(const Run *run, const Call *call, const void *type, PyObject **value)
 {
     Outcome outcome = find(run, call, value);
-    return *value && !is_type(*value, type) ? FALLBACK : outcome;
+    return *value && (!is_type(*value, type) || (run->eventual && run->changed)) ? FALLBACK : outcome;
 }
 
 /* Get the string at the first key. Its `at` is NULL if the key is missing. Another type gives FALLBACK. */

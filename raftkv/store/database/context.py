@@ -52,7 +52,7 @@ class KeyspaceContext:
         """The number of databases that share data (:mod:`.sharing`)."""
         self.reads_only = False
         """Whether the running command is known to edit no value, so that it may see shared containers. It is set only
-        while there are sharing databases.
+        while there are sharing databases, and in eventual databases.
         """
         self.snapshot_version = 1
         """The lowest snapshot version that can hold every value type that was ever used. It never goes down."""
