@@ -12,7 +12,8 @@ Modules, from the lowest layer up:
 * ``contents``: CRDT strings, hashes, sets, sorted sets and lists, built from cells;
 * ``operations``: the replication and log format;
 * ``entries``, ``view``, ``store``: CRDT state by key, and the databases that commands run on;
-* ``capture``, ``fast_writes``: conversion of a command's changes into operations;
+* ``packing``, ``recent_keys``: the compact form of a small container that is not being written;
+* ``capture``, ``fast_writes``, ``creations``: conversion of a command's changes into operations;
 * ``lifetimes``: which data a deadline removes, if a key holds values that were created independently;
 * ``digests``, ``recency``, ``garbage``: structures that keep the cost of a change independent of the value's size;
 * ``quarantine``: keys that an unexpected exception has made unusable on this node;

@@ -41,6 +41,9 @@ class Capture:
 
     The operation is derived by comparing the key's new value with ``entry``, the key's CRDT state before the command.
     ``sums`` is true if the command was an increment.
+
+    ``discarded`` is given if the command deleted or replaced a packed container. ``entry`` then lacks the elements, and
+    this version vector covers their writes.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class Capture:
         written: bool,
         sums: bool,
         before: bytes | None,
+        discarded: VersionVector | None = None,
     ) -> None:
         self.view = view
         self.key = key
@@ -65,8 +69,9 @@ class Capture:
         """The value of the string before the increment."""
         self.at_ms = entry.at_ms
         """The deadline before the change."""
-        self.replaces_large = False
-        """Whether a new container replaces a large one of the same type, whose writes are removed by version vector."""
+        self.discarded = discarded
+        self.wipes = False
+        """Whether a new container replaces one of the same type, whose writes are removed by version vector."""
         self.content = self._content()
         self.created = self.content is not None and self.content is not entry.contents.get(self.content.kind)
         self.emptied = not written and any(content.touched and not content.alive for content in entry.contents.values())
@@ -91,11 +96,11 @@ class Capture:
         created = from_plain(value, self.view.home, self.key)
         former = contents.get(created.kind)
         if former is not None:
-            self.replaces_large = len(former.marks) >= LARGE
-            for element, cell in former.counted_cells() if self.replaces_large else former.cells():
-                created.set_mark(element, Cell({}, cell.sums, queued=cell.queued) if self.replaces_large else cell)
+            self.wipes = len(former.marks) >= LARGE or self.discarded is not None
+            for element, cell in former.counted_cells() if self.wipes else former.cells():
+                created.set_mark(element, Cell({}, cell.sums, queued=cell.queued) if self.wipes else cell)
                 created.touched.setdefault(element, None)
-            if self.replaces_large:
+            if len(former.marks) >= LARGE:
                 self.view.home.garbage.add(former.drained())
         return created
 
@@ -105,7 +110,8 @@ class Capture:
         Return None if nothing changed. ``seen`` is the version vector of the key's stripe.
         """
         parts = self._parts(stamp)
-        context = list(seen.values()) if any(part.wiped for part in parts) else []
+        removed = seen if self.discarded is None else self.discarded
+        context = list(removed.values()) if any(part.wiped for part in parts) else []
         operation = Operation(stamp, number, self.key, parts, None, context)
         if self.content is not None:
             self.entry.contents[self.content.kind] = self.content
@@ -118,18 +124,26 @@ class Capture:
 
     def _parts(self, stamp: Timestamp) -> list[Part]:
         kept_kind = TEXT if type(self.value) is bytes else None if self.content is None else self.content.kind
-        parts = [_removal_of(kind, content) for kind, content in self.entry.contents.items() if kind != kept_kind]
+        parts = [self._removal_of(kind, content) for kind, content in self.entry.contents.items() if kind != kept_kind]
         if type(self.value) is bytes:
             parts.append(Part(TEXT, self._text(stamp)))
         elif self.content is not None:
             touched = self.content.touched.items()
             changes = [self._change(self.content, item, old, stamp) for item, old in touched]
-            parts.append(Part(self.content.kind, changes, wiped=self.replaces_large))
+            parts.append(Part(self.content.kind, changes, wiped=self.wipes))
         if self.format_version >= KEY_TTLS and (self.created or self.content is None):
             parts.append(Part(BIRTH, [Change(b"", b"" if self.created else None, list(self.entry.births))]))
         for part in parts:
             part.changes = [change for change in part.changes if _has_effect(change)]
         return [part for part in parts if part.changes or part.wiped]
+
+    def _removal_of(self, kind: int, content: CrdtValue) -> Part:
+        """Return the changes that remove every element of ``content``, the key's CRDT value of type ``kind``."""
+        for element in content.touched:
+            content.put(element, content.cell(element))  # restore the earlier state: the new write is never replicated
+        if len(content.marks) < WIPED_MIN and self.discarded is None:
+            return Part(kind, [cell.overwrite(element, None) for element, cell in content.cells()])
+        return Part(kind, [cell.overwrite(element, None) for element, cell in content.counted_cells()], wiped=True)
 
     def _text(self, stamp: Timestamp) -> list[Change]:
         text: CrdtValue = self.entry.content(TEXT, self.view.home, self.key)
@@ -244,15 +258,6 @@ class Capture:
 def _live_timestamps(content: CrdtValue, element: bytes) -> list[Timestamp]:
     mark = content.marks.get(element)
     return [] if mark is None else mark.held if isinstance(mark, Cell) else [mark]
-
-
-def _removal_of(kind: int, content: CrdtValue) -> Part:
-    """Return the changes that remove every element of ``content``, a key's CRDT value of type ``kind``."""
-    for element in content.touched:
-        content.put(element, content.cell(element))  # restore the earlier state: the new write is never replicated
-    if len(content.marks) < WIPED_MIN:
-        return Part(kind, [cell.overwrite(element, None) for element, cell in content.cells()])
-    return Part(kind, [cell.overwrite(element, None) for element, cell in content.counted_cells()], wiped=True)
 
 
 def _has_effect(change: Change) -> bool:

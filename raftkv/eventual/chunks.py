@@ -9,6 +9,7 @@ operation adds or removes specific writes and is idempotent.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -18,6 +19,7 @@ from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import LIST
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import BIRTH, CellRow, KeyRow, encode
+from raftkv.eventual.packing import is_packed
 from raftkv.eventual.rows import row_of
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import StripeNumber
@@ -72,7 +74,7 @@ def cell_count(mark: object) -> int:
     return sum(len(content.marks) for content in mark.contents.values()) if isinstance(mark, Entry) else 1
 
 
-def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell]]:
+def scan(current: Callable[[], Entry], kind: int) -> Iterator[tuple[bytes, Cell]]:
     """Yield each element of a key's value of type ``kind``, with the element's CRDT state (a :class:`Cell`). List
     elements come in order.
 
@@ -81,8 +83,7 @@ def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell
     """
 
     def content() -> Any:
-        mark = current()
-        return mark.contents.get(kind) if isinstance(mark, Entry) else None
+        return current().contents.get(kind)
 
     if (found := content()) is None:
         return
@@ -158,23 +159,24 @@ class StripeTransfer:
             for key in list(view.entries[self.stripe]):
                 mark = view.entries[self.stripe].get(key)
                 try:
-                    if isinstance(mark, Entry) and cell_count(mark) > 1:
-                        yield from self._split(number, key, mark)
+                    if is_packed(mark):  # send a copy, so that the key stays packed
+                        yield from self._split(number, key, partial(view.read_entry, key, view.read_entry(key, mark)))
+                    elif isinstance(mark, Entry) and cell_count(mark) > 1:
+                        yield from self._split(number, key, partial(self._store.load_entry, view, key, self.stripe))
                     elif mark is not None:
                         yield encode(row_of(number, view, key, mark)), 1
                 except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                     self._store.quarantine(number, key, error)
 
-    def _split(self, number: int, key: bytes, entry: Entry) -> Iterator[tuple[bytes, int]]:
-        view = self._store.views[number]
+    def _split(self, number: int, key: bytes, current: Callable[[], Entry]) -> Iterator[tuple[bytes, int]]:
+        entry = current()
         row = KeyRow(number, key, [], [(stamp, *deadline) for stamp, deadline in entry.deadlines.items()])
         if entry.births:
             row.parts.append((BIRTH, [entry.birth_cell().row(b"")]))
         count = size = 0
-        # A string sorts first and so is read before the first yield. Afterwards it may no longer have an Entry.
         for kind in sorted(entry.contents):
             cells: list[CellRow] = []
-            for element, cell in scan(lambda: view.entries[self.stripe].get(key), kind):
+            for element, cell in scan(current, kind):
                 if not cells:
                     row.parts.append((kind, cells))
                 cells.append(cell.row(element))

@@ -17,7 +17,7 @@ from raftkv.eventual.cells import SCORE_CODEC, STRING_CODEC, Cell, NumberCodec, 
 from raftkv.eventual.garbage import drain
 from raftkv.eventual.operations import Payload
 from raftkv.eventual.recency import WriteJournal
-from raftkv.eventual.timestamps import HybridClock, Timestamp, VersionVector, covers
+from raftkv.eventual.timestamps import TIME_BYTES, HybridClock, Timestamp, VersionVector, covers, replica_of
 from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet, murmur
 from raftkv.store.lazy_free import LazyFreeQueue
 
@@ -115,6 +115,14 @@ class CrdtValue:
             self.set_mark(element, *cell.writes)
         else:
             self.set_mark(element, cell if cell.writes or cell.sums else None)
+
+    def put_write(self, element: bytes, stamp: Timestamp, value: Payload | None) -> None:
+        """Like :meth:`put`, for a cell with only the write ``stamp``, or an empty cell if ``value`` is None."""
+        if value is None:
+            self._hide(element)
+        else:
+            self._show(element, value)
+        self.set_mark(element, None if value is None else stamp)
 
     def set_mark(self, element: bytes, mark: Timestamp | Cell | None) -> None:
         """Store an element's CRDT metadata, a timestamp or a :class:`Cell`, in ``marks``. None removes the metadata.
@@ -287,8 +295,8 @@ class CrdtHash(HashValue, CrdtValue):
     __slots__ = (*_SLOTS, "home", "key")
     kind = HASH
 
-    def __init__(self, home: ValueContext, key: bytes) -> None:
-        super().__init__()
+    def __init__(self, home: ValueContext, key: bytes, contents: Any = ()) -> None:
+        super().__init__(contents)
         self.home, self.key = home, key
         self._init_metadata()
 
@@ -322,8 +330,8 @@ class CrdtSet(IndexedSet, CrdtValue):
     __slots__ = (*_SLOTS, "home", "key")
     kind = SET
 
-    def __init__(self, home: ValueContext, key: bytes) -> None:
-        super().__init__()
+    def __init__(self, home: ValueContext, key: bytes, contents: Any = ()) -> None:
+        super().__init__(contents)
         self.home, self.key = home, key
         self._init_metadata()
 
@@ -364,8 +372,8 @@ class CrdtSortedSet(ZSet, CrdtValue):
     kind = SORTED_SET
     numbers = SCORE_CODEC
 
-    def __init__(self, home: ValueContext, key: bytes) -> None:
-        super().__init__()
+    def __init__(self, home: ValueContext, key: bytes, contents: Any = ()) -> None:
+        super().__init__(contents)
         self.home, self.key = home, key
         self._init_metadata()
 
@@ -418,14 +426,24 @@ def position_between(left: bytes, right: bytes, stamp: Timestamp) -> bytes:
     return left + b"\x01" + stamp
 
 
+def first_positions(stamp: Timestamp, count: int) -> list[bytes]:
+    """Return the position identifiers of a list of ``count`` elements that the operation ``stamp`` created.
+
+    They have the timestamps just before it: see :meth:`CrdtList._new_positions`.
+    """
+    time, replica = int.from_bytes(stamp[:TIME_BYTES], "big"), replica_of(stamp)
+    start = b"\x01" if count == 1 else b"\x01%b%b\x01" % ((time - count - 1).to_bytes(TIME_BYTES, "big"), replica)
+    return [start + earlier.to_bytes(TIME_BYTES, "big") + replica for earlier in range(time - count, time)]
+
+
 class CrdtList(ListValue, CrdtValue):
     """A sequence CRDT. ``places`` holds each element's position identifier, which is the same on every replica."""
 
     __slots__ = (*_SLOTS, "home", "key", "places")
     kind = LIST
 
-    def __init__(self, home: ValueContext, key: bytes) -> None:
-        super().__init__()
+    def __init__(self, home: ValueContext, key: bytes, contents: Any = ()) -> None:
+        super().__init__(contents)
         self.home, self.key = home, key
         self._init_metadata()
         self.places: deque[bytes] = deque()
@@ -565,6 +583,8 @@ PLAIN_TYPES: Final[dict[type[Any], type[Any]]] = {
 }
 """The plain type that each CRDT type stands in for."""
 CRDT_TYPES: Final[dict[type[Any], type[Any]]] = {plain: item for item, plain in PLAIN_TYPES.items()}
+KIND_OF: Final[dict[type[Any], int]] = {plain: item.kind for item, plain in PLAIN_TYPES.items()}
+"""The ``kind`` of each plain container type."""
 
 
 def from_plain(plain: Any, home: ValueContext, key: bytes) -> Any:

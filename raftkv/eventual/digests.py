@@ -12,8 +12,9 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftkv.eventual.contents import LIST, PLAIN_TYPES, CrdtValue
+from raftkv.eventual.contents import KIND_OF, LIST, PLAIN_TYPES
 from raftkv.eventual.operations import encode
+from raftkv.eventual.packing import elements_of, places_of
 from raftkv.eventual.stripes import STRIPE_BITS
 from raftkv.eventual.view import EventualDatabase
 
@@ -36,7 +37,8 @@ def sample(number: int, view: EventualDatabase, stripe: int, sample_round: int) 
         if bucket and len(bucket) <= left:
             left -= len(bucket)
             for key, value in bucket.items():
-                total ^= xxh3_64_intdigest(encode((number, _head(key), view.expiries.get(key), _summary(value))))
+                summary = _head(value) if type(value) is bytes else _summary(value, view.entries[stripe].get(key))
+                total ^= xxh3_64_intdigest(encode((number, _head(key), bucket.deadline(key), summary)))
     return total
 
 
@@ -44,11 +46,10 @@ def _head(value: Any) -> Any:
     return (len(value), value[:SAMPLE_BYTES]) if type(value) is bytes else value
 
 
-def _summary(value: Any) -> Any:
-    if type(value) not in PLAIN_TYPES:
-        return _head(value)
-    if len(value) > SAMPLE_ELEMENTS:
-        return value.kind, len(value)
-    content: CrdtValue = value
-    elements = value.places if value.kind == LIST else sorted(getattr(value, "scores", value))
-    return value.kind, [(_head(element), _head(content.shown(element))) for element in elements]
+def _summary(container: Any, mark: Any) -> Any:
+    is_plain = type(container) not in PLAIN_TYPES
+    kind = KIND_OF[type(container)] if is_plain else container.kind
+    if len(container) > SAMPLE_ELEMENTS:
+        return kind, len(container)
+    places = () if kind != LIST else places_of(mark, len(container)) if is_plain else container.places
+    return kind, [(_head(element), _head(value)) for element, value in sorted(elements_of(kind, container, places))]

@@ -206,9 +206,10 @@ class Entry:
         """Whether any part of the key's value holds CRDT counter state, as INCR or HINCRBY leaves. Increments that an
         overwrite or delete has cancelled count too.
         """
-        return any(
-            content.counted_cells() if kind == TEXT else content.counted for kind, content in self.contents.items()
-        )
+        for kind, content in self.contents.items():
+            if content.counted_cells() if kind == TEXT else content.counted:
+                return True
+        return False
 
     def hashed(self) -> int:
         """Return this key's contribution to its stripe's digest, which replicas compare. Tombstones are excluded.
@@ -313,8 +314,10 @@ class Entry:
             del self.contents[kind]
 
 
-KeyMetadata: TypeAlias = Timestamp | Cell | Entry
-"""The stored metadata of a key. Most strings need only a timestamp or a cell; see :attr:`Entry.simple`."""
+KeyMetadata: TypeAlias = bytes | Cell | Entry
+"""The stored metadata of a key. Most strings need only a timestamp or a cell (:attr:`Entry.simple`), and an idle small
+container has a longer byte string (:mod:`raftkv.eventual.packing`).
+"""
 
 
 def _newest(content: CrdtValue) -> Timestamp:

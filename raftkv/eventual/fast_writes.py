@@ -1,6 +1,7 @@
-"""A fast path for capturing common writes: element changes and increments on a key with one type and no deadline.
+"""A fast path for common writes: element changes and increments on a key with one type and no deadline.
 
-It produces the same operations as the general path in :mod:`raftkv.eventual.capture`.
+It produces the same operations as the general path in :mod:`raftkv.eventual.capture`, and the same state as
+:meth:`Entry.apply`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from raftkv.eventual import exact_numbers
 from raftkv.eventual.cells import STRING_CODEC, Cell, NumberCodec, Sum
 from raftkv.eventual.contents import TEXT, CrdtValue
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.operations import Change, Part, Payload
+from raftkv.eventual.operations import Change, Operation, Part, Payload
 from raftkv.eventual.timestamps import Timestamp, replica_of
 
 
@@ -50,6 +51,30 @@ def capture_fast(
         return None
     content.put(element, cell)  # a score is rounded after all parts were summed
     return Part(content.kind, [change])
+
+
+def apply_fast(entry: Entry, operation: Operation) -> bool:
+    """Apply another replica's changes to the elements of a container, if each supersedes exactly the write that is here.
+
+    Return False and change nothing if they do not, or if the container might become empty.
+    """
+    if operation.ttl is not None or entry.deadlines or len(operation.parts) != 1 or len(entry.contents) != 1:
+        return False
+    (part,) = operation.parts
+    content = entry.contents.get(part.kind)
+    if content is None or part.kind == TEXT or part.wiped:
+        return False
+    marks, left = content.marks, len(content)
+    for change in part.changes:
+        mark = marks.get(change.element)
+        if change.total is not None or change.gone != ([] if mark is None else [mark]):
+            return False
+        left -= change.value is None
+    if left <= 0:
+        return False
+    for change in part.changes:
+        content.put_write(change.element, operation.stamp, change.value)
+    return True
 
 
 def _capture_elements(content: CrdtValue, stamp: Timestamp) -> list[Change] | None:

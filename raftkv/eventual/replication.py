@@ -656,7 +656,9 @@ class EventualReplicator:
 
     # ------------------------------------------------------------ garbage collection
     def collect_garbage(self, now: float) -> bool:
-        """Remove expired keys and tombstones that no other member still needs. Return True if more work remains."""
+        """Remove expired keys and tombstones that no other member still needs, and pack idle containers. Return True
+        if more work remains.
+        """
         if self._merge is not None:
             return False
         resolved = self._resolve_lifetimes()
@@ -670,7 +672,7 @@ class EventualReplicator:
         unfinished = self.retention.collect(self.peers, self.backlog.head, self.publish)
         self._written = 0 if more else None
         self.backlog.spare_bytes = self.retention.budget_bytes
-        return more or unfinished or resolved
+        return self.store.pack_idle() or more or unfinished or resolved
 
     def _resolve_lifetimes(self) -> bool:
         """Run one step of :meth:`Store.resolve_lifetimes`. Return whether it changed any key."""

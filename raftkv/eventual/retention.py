@@ -210,7 +210,7 @@ class Retention:
         """
         view = self._store.views[number]
         self._expired_bytes -= self._expired.pop((number, key), 0)
-        origins = self._store.load_entry(view, key, stripe_of(key)).identity
+        origins = view.read_entry(key, view.entries[stripe_of(key)].get(key)).identity
         if origins and ms_of(min(origins)) > horizon_ms:
             return False
         size = self._expired[number, key] = EXPIRED_BYTES + view.weigh(key, view.raw(key))

@@ -8,6 +8,7 @@ from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import TEXT, CrdtValue, ValueContext
 from raftkv.eventual.entries import Entry, KeyMetadata
 from raftkv.eventual.operations import BIRTH, CellRow, KeyRow
+from raftkv.eventual.packing import is_packed, packed_row
 from raftkv.eventual.timestamps import VersionVector, covers
 from raftkv.eventual.view import EventualDatabase
 
@@ -18,6 +19,8 @@ def row_of(number: int, view: EventualDatabase, key: bytes, mark: KeyMetadata) -
         return _entry_row(mark, number, key)
     if isinstance(mark, Cell):
         return KeyRow(number, key, [(TEXT, [mark.row(b"")])])
+    if is_packed(mark):
+        return packed_row(number, key, mark, view.raw(key))
     at_ms = view.expiries.get(key, 0)
     part = (TEXT, [CellRow(b"", [(mark, view.raw(key))])])
     return KeyRow(number, key, [part], [(mark, at_ms, [(b"", mark)])] if at_ms else [])

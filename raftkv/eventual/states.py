@@ -7,7 +7,9 @@ from typing import Final
 
 import msgspec
 
+from raftkv.eventual.creations import created_in
 from raftkv.eventual.operations import KeyRow, decode_row, encode
+from raftkv.eventual.packing import is_packed
 from raftkv.eventual.rows import merge_entry, row_of
 from raftkv.eventual.store import Store
 from raftkv.eventual.stripes import StripeNumber, stripe_of
@@ -60,7 +62,9 @@ def merge(store: Store, stripe: int, rows: Iterable[KeyRow], remote_vector: Vers
     found = {(row.database, row.key): row for row in rows}
     for number, view in store.views.items():
         for key, mark in list(view.entries[stripe].items()):
-            if (number, key) not in found and (type(mark) is not bytes or covers(remote_vector, mark)):
+            if (number, key) not in found and (
+                type(mark) is not bytes or is_packed(mark) or covers(remote_vector, mark)
+            ):
                 found[number, key] = KeyRow(number, key, [])
         for key in view.quarantined:
             if stripe_of(key) == stripe:
@@ -97,6 +101,9 @@ def merge_row(
         if not covers(local_vector, stamp):
             view.set_mark(stripe, key, stamp)
             view.put(key, value, 0)
+        return
+    if known is None and (created := created_in(row, local_vector)) is not None:
+        store.store_created(view, stripe, key, created)
         return
     entry = store.load_entry(view, key, stripe)
     merge_entry(entry, row, local_vector, remote_vector, view.home)

@@ -18,10 +18,22 @@ from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.conflicts import Conflict, ConflictLog
 from raftkv.eventual.contents import LIST, TEXT, CrdtList, DeadSum
+from raftkv.eventual.creations import Created, capture_creation, created_by
 from raftkv.eventual.digests import sample
 from raftkv.eventual.entries import Entry, KeyMetadata
-from raftkv.eventual.fast_writes import capture_fast
-from raftkv.eventual.operations import BIRTH, LIFETIMES, EncodedOperation, KeyRow, Operation, Part, database_of, encode
+from raftkv.eventual.fast_writes import apply_fast, capture_fast
+from raftkv.eventual.operations import (
+    BIRTH,
+    KEY_TTLS,
+    LIFETIMES,
+    EncodedOperation,
+    KeyRow,
+    Operation,
+    Part,
+    database_of,
+    encode,
+)
+from raftkv.eventual.packing import is_packed, unpack_if_wiped, unpack_without_value
 from raftkv.eventual.quarantine import Quarantined, Report, reraise
 from raftkv.eventual.rows import merge_entry, row_of
 from raftkv.eventual.stripes import STRIPE_BITS, STRIPES, stripe_of
@@ -43,6 +55,7 @@ from raftkv.store.slots import key_slot
 
 EXPIRY_TAKEOVER_MS: Final = 2000
 """How long a node waits for the replica that set a deadline to remove the expired key, before removing it itself."""
+PACKED_PER_STEP: Final = 50
 
 Tombstone: TypeAlias = tuple[int, bytes, int, DeadSum | None]
 """Metadata that awaits garbage collection, as (database, key, value type, cancelled increments).
@@ -124,6 +137,7 @@ class Store:
                 view.entries,
                 self.seen,
                 view.digests,
+                view.ledger,
             )
             found += strings
         for key, written in changed_keys.items():
@@ -133,6 +147,7 @@ class Store:
         for content in touched:
             content.touched.clear()
         touched.clear()
+        self._pack_excess(number, view)
         return found
 
     def _capture_or_quarantine(
@@ -162,11 +177,20 @@ class Store:
     ) -> EncodedOperation | None:
         slot = key_slot(key)
         stripe = slot >> STRIPE_BITS
-        value, mark = view.bucket(slot).get(key), view.entries[stripe].get(key)
-        part = None
-        if isinstance(mark, Cell | Entry) and key not in view.expiries:
+        bucket = view.bucket(slot)
+        value, at_ms, mark = bucket.get(key), bucket.deadline(key) or 0, view.entries[stripe].get(key)
+        part = created = None
+        if mark is None:
+            if before is None and self.format >= KEY_TTLS:
+                created = capture_creation(self.clock, number, key, value, at_ms)
+        elif type(mark) is not bytes and not at_ms:
             part = capture_fast(mark, value, before, self.clock.upcoming)
-        if part is None:
+        operation: Operation | None
+        if created is not None:
+            operation, packed = created
+            view.set_mark(stripe, key, packed)
+            view.remeasure(key)
+        elif part is None:
             operation = self._capture_general(number, view, key, mark, written=written, before=before)
         else:
             stamp = self.clock.next()
@@ -191,12 +215,20 @@ class Store:
         before: dict[bytes, bytes | None] | None,
     ) -> Operation | None:
         known = None if before is None else before.get(key)
-        if not isinstance(mark, Entry):
+        discarded = None
+        if isinstance(mark, bytes) and is_packed(mark):
+            if written or view.raw(key) is None:
+                mark, discarded = unpack_without_value(mark, view.home, key)
+            else:  # only the deadline has changed, or the key would have been unpacked
+                mark = view.unpack(stripe_of(key), key)
+        elif not isinstance(mark, Entry):
             # The previous deadline is known only if the command has not changed it.
             value, at_ms = view.raw(key), -1 if before is None else view.expiries.get(key, 0)
             old = known if known is not None else value if type(value) is bytes else b""
             mark = Entry() if mark is None else Entry.from_string(mark, old, at_ms)
-        change = Capture(view, key, mark, self.format, written=written, sums=before is not None, before=known)
+        change = Capture(
+            view, key, mark, self.format, written=written, sums=before is not None, before=known, discarded=discarded
+        )
         stamp = self.clock.next()  # later than the positions of a list's new elements
         elements = mark.contents.get(LIST)
         operation = change.commit(
@@ -242,7 +274,7 @@ class Store:
         entries = view.entries[operation.stripe]
         for key, mark in list(entries.items()):
             try:
-                if type(mark) is not bytes:
+                if type(mark) is not bytes or is_packed(mark):
                     entry = self.load_entry(view, key, operation.stripe)
                     entry.wipe(context)
                     self.store_entry(operation.database, view, key, entry)
@@ -277,15 +309,30 @@ class Store:
             self._defer(view.quarantined[key], operation)
         else:
             try:
-                entry = self.load_entry(view, key, stripe)
-                self._detect_double_pops(operation, entry)
-                entry.apply(operation, view.home)
-                self._detect_conflicts(operation, entry)
-                self.store_entry(operation.database, view, key, entry)
+                self._apply(view, stripe, operation)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 self._defer(self.quarantine(operation.database, key, error), operation)
         seen[replica_of(stamp)] = stamp
         return True
+
+    def _apply(self, view: EventualDatabase, stripe: int, operation: Operation) -> None:
+        key, entry = operation.key, None
+        mark = view.entries[stripe].get(key)
+        if mark is None and (created := created_by(operation)) is not None:
+            self.store_created(view, stripe, key, created)
+            return
+        if operation.context and is_packed(mark):
+            entry = unpack_if_wiped(mark, operation, view.home)
+        entry = entry or self.load_entry(view, key, stripe)
+        if not apply_fast(entry, operation):
+            self._detect_double_pops(operation, entry)
+            entry.apply(operation, view.home)
+            self._detect_conflicts(operation, entry)
+            self.store_entry(operation.database, view, key, entry)
+            return
+        view.set_mark(stripe, key, entry)
+        view.remeasure(key)
+        self._pack_excess(operation.database, view)
 
     def cost(self, operation: Operation) -> int:
         """Estimate how many keys or elements :meth:`receive` would touch, so that the caller can pace itself."""
@@ -327,7 +374,7 @@ class Store:
         mark = view.entries[stripe].get(key)
         if isinstance(mark, Entry):
             return mark
-        return Entry() if mark is None else Entry.from_string(mark, view.raw(key), view.expiries.get(key, 0))
+        return Entry() if mark is None else view.unpack(stripe, key) if is_packed(mark) else view.read_entry(key, mark)
 
     def store_entry(
         self, number: int, view: EventualDatabase, key: bytes, entry: Entry, *, local: bool = False
@@ -360,6 +407,36 @@ class Store:
         if shown is None and entry.orphaned and entry.orphaned_in != self._generation:
             entry.orphaned_in = self._generation
             self.tombstones.append((self._generation, (number, key, BIRTH, None)))
+        if not local:  # otherwise other keys may still await their capture
+            self._pack_excess(number, view)
+
+    def store_created(self, view: EventualDatabase, stripe: int, key: bytes, created: Created) -> None:
+        """Store a container that another replica has created at a missing key."""
+        value, packed, at_ms = created
+        self.format = max(self.format, KEY_TTLS)
+        view.put(key, value, at_ms)
+        view.set_mark(stripe, key, packed)
+
+    # ------------------------------------------------------------ packing
+    def pack_idle(self) -> bool:
+        """Pack a bounded number of small containers that are no longer being written. Return whether more may be due."""
+        now_ms = self.clock.peek_ms()
+        left = PACKED_PER_STEP
+        for number, view in self.views.items():
+            while left and (key := view.take_due(now_ms)) is not None:
+                self._pack(number, view, key)
+                left -= 1
+        return not left
+
+    def _pack_excess(self, number: int, view: EventualDatabase) -> None:
+        while len(view.recent) > view.recent.limit and (key := view.take_due(0)) is not None:
+            self._pack(number, view, key)
+
+    def _pack(self, number: int, view: EventualDatabase, key: bytes) -> None:
+        try:
+            view.pack(key)
+        except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+            self.quarantine(number, key, error)
 
     # ------------------------------------------------------------ quarantine
     def quarantine(self, number: int, key: bytes, error: Exception) -> Quarantined:
@@ -371,7 +448,7 @@ class Store:
         mark = view.drop(key)
         self.unresolved.pop((number, key), None)
         with suppress(Exception):  # the metadata may be broken too; anti-entropy removes sums that a purge misses
-            held.track_metadata(mark)
+            held.track_metadata(_without_value(view, key, mark))
         now = self.clock.now_ms << COUNT_BITS
         stamp = now.to_bytes(TIME_BYTES, "big") + self.clock.replica
         self.conflicts.record(Conflict(number, key, b"", "internal error", b"", stamp, stamp))
@@ -526,7 +603,7 @@ class Store:
                 left -= 1
                 if keep(number, key):
                     continue
-                mark = view.entries[stripe_of(key)].get(key)
+                mark = _without_value(view, key, view.entries[stripe_of(key)].get(key))
                 setter = max(mark.ttls, default=b"") if isinstance(mark, Entry) else mark
                 replica = replica_of(setter) if type(setter) is bytes else b""
                 if replica == self.clock.replica:
@@ -613,6 +690,11 @@ class Store:
             else:
                 self.pinned[tombstone] = None
         return None
+
+
+def _without_value(view: EventualDatabase, key: bytes, mark: Any) -> KeyMetadata | None:
+    """Return a key's metadata in a form that shows its deadlines and counters."""
+    return unpack_without_value(mark, view.home, key)[0] if is_packed(mark) else cast("KeyMetadata | None", mark)
 
 
 def _remove_overdue(

@@ -11,15 +11,18 @@ from sys import getsizeof
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.errors import WrongTypeError
+from raftkv.eventual import packing
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.contents import LARGE, LIST, PLAIN_TYPES, ValueContext
+from raftkv.eventual.contents import KIND_OF, LARGE, LIST, PLAIN_TYPES, TEXT, ValueContext
 from raftkv.eventual.entries import Entry, KeyMetadata
 from raftkv.eventual.garbage import BATCH
+from raftkv.eventual.recent_keys import RecentKeys
 from raftkv.eventual.stripes import STRIPES, stripe_of
-from raftkv.eventual.timestamps import HybridClock
-from raftkv.fast import FORM, KeyTable, murmur, weigh
+from raftkv.eventual.timestamps import STAMP_BYTES, HybridClock
+from raftkv.fast import FORM, KeyTable, murmur, weigh, weigh_key
 from raftkv.fast.plain_accounting import measure_strings
 from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.memory import KEY_BYTES
 from raftkv.store.slots import key_slot
 
 if TYPE_CHECKING:
@@ -27,11 +30,11 @@ if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
 
 _STAMP_BYTES: Final = 48
-_METADATA_BYTES: Final = 40
-"""A key's share of its stripe's dict of metadata."""
 _CELL_BYTES: Final = 550
 """The approximate memory of the extra CRDT state that a counter or a concurrently written element needs."""
-_ENTRY_BYTES: Final = 550
+_ENTRY_BYTES: Final = 650
+_COUNTED_BYTES: Final = 90
+"""A packed key's share of :attr:`EventualDatabase.counted`."""
 
 
 class OverdueKeys:
@@ -54,8 +57,8 @@ class OverdueKeys:
 class EventualDatabase(Database):
     """An eventually consistent database as commands see it. ``entries`` holds each key's CRDT metadata, stripe by stripe.
 
-    The metadata is a timestamp for a plain string, a :class:`Cell` for a counter or a concurrently written string, and
-    an :class:`Entry` otherwise.
+    The metadata is a timestamp for a plain string, a :class:`Cell` for a counter or a concurrently written string, a
+    longer byte string for a packed container (:mod:`raftkv.eventual.packing`), and an :class:`Entry` otherwise.
 
     An expired key is hidden but kept until every member's clock has passed its expiry time, because a member may have
     extended the TTL.
@@ -72,12 +75,14 @@ class EventualDatabase(Database):
         "home",
         "overdue",
         "quarantined",
+        "recent",
     )
 
     def __init__(self, keyspace: Keyspace, clock: HybridClock) -> None:
         super().__init__(keyspace)
         self.home = ValueContext(clock)
-        self.entries: list[dict[bytes, KeyMetadata]] = [{} for _ in range(STRIPES)]
+        self.entries: list[KeyTable] = [KeyTable() for _ in range(STRIPES)]
+        self.recent = RecentKeys()
         self.digests = array("Q", [0] * STRIPES)
         """For each stripe, the XOR of the digests of its keys. :mod:`raftkv.fast` updates it for plain strings."""
         self.counted: list[dict[bytes, None]] = [{} for _ in range(STRIPES)]
@@ -93,6 +98,14 @@ class EventualDatabase(Database):
         self.watched = self._record_change
 
     # ------------------------------------------------------------ overrides used by commands
+    def get(self, key: bytes) -> Any:
+        # A plain container is either new, and then captured as a whole, or packed, and then records no changes.
+        value = super().get(key)
+        if type(value) not in KIND_OF or self._keyspace.reads_only or self.changed_keys.get(key):
+            return value
+        stripe = stripe_of(key)
+        return self.unpack(stripe, key).shown if packing.is_packed(self.entries[stripe].get(key)) else value
+
     def typed(self, key: bytes, kind: type[Any]) -> Any:
         value = self.get(key)
         if value is not None and type(value) is not kind and PLAIN_TYPES.get(type(value)) is not kind:
@@ -113,8 +126,7 @@ class EventualDatabase(Database):
         self.changed_keys[key] = True  # first, so that the change is captured even if an exception interrupts it
         # Copy a CRDT value, such as one that RENAME moves, into a plain value, because it is bound to its old key.
         super().set(key, value.copy() if type(value) in PLAIN_TYPES else value)
-        if self.ledger is not None:
-            self.ledger.changed.add(key)  # it may become a counter
+        self.remeasure(key)  # it may become a counter
 
     def patch(self, key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
         self.changed_keys[key] = True
@@ -155,20 +167,28 @@ class EventualDatabase(Database):
     # ------------------------------------------------------------ memory
     @property
     def key_bytes(self) -> int:
-        return super().key_bytes + _METADATA_BYTES + _STAMP_BYTES
+        return super().key_bytes + KEY_BYTES  # for the stripe's table of metadata
 
     def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
         """Estimate the memory of a key, including its CRDT metadata."""
-        size = super().weigh(key, value, samples)
-        if FORM == "c" and self.ledger is None:  # the metadata has a copy of the name, which a ledger shares
-            size += weigh((key,))
+        mark = self.entries[stripe_of(key)].get(key) or bytes(STAMP_BYTES)  # a new key has none until it is captured
+        size = super().weigh(key, value, samples) + weigh_key(key, mark, False)
+        if FORM != "c":  # the two tables share the name
+            size -= weigh((key,))
+        if type(mark) is bytes:
+            return size + _COUNTED_BYTES * _is_counted(mark)
         if type(value) not in PLAIN_TYPES:
-            return size + _CELL_BYTES * (type(self.entries[stripe_of(key)].get(key, b"")) is not bytes)
+            return size + _CELL_BYTES
         marks = value.marks
         stamps = len(marks) - len(value.counted or ())
         if FORM == "c" or value.kind == LIST:  # otherwise the container shares the names of its marks
             size += measure_strings(marks, samples)
         return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
+
+    def remeasure(self, key: bytes) -> None:
+        """Have the memory accounting, if it is on, call :meth:`weigh` for a key."""
+        if self.ledger is not None:
+            self.ledger.changed.add(key)
 
     def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
         """Return a sample of about ``count`` keys that have a TTL.
@@ -183,17 +203,23 @@ class EventualDatabase(Database):
     def set_mark(self, stripe: int, key: bytes, mark: KeyMetadata | None) -> None:
         """Store the metadata of a key. Every change to ``entries`` goes through here, to keep the digest current."""
         entries = self.entries[stripe]
-        change = _stored_digest(entries.get(key))
-        if isinstance(mark, Cell | Entry):
-            mark.digest = mark.hashed(b"") if isinstance(mark, Cell) else mark.hashed()
-        if isinstance(mark, Cell | Entry) and mark.counted:
+        old = entries.get(key)
+        change = 0 if old is None else _stored_digest(old)
+        if isinstance(mark, Entry):
+            mark.digest = mark.hashed()
+            if len(mark.contents) == 1 and TEXT not in mark.contents:
+                self.recent[key] = self.home.clock.time
+                self.recent.move_to_end(key)
+        elif isinstance(mark, Cell):
+            mark.digest = mark.hashed(b"")
+        if mark is not None and (_is_counted(mark) if isinstance(mark, bytes) else mark.counted):
             self.counted[stripe][key] = None
         else:
             self.counted[stripe].pop(key, None)
-        if mark is None:
-            entries.pop(key, None)
-        else:
-            entries[key] = mark
+        if mark is None and old is not None:
+            entries.pop(key)
+        elif mark is not old:
+            entries.put(key, mark)
         self.digests[stripe] ^= change ^ _stored_digest(mark)
 
     def key_digest(self, stripe: int, key: bytes) -> int:
@@ -206,12 +232,49 @@ class EventualDatabase(Database):
         Keys that have been incremented, as by INCR, keep their metadata, because it holds each replica's total of
         increments.
         """
-        old = self.entries[stripe]
-        self.entries[stripe] = {key: old.pop(key) for key in self.counted[stripe]}
+        old, self.entries[stripe] = self.entries[stripe], KeyTable()
         self.digests[stripe] = 0
-        for mark in self.entries[stripe].values():
+        for key in self.counted[stripe]:
+            self.entries[stripe].put(key, mark := old.pop(key))
             self.digests[stripe] ^= _stored_digest(mark)
         self.home.garbage.add(_drained_marks(old))
+
+    # ------------------------------------------------------------ packing
+    def read_entry(self, key: bytes, mark: KeyMetadata) -> Entry:
+        """Return the CRDT state of a key whose metadata is ``mark``, without changing how the key is stored."""
+        if isinstance(mark, Entry):
+            return mark
+        if isinstance(mark, bytes) and packing.is_packed(mark):
+            return packing.unpack(mark, self.raw(key), self.home, key)
+        return Entry.from_string(mark, self.raw(key), self.expiries.get(key, 0))
+
+    def unpack(self, stripe: int, key: bytes) -> Entry:
+        """Give a packed key its entry again, and a container that records changes. Return the entry."""
+        entry = packing.unpack(self.entries[stripe].get(key), self.stored(key), self.home, key)
+        (content,) = entry.contents.values()
+        self._convert(stripe, key, content, entry)
+        time = self.home.clock.time
+        if len(self.recent) >= self.recent.limit and (newest := content.newest) not in entry.births:
+            self.recent.note_unpacked(newest, time, None if self.ledger is None else self.ledger.total)
+        self.recent[key] = time
+        return entry
+
+    def pack(self, key: bytes) -> None:
+        """Pack a key if it is a small container. No command may be running, and all changes must be captured."""
+        stripe = stripe_of(key)
+        mark = self.entries[stripe].get(key)
+        if isinstance(mark, Entry) and (found := packing.pack(mark)) is not None:
+            self._convert(stripe, key, *found)
+
+    def take_due(self, now_ms: int) -> bytes | None:
+        """Like :meth:`RecentKeys.take_due`, but return None while there are changes to capture."""
+        return None if self.changed_keys or self.home.touched or self.flushed else self.recent.take_due(now_ms)
+
+    def _convert(self, stripe: int, key: bytes, value: Any, mark: KeyMetadata) -> None:
+        """Store another form of the same key. This is no access, and changes no digest."""
+        self._own_slot(key_slot(key)).put(key, value)
+        self.entries[stripe].put(key, mark)
+        self.remeasure(key)
 
     # ------------------------------------------------------------ changes that are not captured
     def put(self, key: bytes, value: Any, at_ms: int) -> None:
@@ -242,7 +305,7 @@ class EventualDatabase(Database):
         """
         if key in self.bucket(key_slot(key)):
             self._remove(key)
-        mark = self.entries[stripe_of(key)].get(key)
+        mark: KeyMetadata | None = self.entries[stripe_of(key)].get(key)
         self.set_mark(stripe_of(key), key, None)
         return mark
 
@@ -264,13 +327,19 @@ class EventualDatabase(Database):
 
 
 def _stored_digest(mark: KeyMetadata | None) -> int:
-    return 0 if mark is None else murmur(mark, 0) if isinstance(mark, bytes) else mark.digest
+    if isinstance(mark, bytes):
+        return packing.digest_of(mark) if len(mark) > STAMP_BYTES else murmur(mark, 0)
+    return 0 if mark is None else mark.digest
 
 
-def _drained_marks(marks: dict[bytes, KeyMetadata]) -> Iterator[None]:
+def _is_counted(mark: bytes) -> bool:
+    return len(mark) > STAMP_BYTES and packing.is_counted(mark)
+
+
+def _drained_marks(marks: KeyTable) -> Iterator[None]:
     work = 0
-    while marks:
-        mark = marks.popitem()[1]
+    for key in list(marks):
+        mark = marks.pop(key)
         work += 1
         if isinstance(mark, Entry):
             for content in mark.contents.values():

@@ -19,7 +19,7 @@ enum {
 
 typedef struct {
     PyObject *slots;             /* of the database, as in Run */
-    PyObject *entries;           /* list of SHARDS dicts: key to the timestamp of its only write, or to other metadata */
+    PyObject *entries;           /* list of SHARDS key tables: key to the timestamp of its only write, or to other metadata */
     PyObject *seen;              /* list of SHARDS version vectors */
     PyObject *replica;
     Py_buffer digests;           /* SHARDS uint64_t, as in EventualDatabase.digests */
@@ -57,7 +57,7 @@ static inline char *pack_text(char *to, const char *text, int size)
 }
 
 /* Operation(stamp, number, key, [Part(TEXT, [Change(b"", value, [mark])])], TtlChange([], deadline, [(b"", stamp)])) */
-static PyObject *record_of(const Store *store, PyObject *key, Element value, PyObject *mark, PyObject *stamp, uint64_t deadline)
+static PyObject *record_of(const Store *store, PyObject *key, Element value, const char *mark, PyObject *stamp, uint64_t deadline)
 {
     Py_ssize_t size = PyBytes_GET_SIZE(key) + value.size + RECORD_BYTES;
     char small[RECORD_SMALL], *begin = size > RECORD_SMALL ? PyMem_Malloc(size) : small, *to = begin;
@@ -72,7 +72,7 @@ static PyObject *record_of(const Store *store, PyObject *key, Element value, PyO
     to = pack_bytes(to, value.at, value.size);
     *to++ = (char)(mark ? 0x91 : 0x90);
     if (mark)
-        to = pack_object(to, mark);
+        to = pack_bytes(to, mark, STAMP_BYTES);
     to = pack_text(to, "\x90\xc0\xc2", 3); /* no sums, not wiped */
     if (deadline) {
         to = pack_text(to, "\x93\x90\xcf", 3);
@@ -99,18 +99,39 @@ static inline PyObject *next_stamp(Store *store)
     return stamp;
 }
 
-static inline uint64_t digest_of(PyObject *stamp)
+static inline uint64_t digest_of(const char *stamp) { return stamp ? murmur_of((const unsigned char *)stamp, STAMP_BYTES, 0) : 0; }
+
+/* The metadata of a key that is missing or a plain string. */
+typedef struct {
+    KeyTable *table;
+    KeyRow *row;       /* NULL if the key is missing */
+    const char *stamp; /* likewise; it points into the row's record */
+} Mark;
+
+/* Look up the metadata of a key. Return false if it is anything but a timestamp. */
+static int find_mark(const Store *store, const Key *key, Mark *mark)
 {
-    return stamp ? murmur_of((const unsigned char *)PyBytes_AS_STRING(stamp), PyBytes_GET_SIZE(stamp), 0) : 0;
+    PyObject *table = PyList_GET_ITEM(store->entries, key->slot / SLOTS_PER_SHARD);
+    Element value;
+    if (!Py_IS_TYPE(table, key_table_type))
+        return 0;
+    mark->table = (KeyTable *)table;
+    mark->row = keys_find(mark->table, key);
+    value = mark->row ? record_value(mark->row->record) : (Element){0};
+    mark->stamp = value.at;
+    return !mark->row || value.size == STAMP_BYTES;
 }
 
-/* EventualDatabase.set_mark for a plain string: `stamp` replaces `mark`, which may be NULL. Return 0, or -1 on error. */
-static int set_mark(Store *store, int shard, PyObject *key, PyObject *mark, PyObject *stamp)
+/* EventualDatabase.set_mark and EventualDatabase.weigh for the plain string `value`. Return 0, or -1 on error. */
+static int set_mark(Store *store, const Key *key, Element value, const Mark *mark, PyObject *stamp)
 {
-    uint64_t change = digest_of(mark) ^ digest_of(stamp); /* first: the dict may hold the last reference to mark */
-    if (PyDict_SetItem(PyList_GET_ITEM(store->entries, shard), key, stamp))
+    uint64_t change = digest_of(mark->stamp) ^ digest_of(PyBytes_AS_STRING(stamp)); /* first: the old record is freed */
+    KeyStats *stats = store->ledger ? stats_of(store->ledger, key->name.object) : NULL;
+    if (!keys_put(mark->table, mark->row, key, element_of_bytes(stamp), 0))
         return -1;
-    ((uint64_t *)store->digests.buf)[shard] ^= change;
+    ((uint64_t *)store->digests.buf)[key->slot / SLOTS_PER_SHARD] ^= change;
+    if (stats)
+        set_size(store->ledger, stats, accounted_bytes(key->name.object, value) + key_memory(key->name, element_of_bytes(stamp)));
     return 0;
 }
 
@@ -128,19 +149,19 @@ static Outcome capture_string(Store *store, PyObject *key, PyObject *found)
     const Key wanted = key_of_bytes(key);
     const Record *stored = keys_record(table_in(store->slots, wanted.slot), &wanted);
     int shard = wanted.slot / SLOTS_PER_SHARD;
-    PyObject *entries = PyList_GET_ITEM(store->entries, shard), *seen = PyList_GET_ITEM(store->seen, shard);
-    PyObject *mark = PyDict_GetItemWithError(entries, key), *stamp, *record = NULL, *operation = NULL;
+    PyObject *seen = PyList_GET_ITEM(store->seen, shard), *stamp, *record = NULL, *operation = NULL;
+    Mark mark;
     long long at_ms = stored ? record_deadline(stored) : 0;
     Outcome outcome = FAILED;
-    if (!stored || !is_string_value(record_value(stored)) || (mark && !PyBytes_CheckExact(mark)) ||
+    if (!stored || !is_string_value(record_value(stored)) || !find_mark(store, &wanted, &mark) ||
         (at_ms && at_ms >> 32 <= 0) || at_ms == FOREVER)
         return FALLBACK;
     stamp = next_stamp(store);
     if (stamp)
-        record = record_of(store, key, record_value(stored), mark, stamp, (uint64_t)at_ms);
+        record = record_of(store, key, record_value(stored), mark.stamp, stamp, (uint64_t)at_ms);
     if (record)
         operation = operation_tuple(shard, stamp, record);
-    if (operation && !PyList_Append(found, operation) && !set_mark(store, shard, key, mark, stamp) &&
+    if (operation && !PyList_Append(found, operation) && !set_mark(store, &wanted, record_value(stored), &mark, stamp) &&
         !PyDict_SetItem(seen, store->replica, stamp))
         outcome = DONE;
     Py_XDECREF(stamp);
@@ -159,13 +180,14 @@ static int is_store(const Store *store)
 
 static PyObject *capture_strings(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *changed, *found, *rest, *key, *written;
+    PyObject *changed, *ledger, *found, *rest, *key, *written;
     Py_ssize_t at = 0;
     unsigned long long time;
     Store store;
-    if (!PyArg_ParseTuple(args, "O!LKO!OOOw*", &PyDict_Type, &changed, &store.number, &time, &PyBytes_Type, &store.replica,
-                          &store.slots, &store.entries, &store.seen, &store.digests))
+    if (!PyArg_ParseTuple(args, "O!LKO!OOOw*O", &PyDict_Type, &changed, &store.number, &time, &PyBytes_Type, &store.replica,
+                          &store.slots, &store.entries, &store.seen, &store.digests, &ledger))
         return NULL;
+    store.ledger = ledger_or_null(ledger);
     store.time = time;
     found = PyList_New(0);
     rest = PyDict_New();
@@ -250,25 +272,25 @@ static int advance_vector(PyObject *vector, PyObject *replica, PyObject *stamp)
 }
 
 /* Store a remote string if the key is missing or holds exactly the superseded write, and has no deadline. */
-static Outcome store_remote(Store *store, const RemoteWrite *remote, int slot, PyObject *stamp, Py_ssize_t *grown)
+static Outcome store_remote(Store *store, const RemoteWrite *remote, PyObject *stamp, Py_ssize_t *grown)
 {
-    PyObject *entries = PyList_GET_ITEM(store->entries, slot / SLOTS_PER_SHARD), *name = bytes_of(&remote->key), *mark;
-    KeyTable *table = name ? own_table(store->slots, NULL, slot) : NULL;
+    PyObject *name = bytes_of(&remote->key);
+    Key key = name ? key_of_bytes(name) : (Key){0};
+    KeyTable *table = name ? own_table(store->slots, NULL, key.slot) : NULL;
+    Element value = element_of_arg(&remote->value);
     Outcome outcome = FAILED;
     if (table) {
-        const Key key = key_without_slot(name);
         KeyRow *row = keys_find(table, &key);
-        mark = PyDict_GetItemWithError(entries, name);
-        if (!mark != !remote->mark.at || (mark && (!PyBytes_CheckExact(mark) || PyBytes_GET_SIZE(mark) != STAMP_BYTES ||
-                                                  memcmp(PyBytes_AS_STRING(mark), remote->mark.at, STAMP_BYTES))) ||
-            (row && row->record->expires))
+        Mark mark;
+        if (!find_mark(store, &key, &mark) || !mark.stamp != !remote->mark.at ||
+            (mark.stamp && memcmp(mark.stamp, remote->mark.at, STAMP_BYTES)) || (row && row->record->expires))
             outcome = FALLBACK;
-        else if (keys_put(table, row, &key, element_of_arg(&remote->value), 0)) {
+        else if (keys_put(table, row, &key, value, 0)) {
             *grown += !row;
-            outcome = set_mark(store, slot / SLOTS_PER_SHARD, name, mark, stamp) ? FAILED : DONE;
+            if (store->ledger)
+                ledger_stored(store->ledger, name, value);
+            outcome = set_mark(store, &key, value, &mark, stamp) ? FAILED : DONE;
         }
-        if (outcome == DONE && store->ledger)
-            ledger_stored(store->ledger, name, element_of_arg(&remote->value));
     }
     Py_XDECREF(name);
     return outcome;
@@ -282,7 +304,7 @@ static Outcome apply_record(Store *store, PyObject *known, PyObject *record, PyO
     RemoteWrite remote;
     PyObject *stamp, *replica, *seen, *newest, *operation = NULL;
     uint64_t time = 0;
-    int slot, shard;
+    int shard;
     Outcome outcome = FALLBACK;
     if (!read_head(&at, end, &remote) || remote.number != store->number)
         return FALLBACK;
@@ -290,8 +312,7 @@ static Outcome apply_record(Store *store, PyObject *known, PyObject *record, PyO
         time = time << 8 | (uint8_t)remote.stamp[i];
     if (time > latest)
         return FALLBACK;
-    slot = slot_of(&remote.key);
-    shard = slot / SLOTS_PER_SHARD;
+    shard = slot_of(&remote.key) / SLOTS_PER_SHARD;
     seen = PyList_GET_ITEM(store->seen, shard);
     stamp = PyBytes_FromStringAndSize(remote.stamp, STAMP_BYTES);
     replica = PyBytes_FromStringAndSize(remote.stamp + TIME_BYTES, STAMP_BYTES - TIME_BYTES);
@@ -303,7 +324,7 @@ static Outcome apply_record(Store *store, PyObject *known, PyObject *record, PyO
             memcmp(PyBytes_AS_STRING(newest), remote.stamp, STAMP_BYTES) >= 0)
             outcome = DONE; /* a duplicate */
         else if (read_string(&at, end, &remote)) {
-            outcome = store_remote(store, &remote, slot, stamp, grown);
+            outcome = store_remote(store, &remote, stamp, grown);
             if (outcome == DONE && (!(operation = operation_tuple(shard, stamp, record)) || PyList_Append(found, operation) ||
                                     advance_vector(seen, replica, stamp) < 0))
                 outcome = FAILED;

@@ -12,8 +12,7 @@ from raftkv import fast
 from raftkv.commands.registry import TABLE
 from raftkv.consensus.reads.read_index import ReadIndex
 from raftkv.errors import CommandError
-from raftkv.eventual import contents
-from raftkv.eventual.capture import Capture
+from raftkv.eventual import contents, store
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import Sessions
 from raftkv.server.connections.connection import Connection
@@ -122,10 +121,10 @@ def break_save_tracker():
 
 def break_eventual_keys():
     """Raise for a counter that holds the value ``poison``, and for a write to the key ``unloggable``."""
-    visible_value, commit = contents.visible_value, Capture.commit
+    visible_value, encode = contents.visible_value, store.encode
 
     def broken_value(cell, numbers):
         return 1 / 0 if cell.sums and b"poison" in cell.writes.values() else visible_value(cell, numbers)
 
     inject(contents, "visible_value", broken_value)
-    inject(Capture, "commit", lambda self, *rest: 1 / 0 if self.key == b"unloggable" else commit(self, *rest))
+    inject(store, "encode", lambda operation: 1 / 0 if operation.key == b"unloggable" else encode(operation))

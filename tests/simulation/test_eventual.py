@@ -8,11 +8,13 @@ from chaos.sim.explore.plan import EVENTUAL, Plan
 from chaos.sim.explore.search import run
 from chaos.sim.variants.eventual import DATABASE, EventualSimulation, Member, Node, command
 from raftkv.errors import ProtocolError
+from raftkv.eventual import packing
 from raftkv.eventual.disk_format import dump, load
 from raftkv.eventual.messages import Message
 from raftkv.eventual.operations import encode
 from raftkv.eventual.replication import EventualReplicator
 from raftkv.eventual.timestamps import ms_of
+from raftkv.eventual.view import EventualDatabase
 from tests.repetition import in_soak, scaled, soak_after
 
 NAMES = ("n1", "n2", "n3")
@@ -225,12 +227,29 @@ def causal_order_is_violated(monkeypatch):
     monkeypatch.setattr(EventualReplicator, "_missing", backwards)
 
 
+def an_edit_leaves_the_key_packed(monkeypatch):
+    monkeypatch.delattr(EventualDatabase, "get")
+
+
+def unpacking_mixes_up_the_timestamps(monkeypatch):
+    read = packing._metadata
+
+    def backwards(packed, length):
+        metadata = read(packed, length)
+        metadata.stamps.reverse()
+        return metadata
+
+    monkeypatch.setattr(packing, "_metadata", backwards)
+
+
 CASES = [
     (lagging_clock_appends, clock_ignores_remote_timestamps),
     (node_loses_its_log_and_its_clock_goes_back, restart_reuses_the_replica_id),
     (counter_is_deleted_during_an_increment, tombstone_is_collected_too_early),
     (links_break_and_nodes_die, merge_resurrects_removed_writes),
     (links_break_and_nodes_die, causal_order_is_violated),
+    (links_break_and_nodes_die, an_edit_leaves_the_key_packed),
+    (links_break_and_nodes_die, unpacking_mixes_up_the_timestamps),
 ]
 
 

@@ -11,6 +11,7 @@ from itertools import chain
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from chaos.fuzz import calls, fixtures, lua, search, sizes, syntax
 from chaos.fuzz.arguments import START_MS
@@ -23,6 +24,7 @@ from raftkv import fast
 from raftkv.commands.registry import TABLE, Command, Context, lookup
 from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import CommandError
+from raftkv.eventual import packing
 from raftkv.eventual.store import Store
 from raftkv.fast import HashValue
 from raftkv.machine import memory, runner
@@ -279,6 +281,14 @@ COMMAND_BUGS = [
 def test_a_bug_in_a_command_is_found(finds, monkeypatch, mode, name, bug, kind):
     inject(monkeypatch, name, bug)
     finds(fuzzer(mode), kind)
+
+
+def test_a_packed_key_that_loses_its_deadlines_is_found(finds, monkeypatch):
+    encode = packing._Codec.encode
+    monkeypatch.setattr(
+        packing._Codec, "encode", lambda self, metadata: encode(self, structs.replace(metadata, deadlines={}))
+    )
+    finds(fuzzer("eventual"), re.compile("members|round trip|repaired"))
 
 
 def test_a_change_without_a_version_gate_is_found(finds, monkeypatch, releases):

@@ -20,6 +20,7 @@ from chaos.sim.simulation import Result
 from raftkv.commands.registry import Context
 from raftkv.eventual.disk_format import VERSION, encode_entry, replay
 from raftkv.eventual.operations import EncodedOperation
+from raftkv.eventual.recent_keys import LIMIT_MIN, RecentKeys
 from raftkv.eventual.replication import EventualReplicator, Limits
 from raftkv.eventual.runner import EventualRunner
 from raftkv.eventual.store import Store
@@ -35,11 +36,15 @@ BEGAN_MS: Final = 1_700_000_000_000
 KILLS: Final = frozenset({"kill", "kill_leader"})
 POWER_CUTS: Final = frozenset({"power", "power_all", "power_at_operation"})
 """Fault kinds that may lose the tail of a log. Kinds other than these, kills and clock jumps break or heal a link."""
+PACKING_CHANCE: Final = 0.3
+"""The probability that a member packs a random container in a step."""
 TAIL: Final = (0, 0, 1, 5)
 """The possible numbers of entries lost in a power cut."""
 DRAIN_S: Final = 20.0
 KEYS: Final = "abcdefgh"
 MEMBERS: Final = "xyz"
+UNPACKED_LIMITS: Final = (2, 0, LIMIT_MIN)
+"""The limit on unpacked containers, by node number. With 0, they are packed after every change, even inside a script."""
 
 
 class WallClock:
@@ -65,7 +70,7 @@ class Node:
         replica = bytes([name]) + self.next_incarnation().to_bytes(5, "big")
         self.store = Store(replica, lambda: wall.ms + self.skew_ms)
         self.store.format = form
-        self.store.open(DATABASE)
+        self.store.open(DATABASE).recent = RecentKeys(UNPACKED_LIMITS[name % len(UNPACKED_LIMITS)])
         self.runner = EventualRunner(self.store, self.on_operations, strict=strict)
         self.commands = 0
 
@@ -103,7 +108,7 @@ class Node:
         """Return each key's value and expiry time, as clients see them."""
         view = self.store.views[DATABASE]
         self.store.keyspace.now_ms = self.store.clock.now_ms
-        return {key: (plain(view.get(key)), view.expire_at(key)) for key in list(view.keys())}
+        return {key: (plain(view.raw(key)), view.expire_at(key)) for key in list(view.keys())}
 
     def digests(self) -> list[bytes | None]:
         """Return the digest of each stripe (a range of hash slots) that has ever held data."""
@@ -155,6 +160,7 @@ class EventualSimulation:
         self.form = form
         """The format that members write when they start."""
         self.random = Random(str(seed))  # noqa: S311 -- seeded on purpose
+        self._packing = Random(f"{seed}/packing")  # noqa: S311 -- seeded on purpose
         self.wall = WallClock()
         self.now = 0.0
         self.latency_s = latency_s
@@ -229,6 +235,9 @@ class EventualSimulation:
             member.exchange.step(self.now)
             while member.exchange.collect_garbage(self.now):
                 pass
+            view = member.store.views[DATABASE]
+            if view.recent and self._packing.random() < PACKING_CHANCE:  # also during a full sync
+                view.pack(self._packing.choice(list(view.recent)))
 
     def settle(self, seconds: float = 8.0) -> None:
         """Heal all links and run for ``seconds``."""

@@ -139,7 +139,7 @@ def test_a_counter_that_is_deleted_again_and_again_loses_its_old_tombstones():
         one.run("INCR", "k")
         one.run("DEL", "k")
         one.store.collect(passed, 10)
-    assert len(one.store.views[DATABASE].entries[stripe_of(b"k")][b"k"].sums) == 1
+    assert len(one.store.views[DATABASE].entries[stripe_of(b"k")].get(b"k").sums) == 1
 
 
 def test_digests_notice_a_lost_element_and_a_corrupt_value():
