@@ -210,6 +210,13 @@ GOALS: Final = (
         1.6,
         at_most=True,
     ),
+    Goal(
+        "eventual, memory of small values : linearizable, worst",
+        "eventual-values/memory : linearizable, worst",
+        (),
+        2.0,
+        at_most=True,
+    ),
     Goal("leader killed: raftkv : etcd", "raftkv/failover s", ("etcd/failover s",), 1.0, at_most=True),
     *COST_GOALS,
     *SHARD_GOALS,
