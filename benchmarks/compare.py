@@ -22,6 +22,7 @@ from rich.console import Console
 
 from benchmarks import (
     branches,
+    commands,
     complexity,
     costs,
     eventual_values,
@@ -118,6 +119,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "members": eventual_members,
     "eventual-values": eventual_values.measure,
     "branches": branches.measure,
+    "commands": commands.measure,
     "complexity": complexity.measure,
     "costs": costs.measure,
     "large-database": large_database.measure,

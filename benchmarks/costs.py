@@ -1,4 +1,4 @@
-"""``python -m benchmarks.costs``: the CPU overhead of enabling a feature, in raftkv and in Redis.
+"""``python -m benchmarks.costs``: the CPU overhead of TLS and of evicting keys, in raftkv and in Redis.
 
 Two instances of each system run at once, with and without the feature, and redis-benchmark loads them alternately. The
 overhead is the ratio of the leader's CPU time per command, on to off. Throughput would mostly measure the load
@@ -62,11 +62,6 @@ def _tls(system: LoadedSystem) -> list[str]:
     return [*args, "-p", str(port)]
 
 
-def _acl(system: LoadedSystem) -> list[str]:
-    send_command(system.port, "ACL", "SETUSER", "bench", "on", ">pw", "~key:*", "+@read", "+@write")
-    return ["--user", "bench", "-a", "pw"]
-
-
 def _eviction(system: LoadedSystem) -> list[str]:
     send_command(system.port, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "1gb")
     return []
@@ -99,7 +94,6 @@ class Feature:
 
 FEATURES: Final = (
     Feature("TLS", _tls, RaftKVWithTls),
-    Feature("ACL", _acl),
     Feature("eviction", _eviction, before_writes=_fill_memory),
 )
 

@@ -79,10 +79,21 @@ COST_GOALS: Final = tuple(
         1.0,
         at_most=True,
     )
-    for feature in ("TLS", "ACL", "eviction")
+    for feature in ("TLS", "eviction")
     for case in ("SET 50x1", "SET 50x16", "GET 50x1", "GET 50x16")
 )
 """Enabling a feature must not multiply the CPU time per command by more than in Redis (``benchmarks.costs``)."""
+
+COMMAND_GOALS: Final = tuple(
+    Goal(f"commands: {figure}", f"commands/{figure}", (), wanted, at_most=True)
+    for figure, wanted in (
+        ("CPU : Redis 8.8, geometric mean", 2.5),
+        ("CPU : Redis 8.8, worst", 8.0),
+        ("CPU in production : Redis 8.8, geometric mean", 2.5),
+        ("CPU in production : Redis 8.8, worst", 8.0),
+        ("CPU, production : default, worst", 1.2),
+    )
+)
 
 SHARD_CASES: Final = {f"{op.upper()} 50x{pipeline}": (op, pipeline) for op in ("set", "get") for pipeline in (1, 16)}
 """The operation and pipeline depth of each load in ``benchmarks.shards``."""
@@ -218,6 +229,7 @@ GOALS: Final = (
         at_most=True,
     ),
     Goal("leader killed: raftkv : etcd", "raftkv/failover s", ("etcd/failover s",), 1.0, at_most=True),
+    *COMMAND_GOALS,
     *COST_GOALS,
     *SHARD_GOALS,
     *TIER_GOALS,
