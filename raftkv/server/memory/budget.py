@@ -69,10 +69,10 @@ REBUILD_SHARE: Final = 4
 """An index that has fitted before may exceed the limit by this fraction, so that a full node can rebuild it."""
 SEARCH_PAUSE_MS: Final = 1000
 """The pause after a search that found only keys shared with a branch. Such a search is slow, and would fail again."""
-CALM_MS: Final = 10
+MEASURE_INTERVAL_MS: Final = 10
 GROWTH_FACTOR_MAX: Final = 256
-"""Far from the limit, entries are proposed without measuring for up to CALM_MS, as long as no directive would be due
-even if the data had grown by this many times the size of their commands.
+"""Far from the limit, entries are proposed without measuring for up to MEASURE_INTERVAL_MS, as long as no directive
+would be due even if the data had grown by this many times the size of their commands.
 """
 MINUTE_MS: Final = 60_000
 
@@ -127,9 +127,9 @@ class MemoryBudget:
         """The bytes that proposed but not yet applied evictions will free."""
         self._backlog: int | None = None
         """The bytes above the limit that were deferred to later entries; None means the whole excess."""
-        self._margin = self._calm_until_ms = self._grown = 0
+        self._margin = self._measure_at_ms = self._grown = 0
         """How many bytes may be added before a directive can be due, until when, and the counted growth before them."""
-        self._calm_bytes = 0
+        self._unmeasured_bytes = 0
         """The size of the entries since :meth:`directives` was last called."""
         self.read_settings()
 
@@ -393,16 +393,16 @@ class MemoryBudget:
             return not self.peer_is_full
         return self._reclaimable > 0 or (self._may_search and self.victims().possible)
 
-    def is_calm(self, now_ms: int, entry_bytes: int) -> bool:
+    def skips_measuring(self, now_ms: int, entry_bytes: int) -> bool:
         """Return whether the next log entry needs no call of :meth:`directives`, which costs as much as fifty writes."""
-        if self._margin <= 0 or now_ms >= self._calm_until_ms or self.peer_is_full:
+        if self._margin <= 0 or now_ms >= self._measure_at_ms or self.peer_is_full:
             return False
         keyspace, growth = self._machine.keyspace, self._machine.runner.growth
-        if self._margin <= GROWTH_FACTOR_MAX * (self._calm_bytes + entry_bytes + abs(growth.grown - self._grown)):
+        if self._margin <= GROWTH_FACTOR_MAX * (self._unmeasured_bytes + entry_bytes + abs(growth.grown - self._grown)):
             return False
         if keyspace.extensions or all_indexes(keyspace) or self._views():  # these grow in other ways
             return False
-        self._calm_bytes += entry_bytes
+        self._unmeasured_bytes += entry_bytes
         return True
 
     def directives(
@@ -414,8 +414,8 @@ class MemoryBudget:
         The commands come with a callback, which the caller must call once the entry has been applied or has failed.
         ``version`` is the cluster version of that entry.
         """
-        self.refresh(now_ms, (self._calm_bytes + entry_bytes) // BYTES_PER_ELEMENT)
-        self._margin = self._calm_bytes = 0
+        self.refresh(now_ms, (self._unmeasured_bytes + entry_bytes) // BYTES_PER_ELEMENT)
+        self._margin = self._unmeasured_bytes = 0
         groups, victims = self._plan_evictions() if self.complete else ([], None)
         groups += self._renew_ceiling(version)
         if version >= V10:
@@ -423,7 +423,7 @@ class MemoryBudget:
         if groups or self.tiers or self._machine.memory.full or not self.complete:
             self._margin = 0
         self._margin -= GROWTH_FACTOR_MAX * entry_bytes
-        self._calm_until_ms, self._grown = now_ms + CALM_MS, self._machine.runner.growth.grown
+        self._measure_at_ms, self._grown = now_ms + MEASURE_INTERVAL_MS, self._machine.runner.growth.grown
         return (groups, partial(self._done, victims)) if groups else None
 
     def _plan_evictions(self) -> tuple[list[Group], EvictionSelector | None]:

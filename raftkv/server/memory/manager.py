@@ -158,7 +158,7 @@ class MemoryManager(Component):
 
     def preface(self, entry_bytes: int) -> Preface | None:
         now_ms = self._now_ms
-        if self._budget.is_calm(now_ms, entry_bytes) or not self._leads:
+        if self._budget.skips_measuring(now_ms, entry_bytes) or not self._leads:
             return None
         return self._budget.directives(now_ms, entry_bytes, self._proposer.version)
 

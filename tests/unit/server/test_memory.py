@@ -23,7 +23,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import MEMORY, evict_group, full_group, settings_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.memory import MemoryBudget, memory_available
-from raftkv.server.memory.budget import CALM_MS
+from raftkv.server.memory.budget import MEASURE_INTERVAL_MS
 from raftkv.store.index_builds import finish_builds
 from raftkv.versions import LATEST
 from tests.differential.groups import GROUPS
@@ -394,37 +394,37 @@ def test_history_counts_towards_the_limit():
 
 
 @pytest.mark.parametrize("policy", ["noeviction", "allkeys-lru"])
-def test_no_directive_is_due_while_the_budget_is_calm(policy):
+def test_no_directive_is_due_while_measuring_is_skipped(policy):
     lines = "SET {n} v|HSET {n} f v|XADD {n} * f v|TS.CREATE {n}|PFADD {n} x|SETBIT {n} 3000000 1|VADD {n} VALUES 1 1 e"
-    rng, calm = Random(1), 0
+    rng, skipped = Random(1), 0
     node, twin = (Node(maxmemory=f"{24 << 20}", maxmemory_policy=policy) for _ in range(2))
     for number in range(900):
         group = commands(rng.choice(lines.split("|")).format(n=number))
         directives, done = twin.budget.directives(NOW_MS, len(group.data)) or ([], lambda: None)
-        if node.budget.is_calm(NOW_MS, len(group.data)):
-            calm += 1
+        if node.budget.skips_measuring(NOW_MS, len(group.data)):
+            skipped += 1
             assert directives == []
         else:
             (node.budget.directives(NOW_MS, len(group.data)) or (None, lambda: None))[1]()
         node.apply(*directives, group)
         twin.apply(*directives, group)
         done()
-    assert calm > 100
+    assert skipped > 100
     assert twin.machine.memory.full or twin.machine.memory.evicted_keys
 
 
-def test_a_calm_budget_is_measured_again_after_a_while_or_a_change():
+def test_the_memory_is_measured_again_after_a_while_or_a_change():
     node = Node(maxmemory=f"{1 << 30}")
 
-    def is_calm_after(change, elapsed_ms=0):
+    def skips_after(change, elapsed_ms=0):
         for _ in range(2):
             node.lead(commands("SET k v"))
         node.budget.directives(NOW_MS, 10)
         change()
-        return node.budget.is_calm(NOW_MS + elapsed_ms, 10)
+        return node.budget.skips_measuring(NOW_MS + elapsed_ms, 10)
 
-    assert is_calm_after(lambda: None)
-    assert not is_calm_after(lambda: None, CALM_MS)
-    assert not is_calm_after(lambda: node.budget.set_peer_limit(1 << 29))
-    assert not is_calm_after(node.budget.read_settings)
-    assert not is_calm_after(lambda: node.apply(commands("FT.CREATE index SCHEMA name TEXT")))
+    assert skips_after(lambda: None)
+    assert not skips_after(lambda: None, MEASURE_INTERVAL_MS)
+    assert not skips_after(lambda: node.budget.set_peer_limit(1 << 29))
+    assert not skips_after(node.budget.read_settings)
+    assert not skips_after(lambda: node.apply(commands("FT.CREATE index SCHEMA name TEXT")))
