@@ -30,7 +30,7 @@ def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -
 def lacks_rights(request: PendingRequest) -> bool:
     """Return whether a request holds a command that would run Lua code without restriction.
 
-    A request that is not parsed has passed the scan, after which the connection has wrapped its scripts.
+    A request that is not parsed needs no check, because ``PendingPipeline`` wraps its scripts when it is created.
     """
     if request.group is not None and request.group.kind == WATCH:  # its words are keys
         return False

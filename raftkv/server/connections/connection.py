@@ -14,12 +14,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
-from raftkv.access.permissions import SCRIPTS, Rights
-from raftkv.access.scripts import script_wrapper
 from raftkv.commands.registry import TABLE
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, WRITE, ScannedGroup
@@ -42,7 +39,7 @@ from raftkv.server.tls import certified_user
 class Connection(Dispatcher):
     """Implements asyncio.Protocol for one accepted socket."""
 
-    __slots__ = ("_auth_limits", "_parser", "_previous", "_settings", "_wrapper")
+    __slots__ = ("_auth_limits", "_parser", "_previous", "_settings")
 
     def __init__(self, node: ConnectionHost, previous: Client | None = None) -> None:
         """``previous`` holds the handshake state of a client that connected while the node was recovering."""
@@ -53,8 +50,6 @@ class Connection(Dispatcher):
         """The settings from which the parser and transport limits were last taken."""
         self._auth_limits = True
         """Whether the parser applies the stricter limits for unauthenticated clients."""
-        self._wrapper: tuple[Rights, Callable[[bytes], bytes]] | None = None
-        """The cache of :meth:`_with_rights`."""
 
     # ------------------------------------------------------------ asyncio
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -207,8 +202,6 @@ class Connection(Dispatcher):
                 self.write(b"+PONG\r\n" * count)
                 self.node.metrics.stat(TABLE[last]).observe_many(count, 0.0)
             else:
-                if permit is not None and not SCRIPTS.isdisjoint(counts):
-                    data = self._with_rights(data)
                 self._submit(kind, PendingPipeline(self, None, count, data, counts, mute=False))
         socket_state.last_interaction = self.node.now
         if len(self._requests) >= MAX_PENDING:
@@ -227,28 +220,17 @@ class Connection(Dispatcher):
         for group in groups:
             if self.state is CLOSED:  # the reply to a refused request closed it
                 break
-            source, raw, count, name, session = group
+            _, _, count, name, session = group
             socket_state.commands += count + 2 if name is None else 1
             socket_state.last_command = "EXEC" if session is None else SESSION_RUN
-            if client.rights is not None and (name is None or name in SCRIPTS):
-                raw = self._with_rights(raw)
-            request = PendingScannedGroup(self, (source, raw, count, name, session), started)
+            request = PendingScannedGroup(self, group, started)
             self._requests.append(request)
             self.writer.submit(request)
         return True
 
-    def _with_rights(self, raw: bytes) -> bytes:
-        """Return scanned commands with the current permissions of a restricted user attached to each script."""
-        rights = self.client.rights
-        if rights is None:
-            return raw
-        if self._wrapper is None or self._wrapper[0] is not rights:
-            self._wrapper = rights, script_wrapper(rights, self.node.access.caller_name(self.client))
-        return self._wrapper[1](raw)
-
     def row_with_rights(self, row: bytes) -> bytes:
         """Attach the rights of a restricted user to the scripts in a row, for :func:`raftkv.fast.read_sockets`."""
-        wrapped = self._with_rights(row)
+        wrapped = self.with_rights(row)
         self.node.metrics.bytes_in -= len(wrapped) - len(row)  # the batch counts the row as received
         return wrapped
 

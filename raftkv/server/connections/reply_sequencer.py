@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import dropwhile, islice
 from typing import Any, Final, TypeAlias
 
-from raftkv.access.scripts import no_rights_error, unwrap_script
+from raftkv.access.permissions import Rights
+from raftkv.access.scripts import no_rights_error, script_wrapper, unwrap_script
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import READ, Lane
@@ -70,6 +71,7 @@ class ReplySequencer(ReplyWriter):
         "_kind",
         "_lane",
         "_requests",
+        "_wrapper",
         "context",
         "fast_path",
         "pops_at_once",
@@ -111,6 +113,8 @@ class ReplySequencer(ReplyWriter):
         """The read path for the selected database and consistency level."""
         self.writer: WritePath = node.forwarder
         """The write path for the selected database."""
+        self._wrapper: tuple[Rights, Callable[[bytes], bytes]] | None = None
+        """The cache of :meth:`with_rights`."""
 
     def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
         """Execute ``commands`` (at least one), which are the connection's next commands.
@@ -143,6 +147,15 @@ class ReplySequencer(ReplyWriter):
             self.reader.add(request)
         else:
             self.writer.submit(request)
+
+    def with_rights(self, raw: bytes) -> bytes:
+        """Return encoded commands with the current permissions of a restricted user attached to each bare script."""
+        rights = self.client.rights
+        if rights is None:
+            return raw
+        if self._wrapper is None or self._wrapper[0] is not rights:
+            self._wrapper = rights, script_wrapper(rights, self.node.access.caller_name(self.client))
+        return self._wrapper[1](raw)
 
     def _enable_batching(self) -> None:
         """Allow this client's next input to join a shared batch.
@@ -413,7 +426,10 @@ class ReplySequencer(ReplyWriter):
 
 
 class PendingPipeline(HeldRequest):
-    """A pending request for the commands of one pipeline."""
+    """A pending request for the commands of one pipeline.
+
+    Commands that are not parsed have passed only the scan, which admits scripts. They get their user's rights here.
+    """
 
     __slots__ = ("_connection", "client", "mute")
 
@@ -432,8 +448,8 @@ class PendingPipeline(HeldRequest):
         # Hot path: set the base class fields directly to save a call.
         self.parsed = commands
         self.count = count
-        self.raw = raw
         self.client = client = connection.client
+        self.raw = connection.with_rights(raw) if client.rights is not None and commands is None and raw else raw
         self.database = client.db
         self.counts = counts
         self.mute = mute

@@ -46,7 +46,7 @@ class PendingScannedGroup(PendingPipeline):
         PendingPipeline.__init__(self, connection, None, count, raw, None, mute=False)
         run = None if session is None else SessionRequest(*session)
         kind = TXN if self._name is None else PLAIN
-        self.group = new_group((kind, self.database, count, raw, (), run, ()))
+        self.group = new_group((kind, self.database, count, self.raw, (), run, ()))
         self._started = started
 
     @property

@@ -9,7 +9,7 @@ import pytest
 from chaos.fuzz.calls import Generator, data_commands
 from raftkv import fast
 from raftkv.access import scripts
-from raftkv.access.permissions import SCANNED_RULES_BYTES_MAX, Rights
+from raftkv.access.permissions import NEED_RIGHTS, SCANNED_RULES_BYTES_MAX, Rights
 from raftkv.access.rules import extend_selector
 from raftkv.access.users import Selector
 from raftkv.commands.registry import lookup
@@ -17,6 +17,8 @@ from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.access import session_signature
+from raftkv.server.connections.reply_sequencer import PendingPipeline
+from raftkv.server.connections.scanned_groups import PendingScannedGroup
 from tests.unit.fast.fast_twins import DATA_COMMANDS
 from tests.unit.server.connections.harness import Host, resp
 
@@ -144,3 +146,14 @@ def test_attached_rights_do_not_count_as_received(tmp_path):
     wrapped = host.connect().connection.row_with_rights(row)
     assert parse_commands(wrapped)[0][0] == scripts.AS
     assert host.metrics.bytes_in + len(wrapped) == len(row)
+
+
+@pytest.mark.parametrize("name", sorted(NEED_RIGHTS))
+def test_an_unparsed_request_cannot_be_created_without_rights(tmp_path, name):
+    host = Host(tmp_path)
+    host.restrict("+@all ~app:*")
+    connection, raw = host.connect().connection, resp("GET app:k", f"{name.decode().lower()} x 0")
+    wrapped = PendingPipeline(connection, None, 2, raw, None, mute=False).raw
+    assert [argv[0] for argv in parse_commands(wrapped)] == [b"GET", scripts.AS]
+    assert PendingPipeline(connection, None, 2, wrapped, None, mute=False).raw == wrapped
+    assert PendingScannedGroup(connection, (b"", raw, 2, None, None), 0.0).group.data == wrapped
