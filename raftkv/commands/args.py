@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import math
 import re
-from typing import Final
+from types import MethodType
+from typing import Final, Protocol, cast
 
 from raftkv.errors import CommandError
+from raftkv.fast import FORM, parse_decimal
 
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
@@ -38,7 +40,11 @@ def syntax_error() -> CommandError:
     return CommandError("syntax error")
 
 
-def parse_int(raw: bytes, message: str = NOT_AN_INTEGER, *, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
+class _IntParser(Protocol):
+    def __call__(self, raw: bytes, message: str = ..., *, low: int = ..., high: int = ...) -> int: ...
+
+
+def _parse_int(raw: bytes, message: str = NOT_AN_INTEGER, *, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
     """Parse a signed 64-bit decimal like Redis' ``string2ll``, which rejects ``+``, spaces and leading zeros.
 
     Raises CommandError(message) if the text is malformed or the value is outside ``low..high``.
@@ -51,6 +57,10 @@ def parse_int(raw: bytes, message: str = NOT_AN_INTEGER, *, low: int = INT64_MIN
     if not low <= value <= high:
         raise CommandError(message)
     return value
+
+
+parse_int: Final = cast("_IntParser", MethodType(parse_decimal, _parse_int)) if FORM == "c" else _parse_int
+"""Like :func:`_parse_int`, which the C version calls only for uncommon text and to check limits."""
 
 
 def parse_float(raw: bytes, message: str = NOT_A_FLOAT) -> float:

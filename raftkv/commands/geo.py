@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
-from typing import Final, NamedTuple
+from operator import itemgetter
+from typing import Final, TypeAlias
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_float, parse_int, printable_arg, syntax_error
@@ -14,10 +15,10 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys, NewOptions
 from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError
-from raftkv.fast import ZSet
+from raftkv.fast import ZSet, within_bounds
 from raftkv.protocol.replies import NIL_ARRAY, Coordinate, Reply
 from raftkv.store import geohash
-from raftkv.store.geohash import COLUMN_BITS, EXACT, FAST, LATITUDES, LONGITUDES, ROW_BITS, WHOLE_MAP, Cell, Shape
+from raftkv.store.geohash import EXACT, FAST, LATITUDES, LONGITUDES, WHOLE_MAP, Shape
 from raftkv.store.polygons import VERTICES_MAX, Polygon
 from raftkv.versions import V8, V10
 
@@ -109,7 +110,7 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
     options, args = argv[2:at], argv[at:]
     if len(args) % 3 or {b"NX", b"XX"} <= {word.upper() for word in options}:
         raise syntax_error()
-    scores = (geohash.cell_at(_parse_location(*args[i : i + 2])).bits for i in range(0, len(args), 3))
+    scores = (geohash.encode_location(_parse_location(*args[i : i + 2])) for i in range(0, len(args), 3))
     added = [word for score, member in zip(scores, args[2::3], strict=True) for word in (b"%d" % score, member)]
     return zadd(ctx, [b"ZADD", argv[1], *options, *added])
 
@@ -183,17 +184,15 @@ def _geohash_string(score: float) -> bytes:
 
     Eleven characters need 55 bits and a score has only 52, so like Redis this computes ten characters and appends a 0.
     """
-    bits = geohash.cell_at(geohash.decode_score(score), latitudes=(-90.0, 90.0)).bits
+    bits = geohash.encode_location(geohash.decode_score(score), latitudes=(-90.0, 90.0))
     found = [_BASE32[bits >> (2 * geohash.STEPS - 5 * at) & 31] for at in range(1, _GEOHASH_LENGTH)]
     return bytes([*found, _BASE32[0]])
 
 
 # ------------------------------------------------------------------ searching
-class _Match(NamedTuple):
-    member: bytes
-    score: float
-    location: Location
-    distance: float
+_Match: TypeAlias = tuple[bytes, float, Location, float]
+"""A member with its score, its location and its distance in metres."""
+_DISTANCE: Final = itemgetter(3)
 
 
 @dataclass(slots=True)
@@ -249,12 +248,12 @@ class _Search:
         if self.target is not None and self.with_options:
             raise CommandError(f"{name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
-    def require_area(self, name: str) -> None:
+    def require_area(self, name: bytes) -> None:
         """Raise CommandError if the center or the size of the area is missing."""
         if self.center is None:
-            raise CommandError(f"exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
+            raise CommandError(f"exactly one of FROMMEMBER or FROMLONLAT can be specified for {printable_arg(name)}")
         if self.area is None:
-            raise CommandError(f"exactly one of BYRADIUS and BYBOX can be specified for {name}")
+            raise CommandError(f"exactly one of BYRADIUS and BYBOX can be specified for {printable_arg(name)}")
 
     def _measure(self, shape: Shape | Polygon) -> DistanceFunction:
         """Return the function that gives a location's distance from the search centre, or None for a location outside
@@ -264,7 +263,7 @@ class _Search:
         slower, exact arithmetic.
         """
         if self.target is None:
-            return lambda location: shape.distance_to(location, FAST)
+            return shape.distance_to
         if self.stores_distance or (self.count and not self.any):
             return lambda location: shape.distance_to(location, EXACT) if shape.contains(location) else None
         return lambda location: 0.0 if shape.contains(location) else None
@@ -285,28 +284,32 @@ class _Search:
             if self.polygon is not None:
                 ctx.examined += self.polygon.edge_tests // 50
         if self.order or (self.count and not self.any):
-            members.sort(key=lambda match: match.distance, reverse=self.order == b"DESC")
+            members.sort(key=_DISTANCE, reverse=self.order == b"DESC")
         return members[: self.count or None]
 
 
 def _matches_in_cells(
-    ctx: Context, zset: ZSet, cells: Iterable[Cell], bounds: tuple[int, int, int, int], measure: DistanceFunction
+    ctx: Context,
+    zset: ZSet,
+    cells: Iterable[tuple[int, int]],
+    bounds: tuple[int, int, int, int],
+    measure: DistanceFunction,
 ) -> Iterator[_Match]:
     """Yield the members that ``measure`` accepts. Those outside ``bounds``, usually most, are not even decoded."""
-    south, north, west, east = bounds
-    for cell in cells:
-        low, high = cell.scores
+    for low, high in cells:
         start, stop = zset.count_before(low, b""), zset.count_before(high, b"")
         if ctx.version < V10:  # all members of a cell were copied then
             ctx.examined += (stop - start) // 64
-        for at in range(start, stop, _READ_MEMBERS):  # with ANY, the search stops before it reads most of them
-            for member, score in zset.slice(at, min(at + _READ_MEMBERS, stop)):
-                ctx.examined += 1
-                bits = int(score)
-                if south <= bits & ROW_BITS <= north and west <= bits & COLUMN_BITS <= east:
-                    location = geohash.decode_score(score)
-                    if (distance := measure(location)) is not None:
-                        yield _Match(member, score, location, distance)
+        while start < stop:  # with ANY, the search stops before it reads most members
+            rows = zset.slice(start, stop if stop - start < _READ_MEMBERS else start + _READ_MEMBERS)
+            examined = ctx.examined
+            for at in within_bounds(rows, *bounds):
+                member, score = rows[at]
+                ctx.examined = examined + at + 1
+                if (distance := measure(location := geohash.decode_score(score))) is not None:
+                    yield member, score, location, distance
+            ctx.examined = examined + len(rows)
+            start += _READ_MEMBERS
 
 
 def _search_reply(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
@@ -315,29 +318,25 @@ def _search_reply(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
     """
     if search.any and not search.count:
         raise CommandError("the ANY argument requires COUNT argument")
-    if search.target is None:
-        found = [] if zset is None else search.run(ctx, zset)
-        return (
-            [_match_reply(match, search) for match in found]
-            if search.with_options
-            else [match.member for match in found]
-        )
     found = [] if zset is None else search.run(ctx, zset)
+    if search.target is None:
+        return [_match_reply(match, search) for match in found] if search.with_options else [hit[0] for hit in found]
     scores = (
-        (match.member, match.distance / search.unit if search.stores_distance else match.score) for match in found
+        (member, distance / search.unit if search.stores_distance else score) for member, score, _, distance in found
     )
     ctx.db.store(search.target, ZSet(scores))
     return len(found)
 
 
 def _match_reply(hit: _Match, search: _Search) -> Reply:
-    reply: list[Reply] = [hit.member]
+    member, score, location, distance = hit
+    reply: list[Reply] = [member]
     if b"WITHDIST" in search.with_options:
-        reply.append(_format_distance(hit.distance / search.unit))
+        reply.append(_format_distance(distance / search.unit))
     if b"WITHHASH" in search.with_options:
-        reply.append(int(hit.score))
+        reply.append(int(score))
     if b"WITHCOORD" in search.with_options:
-        reply.append(list(map(Coordinate, hit.location)))
+        reply.append(list(map(Coordinate, location)))
     return reply
 
 
@@ -353,18 +352,18 @@ def _by_polygon(options_at: int) -> NewOptions:
 
 
 def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
-    name, zset = printable_arg(argv[0]), zset_at(ctx, argv[source])
+    zset = zset_at(ctx, argv[source])
     search = _Search(target=argv[1] if source == 2 else None)
     args, member, boxed = iter(argv[source + 1 :]), False, False
     for raw in args:
         word = raw.upper()
-        if search.parse_option(word, args):
+        wanted = _AREA_ARGUMENTS.get(word, 0)
+        if not wanted and search.parse_option(word, args):
             continue
         if word == b"BYPOLYGON" and ctx.version >= V8 and not (search.center or search.area or search.polygon):
             search.polygon = _parse_polygon(args)
             ctx.examined += len(argv) * 4  # for the centroid
             continue
-        wanted = _AREA_ARGUMENTS.get(word, 0)
         given = list(islice(args, wanted))
         if len(given) < wanted or (wanted and search.polygon is not None):
             raise syntax_error()
@@ -382,7 +381,7 @@ def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
             raise syntax_error()
     search.check("GEOSEARCHSTORE")
     if search.polygon is None:
-        search.require_area(name)
+        search.require_area(argv[0])
     return _search_reply(ctx, search, zset)
 
 

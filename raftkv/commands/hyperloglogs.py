@@ -15,8 +15,9 @@ from raftkv.errors import CommandError
 from raftkv.fast.containers.registers import REGISTERS
 from raftkv.protocol.replies import Reply
 from raftkv.store import hyperloglog
-from raftkv.store.hyperloglog import Sketch
+from raftkv.store.hyperloglog import EMPTY
 
+_NEW: Final = hyperloglog.stale(EMPTY)
 _SELFTEST_ELEMENTS: Final = 5000
 """The number of elements that PFSELFTEST counts."""
 _SELFTEST_ERROR_MAX: Final = 0.05
@@ -59,11 +60,11 @@ def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytearray, bool]:
 )
 def pfadd(ctx: Context, argv: Argv) -> Reply:
     value = _sketch(ctx, argv[1])
-    sketch = Sketch(value)
-    changed = sum([sketch.add(element) for element in argv[2:]])
-    if changed or value is None:
-        ctx.db.replace(argv[1], sketch.finish())
-    return int(changed > 0 or value is None)
+    added = hyperloglog.add(value or _NEW, argv[2:])
+    if added is value:
+        return 0
+    ctx.db.replace(argv[1], added)
+    return 1
 
 
 @command(
@@ -105,11 +106,10 @@ def pfcount(ctx: Context, argv: Argv) -> Reply:
 )
 def pfmerge(ctx: Context, argv: Argv) -> Reply:
     registers, dense = _merged(ctx, argv[1:])
-    sketch = Sketch(_sketch(ctx, argv[1]))
+    value = _sketch(ctx, argv[1]) or EMPTY
     if dense:
-        sketch.convert_to_dense()  # as Redis does, so that the stored bytes match
-    sketch.merge_registers(registers)
-    ctx.db.replace(argv[1], sketch.finish())
+        value = hyperloglog.to_dense(value)  # as Redis does, so that the stored bytes match
+    ctx.db.replace(argv[1], hyperloglog.merge(value, registers))
     return "OK"
 
 
@@ -153,9 +153,7 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
         raise CommandError(f"Unknown PFDEBUG subcommand '{argv[1].decode('utf-8', 'replace')}'")
     registers, sparse = hyperloglog.registers_of(value), not hyperloglog.is_dense(value)
     if sparse:
-        sketch = Sketch(value)
-        sketch.convert_to_dense()
-        ctx.db.replace(key, sketch.value)
+        ctx.db.replace(key, hyperloglog.to_dense(value))
     return list(registers) if word == b"GETREG" else int(sparse)
 
 
@@ -170,15 +168,13 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
     script_cost=costs.fixed(50_000_000),
 )
 def pfselftest(_ctx: Context, _argv: Argv) -> Reply:
-    sparse, dense = Sketch(None), Sketch(None)
-    dense.convert_to_dense()
+    sparse, dense = EMPTY, hyperloglog.to_dense(EMPTY)
     for number in range(_SELFTEST_ELEMENTS):
-        if sparse.add(b"%d" % number) != dense.add(b"%d" % number):
+        before = sparse, dense
+        sparse, dense = (hyperloglog.add(value, [b"%d" % number]) for value in before)
+        if (sparse is before[0]) != (dense is before[1]):
             raise CommandError(f"TESTFAILED the forms differ at element {number}")
-    found = hyperloglog.count(dense.finish())
-    if (
-        hyperloglog.count(sparse.finish()) != found
-        or abs(found - _SELFTEST_ELEMENTS) > _SELFTEST_ELEMENTS * _SELFTEST_ERROR_MAX
-    ):
+    found = hyperloglog.count(dense)
+    if hyperloglog.count(sparse) != found or abs(found - _SELFTEST_ELEMENTS) > _SELFTEST_ELEMENTS * _SELFTEST_ERROR_MAX:
         raise CommandError(f"TESTFAILED {_SELFTEST_ELEMENTS} elements were counted as {found}")
     return "OK"

@@ -29,7 +29,10 @@
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
 * :func:`read_frames` decodes the common messages between members;
-* :func:`murmur` and :func:`locate` find the register of an element in a HyperLogLog.
+* :func:`murmur` hashes an element, :func:`register_of` finds its register in a HyperLogLog, and :func:`raise_sketch`
+  changes such registers;
+* :func:`parse_decimal` parses common integers;
+* :func:`interleave` and :func:`deinterleave` convert geohashes, and :func:`within_bounds` selects those in a box.
 
 These functions leave anything uncommon untouched, and the caller falls back to the general path:
 :mod:`raftkv.protocol.parser` for parsing and the handlers in :mod:`raftkv.commands` for execution. So each command is
@@ -69,20 +72,24 @@ try:
         count_registers,
         count_rows_below,
         decode_scalars,
+        deinterleave,
         delete_keys,
         encode_reply,
         find_cold,
         has_prefix,
         holds_cold_values,
+        interleave,
         key_slot,
-        locate,
         merge_replies,
         murmur,
         parse,
+        parse_decimal,
         raise_registers,
+        raise_sketch,
         read_frames,
         read_groups,
         read_sockets,
+        register_of,
         release_json,
         run,
         run_each,
@@ -96,6 +103,7 @@ try:
         use_slabs,
         weigh,
         weigh_key,
+        within_bounds,
         write_replies,
     )
 except ImportError:
@@ -115,7 +123,6 @@ except ImportError:
         delete_keys,
         encode_reply,
         has_prefix,
-        locate,
         murmur,
         parse,
         read_frames,
@@ -137,7 +144,9 @@ except ImportError:
     from raftkv.fast.plain_expiry_index import ExpiryIndex
     from raftkv.fast.plain_find_cold import find_cold
     from raftkv.fast.plain_key_table import KeyTable, key_slot
+    from raftkv.fast.plain_numbers import deinterleave, interleave, parse_decimal, within_bounds
     from raftkv.fast.plain_proxy import advance_replies, merge_replies, split_by_shard
+    from raftkv.fast.plain_sketches import raise_sketch, register_of
 
 FORM: Final = "python" if run is plain.run else "c"
 
@@ -161,20 +170,24 @@ __all__ = [
     "count_registers",
     "count_rows_below",
     "decode_scalars",
+    "deinterleave",
     "delete_keys",
     "encode_reply",
     "find_cold",
     "has_prefix",
     "holds_cold_values",
+    "interleave",
     "key_slot",
-    "locate",
     "merge_replies",
     "murmur",
     "parse",
+    "parse_decimal",
     "raise_registers",
+    "raise_sketch",
     "read_frames",
     "read_groups",
     "read_sockets",
+    "register_of",
     "release_json",
     "run",
     "run_each",
@@ -188,5 +201,6 @@ __all__ = [
     "use_slabs",
     "weigh",
     "weigh_key",
+    "within_bounds",
     "write_replies",
 ]

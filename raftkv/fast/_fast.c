@@ -11,16 +11,24 @@
 #include "groups.h"
 #include "key_table_type.h"
 #include "listpacks.h"
+#include "numbers.h"
 #include "proxy.h"
 #include "replies.h"
 #include "run.h"
 #include "sessions.h"
+#include "sketches.h"
 #include "sockets.h"
 #include "values.h"
 
 enum { WINDOW = 16 }; /* the number of commands whose memory is prefetched together */
 
 /* ---------------------------------------------------------------- parse */
+static inline int read_size(PyObject *given, Py_ssize_t *size)
+{
+    *size = PyNumber_AsSsize_t(given, PyExc_OverflowError);
+    return *size != -1 || !PyErr_Occurred();
+}
+
 static PyObject *read_list(const char **at, const char *end, Py_ssize_t argc_max, Py_ssize_t arg_bytes_max)
 {
     const char *p = *at;
@@ -43,13 +51,15 @@ static PyObject *read_list(const char **at, const char *end, Py_ssize_t argc_max
     return command;
 }
 
-static PyObject *parse(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *parse(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
     Py_buffer data;
     Py_ssize_t at, most, argc_max, arg_bytes_max;
     const char *p, *end;
     PyObject *commands;
-    if (!PyArg_ParseTuple(args, "y*nnnn", &data, &at, &most, &argc_max, &arg_bytes_max))
+    if (!has_arguments(nargs, 5, 5) || !read_size(args[1], &at) || !read_size(args[2], &most) ||
+        !read_size(args[3], &argc_max) || !read_size(args[4], &arg_bytes_max) ||
+        PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
         return NULL;
     at = Py_MAX(0, Py_MIN(at, data.len));
     p = (const char *)data.buf + at;
@@ -65,7 +75,7 @@ static PyObject *parse(PyObject *Py_UNUSED(module), PyObject *args)
     PyBuffer_Release(&data);
     if (PyErr_Occurred())
         Py_CLEAR(commands);
-    return commands ? Py_BuildValue("(Nn)", commands, at) : NULL;
+    return commands ? pair_or_null(commands, PyLong_FromSsize_t(at)) : NULL;
 }
 
 /* ---------------------------------------------------------------- run */
@@ -350,7 +360,8 @@ static PyObject *use_slabs(PyObject *Py_UNUSED(module), PyObject *wanted)
 
 /* ---------------------------------------------------------------- module */
 static PyMethodDef FUNCTIONS[] = {
-    {"parse", parse, METH_VARARGS, NULL},
+    {"parse", (PyCFunction)(void (*)(void))parse, METH_FASTCALL, NULL},
+    {"parse_decimal", (PyCFunction)(void (*)(void))parse_decimal, METH_FASTCALL | METH_KEYWORDS, NULL},
     {"scan", (PyCFunction)(void (*)(void))scan, METH_FASTCALL, NULL},
     {"scan_groups", (PyCFunction)(void (*)(void))scan_groups, METH_FASTCALL, NULL},
     {"split_replies", split_replies, METH_VARARGS, NULL},
@@ -379,7 +390,11 @@ static PyMethodDef FUNCTIONS[] = {
     {"write_replies", write_replies, METH_VARARGS, NULL},
     {"read_frames", (PyCFunction)(void (*)(void))read_frames, METH_FASTCALL, NULL},
     {"murmur", murmur, METH_VARARGS, NULL},
-    {"locate", locate, METH_VARARGS, NULL},
+    {"register_of", register_of, METH_O, NULL},
+    {"raise_sketch", (PyCFunction)(void (*)(void))raise_sketch, METH_FASTCALL, NULL},
+    {"interleave", (PyCFunction)(void (*)(void))interleave, METH_FASTCALL, NULL},
+    {"within_bounds", (PyCFunction)(void (*)(void))within_bounds, METH_FASTCALL, NULL},
+    {"deinterleave", deinterleave, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };
 

@@ -13,7 +13,6 @@ from raftkv.fast.plain import decode_scalars as decode_scalars
 from raftkv.fast.plain import delete_keys as delete_keys
 from raftkv.fast.plain import encode_reply as encode_reply
 from raftkv.fast.plain import has_prefix as has_prefix
-from raftkv.fast.plain import locate as locate
 from raftkv.fast.plain import murmur as murmur
 from raftkv.fast.plain import parse as parse
 from raftkv.fast.plain import read_frames as read_frames
@@ -39,9 +38,15 @@ from raftkv.fast.plain_expiry_index import ExpiryIndex as ExpiryIndex
 from raftkv.fast.plain_find_cold import find_cold as find_cold
 from raftkv.fast.plain_key_table import KeyTable as KeyTable
 from raftkv.fast.plain_key_table import key_slot as key_slot
+from raftkv.fast.plain_numbers import deinterleave as deinterleave
+from raftkv.fast.plain_numbers import interleave as interleave
+from raftkv.fast.plain_numbers import parse_decimal as parse_decimal
+from raftkv.fast.plain_numbers import within_bounds as within_bounds
 from raftkv.fast.plain_proxy import advance_replies as advance_replies
 from raftkv.fast.plain_proxy import merge_replies as merge_replies
 from raftkv.fast.plain_proxy import split_by_shard as split_by_shard
+from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
+from raftkv.fast.plain_sketches import register_of as register_of
 
 _Default = TypeVar("_Default")
 _Value = TypeVar("_Value")

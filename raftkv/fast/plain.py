@@ -506,26 +506,3 @@ def murmur(data: bytes, seed: int) -> int:
         hashed = (hashed ^ int.from_bytes(data[whole:], "little")) * _FACTOR & _64_BITS
     hashed = (hashed ^ hashed >> 47) * _FACTOR & _64_BITS
     return hashed ^ hashed >> 47
-
-
-def locate(runs: bytes | bytearray, start: int, register: int) -> tuple[int, int, int]:
-    """Find the run of equal registers that contains ``register`` in a sparse HyperLogLog
-    (:mod:`raftkv.store.hyperloglog`).
-
-    Return the byte offset of the preceding run (``start`` if there is none), the byte offset of the run found (-1 if
-    there is none), and the number of the first register in the run found.
-    """
-    before = at = start
-    first, end = 0, len(runs)
-    while at < end:
-        code = runs[at]
-        size = 2 if code >> 6 == 1 else 1
-        if at + size > end:
-            break
-        width = (
-            (code & 3) + 1 if code & 0x80 else (code & 63) + 1 if size == 1 else ((code & 63) << 8 | runs[at + 1]) + 1
-        )
-        if register < first + width:
-            return before, at, first
-        before, at, first = at, at + size, first + width
-    return before, -1, first

@@ -39,29 +39,4 @@ static PyObject *murmur(PyObject *Py_UNUSED(module), PyObject *args)
     return PyLong_FromUnsignedLongLong(murmur_of(at, size, seed));
 }
 
-/* ---------------------------------------------------------------- locate */
-static PyObject *locate(PyObject *Py_UNUSED(module), PyObject *args)
-{
-    Py_buffer runs;
-    Py_ssize_t start, wanted, before, at, found = -1, first = 0;
-    if (!PyArg_ParseTuple(args, "y*nn", &runs, &start, &wanted))
-        return NULL;
-    for (before = at = start; at >= 0 && at < runs.len;) {
-        const unsigned char *code = (const unsigned char *)runs.buf + at;
-        Py_ssize_t size = code[0] >> 6 == 1 ? 2 : 1, width;
-        if (at + size > runs.len)
-            break;
-        width = size == 2 ? (code[0] & 63) << 8 | code[1] : code[0] & (code[0] & 0x80 ? 3 : 63);
-        if (wanted <= first + width) {
-            found = at;
-            break;
-        }
-        before = at;
-        at += size;
-        first += width + 1;
-    }
-    PyBuffer_Release(&runs);
-    return Py_BuildValue("nnn", before, found, first);
-}
-
 #endif

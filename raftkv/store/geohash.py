@@ -11,19 +11,27 @@ Redis 7.0 (geohash.c and geohash_helper.c).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from raftkv.fast import deinterleave, interleave
+from raftkv.fast.plain_numbers import EVEN_BITS
 from raftkv.store import trigonometry
 
 LONGITUDES: Final = (-180.0, 180.0)
 LATITUDES: Final = (-85.05112878, 85.05112878)
 """The latitude limits of a square Mercator map."""
+_WEST: Final = LONGITUDES[0]
+_SOUTH: Final = LATITUDES[0]
+_WIDTH: Final = LONGITUDES[1] - _WEST
+_HEIGHT: Final = LATITUDES[1] - _SOUTH
 STEPS: Final = 26
 RADIUS_M: Final = 6372797.560856
 _MERCATOR_MAX_M: Final = 20037726.37
+_MERCATOR_FRACTION, _MERCATOR_EXPONENT = math.frexp(_MERCATOR_MAX_M)
 _RADIAN: Final = math.pi / 180.0
-_PARTS: Final = 1 << STEPS
+_PART: Final = 1 / (1 << STEPS)
+_TWO_TO_64: Final = 2.0**64
 _BOUNDARY_MARGIN: Final = 1e-9
 """The relative distance from a shape's boundary within which containment is decided with exact math."""
 _MARGIN_DEGREES: Final = 1e-5
@@ -31,7 +39,7 @@ _NARROW_DEGREES: Final = 5.0
 """Up to this difference in longitude, a parallel is less than 1% longer than the great circle."""
 _NEIGHBOURS: Final = ((0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
 """The (north, east) offsets of a cell and its neighbours, in search order."""
-ROW_BITS: Final = 0x5555555555555555
+ROW_BITS: Final = EVEN_BITS
 COLUMN_BITS: Final = ROW_BITS << 1
 WHOLE_MAP: Final = (0, ROW_BITS, 0, COLUMN_BITS)
 
@@ -50,14 +58,13 @@ class Sphere(NamedTuple):
 
     def distance(self, one: tuple[float, float], other: tuple[float, float]) -> float:
         """Return the distance in metres between two (longitude, latitude) pairs, by the haversine formula."""
-        (lon1, lat1), (lon2, lat2) = one, other
-        lon1, lat1, lon2, lat2 = lon1 * _RADIAN, lat1 * _RADIAN, lon2 * _RADIAN, lat2 * _RADIAN
-        v = self.sin((lon2 - lon1) / 2)
+        lat1, lat2 = one[1] * _RADIAN, other[1] * _RADIAN
+        v = self.sin((other[0] * _RADIAN - one[0] * _RADIAN) / 2.0)
         if v == 0.0:
             return RADIUS_M * abs(lat2 - lat1)
-        u = self.sin((lat2 - lat1) / 2)
+        u = self.sin((lat2 - lat1) / 2.0)
         a = u * u + self.cos(lat1) * self.cos(lat2) * v * v
-        return 2.0 * RADIUS_M * self.asin(min(math.sqrt(a), 1.0))
+        return 2.0 * RADIUS_M * self.asin(1.0 if a > 1.0 else math.sqrt(a))
 
 
 FAST: Final = Sphere(math.sin, math.cos, math.asin)
@@ -67,73 +74,41 @@ EXACT: Final = Sphere(trigonometry.sin, trigonometry.cos, trigonometry.asin)
 
 
 # ------------------------------------------------------------------ cells
-def _spread(number: int) -> int:
-    """Insert a zero before each bit of ``number``, by reading its binary digits in base 4."""
-    return int(f"{number:b}", 4)
+def cell_at(
+    location: tuple[float, float], steps: int = STEPS, latitudes: tuple[float, float] = LATITUDES
+) -> tuple[int, int]:
+    """Return the cell that contains a location, as its row from the south and its column from the west."""
+    (longitude, latitude), (south, north), parts = location, latitudes, 1 << steps
+    return int((latitude - south) / (north - south) * parts), int((longitude - _WEST) / _WIDTH * parts)
 
 
-class Cell(NamedTuple):
-    """A cell of the geohash grid. Rows count from the south and columns from the west."""
-
-    steps: int
-    row: int
-    column: int
-
-    @property
-    def bits(self) -> int:
-        """The cell's geohash: the interleaved bits of its row and column."""
-        return _spread(self.row) | _spread(self.column) << 1
-
-    @property
-    def scores(self) -> tuple[int, int]:
-        """The half-open range of the scores of members in this cell."""
-        shift = 2 * (STEPS - self.steps)
-        low = self.bits << shift
-        return low, low + (1 << shift)
-
-    def neighbour(self, north: int, east: int) -> Cell:
-        """Return the cell that is ``north`` rows and ``east`` columns away, wrapping around the edges of the map.
-
-        A location at the maximum latitude or longitude has a row or column just outside the grid. Such a row is left as
-        it is if ``north`` is 0, and such a column if ``east`` is 0.
-        """
-        last = (1 << self.steps) - 1
-        row, column = self.row + north & last, self.column + east & last
-        return Cell(self.steps, row if north else self.row, column if east else self.column)
-
-    @property
-    def borders(self) -> tuple[float, float, float, float]:
-        """The cell's bounds as (west, south, east, north)."""
-        parts = 1 << self.steps
-        (west, east), (south, north) = LONGITUDES, LATITUDES
-        return (
-            west + self.column / parts * (east - west),
-            south + self.row / parts * (north - south),
-            west + (self.column + 1) / parts * (east - west),
-            south + (self.row + 1) / parts * (north - south),
-        )
+def scores_of_cell(steps: int, row: int, column: int) -> tuple[int, int]:
+    """Return the half-open range of the scores of the members in a cell."""
+    bits, shift = interleave(row, column), 2 * (STEPS - steps)
+    return bits << shift, bits + 1 << shift
 
 
-def cell_at(location: tuple[float, float], steps: int = STEPS, latitudes: tuple[float, float] = LATITUDES) -> Cell:
-    """Return the cell that contains a location."""
-    (longitude, latitude), (west, east), (south, north) = location, LONGITUDES, latitudes
-    row = (latitude - south) / (north - south) * (1 << steps)
-    column = (longitude - west) / (east - west) * (1 << steps)
-    return Cell(steps, int(row), int(column))
+def _corner(row: int, column: int, parts: int) -> tuple[float, float]:
+    """Return the longitude and latitude of a cell's south-west corner, in a grid with ``parts`` rows."""
+    return _WEST + column / parts * _WIDTH, _SOUTH + row / parts * _HEIGHT
+
+
+def encode_location(location: tuple[float, float], latitudes: tuple[float, float] = LATITUDES) -> int:
+    """Return the score of a location."""
+    return interleave(*cell_at(location, STEPS, latitudes))
 
 
 def decode_score(score: float) -> tuple[float, float]:
     """Decode a score into the (longitude, latitude) of its cell's center. Any float is accepted and converted
     as in C.
     """
-    bits = int(score) & (1 << 64) - 1 if abs(score) < 1 << 64 else 1 << 63
-    digits = f"{bits:064b}"
-    column, row = int(digits[::2], 2), int(digits[1::2], 2)
-    (west, east), (south, north) = LONGITUDES, LATITUDES
-    wide, high = east - west, north - south
-    longitude = ((west + column / _PARTS * wide) + (west + (column + 1) / _PARTS * wide)) / 2
-    latitude = ((south + row / _PARTS * high) + (south + (row + 1) / _PARTS * high)) / 2
-    return (longitude, latitude) if bits >> 2 * STEPS == 0 else (min(longitude, east), min(latitude, north))
+    row, column = deinterleave(int(score) if -_TWO_TO_64 < score < _TWO_TO_64 else 1 << 63)
+    x, y = column * _PART, row * _PART  # exact, as are the sums with _PART
+    longitude = ((_WEST + x * _WIDTH) + (_WEST + (x + _PART) * _WIDTH)) / 2.0
+    latitude = ((_SOUTH + y * _HEIGHT) + (_SOUTH + (y + _PART) * _HEIGHT)) / 2.0
+    if x < 1.0 and y < 1.0:
+        return longitude, latitude
+    return min(longitude, LONGITUDES[1]), min(latitude, LATITUDES[1])
 
 
 # ------------------------------------------------------------------ searching
@@ -147,7 +122,7 @@ class Shape(NamedTuple):
     """The height of the box. For a circle, both width and height are the radius."""
     circle: bool
 
-    def distance_to(self, location: tuple[float, float], sphere: Sphere) -> float | None:
+    def distance_to(self, location: tuple[float, float], sphere: Sphere = FAST) -> float | None:
         """Return a location's distance from the center in metres, or None if it is outside the shape."""
         if self.circle:
             distance = sphere.distance(self.center, location)
@@ -174,7 +149,8 @@ class Shape(NamedTuple):
     def _bounds(self, sphere: Sphere) -> tuple[float, float, float, float]:
         """Return the bounding box as (west, south, east, north)."""
         longitude, latitude = self.center
-        height, width = (self.unit * (side if self.circle else side / 2) for side in (self.height, self.width))
+        height, width = (self.height, self.width) if self.circle else (self.height / 2, self.width / 2)
+        height, width = self.unit * height, self.unit * width
         up = height / RADIUS_M / _RADIAN
         widest = latitude - up if latitude < 0 else latitude + up
         across = width / RADIUS_M / sphere.cos(widest * _RADIAN) / _RADIAN
@@ -193,8 +169,9 @@ class Shape(NamedTuple):
         across = self.width * scale / math.cos((abs(latitude) + up) * _RADIAN) + _MARGIN_DEGREES
         if not (across < _NARROW_DEGREES and abs(longitude) + across < LONGITUDES[1]):
             return WHOLE_MAP
-        low, high = cell_at((longitude - across, latitude - up)), cell_at((longitude + across, latitude + up))
-        return _spread(low.row), _spread(high.row), _spread(low.column) << 1, _spread(high.column) << 1
+        low = encode_location((longitude - across, latitude - up))
+        high = encode_location((longitude + across, latitude + up))
+        return low & ROW_BITS, high & ROW_BITS, low & COLUMN_BITS, high & COLUMN_BITS
 
     def _steps(self) -> int:
         """Return the grid precision at which a cell is about as large as the shape."""
@@ -202,29 +179,44 @@ class Shape(NamedTuple):
         radius = (self.width if self.circle else math.sqrt(width * width + height * height)) * self.unit
         if radius == 0:
             return STEPS
-        steps = -1
-        while radius < _MERCATOR_MAX_M:
-            radius *= 2
-            steps += 1
+        if not radius < _MERCATOR_MAX_M:
+            return 1
+        fraction, exponent = math.frexp(radius)
+        doublings = _MERCATOR_EXPONENT - exponent + (fraction < _MERCATOR_FRACTION)  # until the radius spans the map
         latitude = abs(self.center[1])
-        return min(max(steps - (latitude > 66) - (latitude > 80), 1), STEPS)
+        return min(max(doublings - 1 - (latitude > 66) - (latitude > 80), 1), STEPS)
 
-    def cells(self, sphere: Sphere) -> Iterator[Cell]:
-        """Yield the cells that may contain locations inside the shape."""
-        middle = cell_at(self.center, self._steps())
-        west, south, east, north = self._bounds(sphere) if middle.steps > 1 else _NO_BOUNDS
-        above, below = middle.neighbour(1, 1).borders, middle.neighbour(-1, -1).borders
-        if middle.steps > 1 and (above[3] < north or below[1] > south or above[2] < east or below[0] > west):
-            middle = cell_at(self.center, middle.steps - 1)
-        center_borders, before = middle.borders, None
-        for up, right in _NEIGHBOURS:
-            useless = (
-                (up < 0 and center_borders[1] < south)
-                or (up > 0 and center_borders[3] > north)
-                or (right < 0 and center_borders[0] < west)
-                or (right > 0 and center_borders[2] > east)
-            )
-            if (useless and middle.steps >= 2) or (cell := middle.neighbour(up, right)) == before:
-                continue
-            yield cell
-            before = cell if (up, right) != (0, 0) else None
+    def cells(self, sphere: Sphere) -> list[tuple[int, int]]:
+        """Return the half-open score ranges of the cells that may contain locations inside the shape.
+
+        Neighbours wrap around the edges of the map. A center at the maximum latitude or longitude has a row or column
+        just outside the grid, which is not wrapped.
+        """
+        steps = self._steps()
+        row, column = cell_at(self.center, steps)
+        west, south, east, north = self._bounds(sphere) if steps > 1 else _NO_BOUNDS
+        parts = 1 << steps
+        right, top = _corner((row + 1) % parts + 1, (column + 1) % parts + 1, parts)
+        left, bottom = _corner((row - 1) % parts, (column - 1) % parts, parts)
+        if top < north or bottom > south or right < east or left > west:  # the neighbours do not cover the shape
+            steps, parts = steps - 1, parts // 2
+            row, column = cell_at(self.center, steps)
+        (left, bottom), (right, top) = _corner(row, column, parts), _corner(row + 1, column + 1, parts)
+        # The middle, the next and the previous one. None stands for one that the shape does not reach.
+        rows = (
+            row,
+            None if steps > 1 and top > north else (row + 1) % parts,
+            None if steps > 1 and bottom < south else (row - 1) % parts,
+        )
+        columns = (
+            column,
+            None if steps > 1 and right > east else (column + 1) % parts,
+            None if steps > 1 and left < west else (column - 1) % parts,
+        )
+        found: list[tuple[int, int]] = []
+        for up, across in _NEIGHBOURS:
+            if (y := rows[up]) is not None and (x := columns[across]) is not None:
+                scores = scores_of_cell(steps, y, x)
+                if len(found) < 2 or scores != found[-1]:  # on a tiny grid, two neighbours can be the same cell
+                    found.append(scores)
+        return found

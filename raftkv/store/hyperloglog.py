@@ -22,31 +22,18 @@ from __future__ import annotations
 import math
 import re
 from binascii import a2b_base64
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
 from raftkv.errors import CommandError
-from raftkv.fast import count_registers, locate, murmur, raise_registers
+from raftkv.fast import count_registers, raise_registers, raise_sketch, register_of
 from raftkv.fast.containers.registers import BASE64, REGISTERS
-
-HEADER_BYTES: Final = 16
-SPARSE_BYTES_MAX: Final = 3000
-"""The maximum size of the sparse encoding, equal to the default ``hll-sparse-max-bytes`` of Redis."""
+from raftkv.fast.plain_sketches import DENSE_BYTES, FORM_AT, HASH_BITS, HEADER_BYTES, STALE_AT, encode_run, run_at
 
 _MAGIC: Final = b"HYLL"
 _DENSE, _SPARSE = 0, 1
-_FORM_AT: Final = 4
 _COUNT_AT: Final = 8
-_DENSE_BYTES: Final = HEADER_BYTES + REGISTERS * 6 // 8
-_RUN_VALUE_MAX: Final = 32
-_RUN_LENGTH_MAX: Final = 4
-_ZEROS_MAX: Final = 64
-_MERGES: Final = 5
-"""The number of runs that are checked for merging with their successor after a change."""
-_SEED: Final = 0xADC83B19
-_HASH_BITS: Final = 50
-"""The number of hash bits that remain after selecting a register."""
 _ALPHA: Final = 0.721347520444481703680
 _ESTIMATES_KEPT: Final = 128
 """Each remembered estimate keeps its sketch alive."""
@@ -58,12 +45,12 @@ def is_valid(value: bytes) -> bool:
     """Return whether ``value`` has a valid header and size. Sparse registers are validated only when they are read."""
     if len(value) < HEADER_BYTES or not value.startswith(_MAGIC):
         return False
-    return value[_FORM_AT] == _SPARSE or (value[_FORM_AT] == _DENSE and len(value) == _DENSE_BYTES)
+    return value[FORM_AT] == _SPARSE or (value[FORM_AT] == _DENSE and len(value) == DENSE_BYTES)
 
 
 def is_dense(value: bytes | bytearray) -> bool:
     """Return whether a sketch uses the dense encoding."""
-    return value[_FORM_AT] == _DENSE
+    return value[FORM_AT] == _DENSE
 
 
 def corrupted() -> CommandError:
@@ -77,25 +64,16 @@ def _packed(registers: bytearray) -> bytes:
     return a2b_base64(registers[::-1].translate(_TO_BASE64))[::-1]
 
 
-def _run_at(value: bytes | bytearray, at: int) -> tuple[int, int, int]:
-    """Decode the sparse run at ``at`` into (value, length, encoded size). Raises CommandError if it is truncated."""
-    code = value[at]
-    if code & 0x80:
-        return (code >> 2 & 31) + 1, (code & 3) + 1, 1
-    if not code & 0x40:
-        return 0, code + 1, 1
-    if at + 1 == len(value):
-        raise corrupted()
-    return 0, ((code & 63) << 8 | value[at + 1]) + 1, 2
-
-
 def runs(value: bytes | bytearray) -> Iterator[tuple[int, int, int]]:
     """Yield (value, length, encoded size) for each run of a sparse sketch. Raises CommandError if a run is
     truncated.
     """
     at = HEADER_BYTES
     while at < len(value):
-        found = _run_at(value, at)
+        try:
+            found = run_at(value, at)
+        except IndexError:
+            raise corrupted() from None
         yield found
         at += found[2]
 
@@ -139,7 +117,7 @@ def _tau(x: float) -> float:
 
 def estimate(registers: bytearray) -> int:
     """Estimate the number of distinct elements from the registers."""
-    histogram = count_registers(registers)[: _HASH_BITS + 2]
+    histogram = count_registers(registers)[: HASH_BITS + 2]
     z = REGISTERS * _tau((REGISTERS - histogram[-1]) / REGISTERS)
     for number in histogram[-2:0:-1]:
         z = (z + number) * 0.5
@@ -159,122 +137,43 @@ def count(value: bytes) -> int:
     """Return the cached count if it is valid, or else a new estimate. Raises CommandError if the registers
     are corrupt.
     """
-    if value[_COUNT_AT + 7] & 0x80:
+    if value[STALE_AT] & 0x80:
         return _estimate_of(value)
     return int.from_bytes(value[_COUNT_AT:HEADER_BYTES], "little")
 
 
 # ------------------------------------------------------------------ changing
-def _run(value: int, length: int) -> bytes:
-    """Encode a run of equal registers in the sparse format."""
-    if not length:
-        return b""
-    if value:
-        return bytes([0x80 | value - 1 << 2 | length - 1])
-    return bytes([length - 1]) if length <= _ZEROS_MAX else (0x4000 | length - 1).to_bytes(2, "big")
+EMPTY: Final = (_MAGIC + bytes([_SPARSE])).ljust(HEADER_BYTES, b"\0") + encode_run(0, REGISTERS)
 
 
-_EMPTY: Final = (_MAGIC + bytes([_SPARSE])).ljust(HEADER_BYTES, b"\0") + _run(0, REGISTERS)
+def stale(value: bytes) -> bytes:
+    """Return a sketch with its cached count marked as invalid."""
+    return value[:STALE_AT] + bytes([value[STALE_AT] | 0x80]) + value[HEADER_BYTES:]
 
 
-class Sketch:
-    """A mutable HyperLogLog, initialized from ``value`` or empty if that is None."""
+def to_dense(value: bytes) -> bytes:
+    """Return a sketch in the dense encoding. Raises CommandError if the registers are corrupt."""
+    if is_dense(value):
+        return value
+    return _MAGIC + bytes([_DENSE]) + value[FORM_AT + 1 : HEADER_BYTES] + _packed(registers_of(value))
 
-    def __init__(self, value: bytes | None) -> None:
-        self._bytes = bytearray(value or _EMPTY)
-        self._visited = HEADER_BYTES, 0
-        """The offset and first register of a sparse run near the last change. A merge searches on from there."""
 
-    @property
-    def value(self) -> bytes:
-        """The encoded string, with its cached count unchanged."""
-        return bytes(self._bytes)
+def add(value: bytes, elements: Iterable[bytes]) -> bytes:
+    """Return a sketch with elements added: ``value`` itself if no register changes, or else one whose cached count is
+    invalid. Raises CommandError if the registers are corrupt.
+    """
+    return _raised(value, [*map(register_of, elements)])
 
-    def finish(self) -> bytes:
-        """Invalidate the cached count and return the encoded string."""
-        self._bytes[_COUNT_AT + 7] |= 0x80
-        return self.value
 
-    def add(self, element: bytes) -> bool:
-        """Add an element and return whether a register changed. Raises CommandError if the registers are corrupt."""
-        hashed = murmur(element, _SEED)
-        zeros = hashed >> 14 | 1 << _HASH_BITS
-        return self._raise(hashed & REGISTERS - 1, (zeros & -zeros).bit_length())
+def merge(value: bytes, registers: bytearray) -> bytes:
+    """Return a sketch with each register raised to at least its value in ``registers``, and an invalid cached count."""
+    if is_dense(value):
+        return stale(value[:HEADER_BYTES]) + _packed(merge_into(registers.copy(), value))
+    return stale(_raised(value, [found.start() << 6 | found[0][0] for found in _NONZERO.finditer(registers)]))
 
-    def merge_registers(self, registers: bytearray) -> None:
-        """Raise each register to at least its value in ``registers``."""
-        for found in _NONZERO.finditer(registers):
-            if is_dense(self._bytes):
-                break
-            self._raise(found.start(), registers[found.start()])
-        if is_dense(self._bytes):
-            self._bytes[HEADER_BYTES:] = _packed(merge_into(registers.copy(), self._bytes))
 
-    def convert_to_dense(self) -> None:
-        """Convert to the dense encoding. Raises CommandError if the registers are corrupt."""
-        if not is_dense(self._bytes):
-            self._bytes[HEADER_BYTES:] = _packed(registers_of(self._bytes))
-            self._bytes[_FORM_AT] = _DENSE
-
-    def _raise(self, register: int, length: int) -> bool:
-        """Set a HyperLogLog register to ``length`` if its current value is lower. Return whether the register
-        changed.
-        """
-        if not is_dense(self._bytes):
-            changed = self._raise_sparse(register, length)
-            if changed is not None:
-                return changed
-            self.convert_to_dense()
-        at, shift = HEADER_BYTES + 6 * register // 8, 6 * register % 8
-        pair = int.from_bytes(self._bytes[at : at + 2], "little")
-        if pair >> shift & 63 >= length:
-            return False
-        pair = pair & ~(63 << shift) | length << shift
-        self._bytes[at : at + 2] = pair.to_bytes(2, "little")[: len(self._bytes) - at]
-        return True
-
-    def _raise_sparse(self, register: int, length: int) -> bool | None:
-        """Set a register of a sparse HyperLogLog to ``length`` if its current value is lower. Return whether the
-        register changed.
-
-        Return None, changing nothing, if the sketch must be converted to the dense encoding first.
-        """
-        if length > _RUN_VALUE_MAX:
-            return None
-        data = self._bytes
-        before, at, first = self._locate(register)
-        value, width, size = _run_at(data, at)
-        if value >= length:
-            return False
-        replacement = _run(value, register - first) + _run(length, 1) + _run(value, first + width - register - 1)
-        if len(replacement) > size and len(data) + len(replacement) - size > SPARSE_BYTES_MAX:
-            return None
-        data[at : at + size] = replacement
-        self._join(before)
-        return True
-
-    def _locate(self, register: int) -> tuple[int, int, int]:
-        """Like :func:`raftkv.fast.locate`. Raises CommandError if no run holds the register."""
-        data, (start, base) = self._bytes, self._visited
-        before, at, first = locate(data, start, register - base) if register > base else (start, start, 0)
-        if at == start:  # the run before it is needed too
-            (before, at, first), base = locate(data, HEADER_BYTES, register), 0
-        if at < 0:
-            raise corrupted()
-        first += base
-        self._visited = before, first - (_run_at(data, before)[1] if before < at else 0)  # no change moves that run
-        return before, at, first
-
-    def _join(self, at: int) -> None:
-        """Merge adjacent runs of equal value from offset ``at`` on, where the combined length fits in one run."""
-        data = self._bytes
-        for _ in range(_MERGES):
-            if at >= len(data):
-                break
-            code = data[at]
-            following = data[at + 1] if at + 1 < len(data) else 0
-            length = (code & 3) + (following & 3) + 2
-            if code & 0x80 and code >> 2 == following >> 2 and length <= _RUN_LENGTH_MAX:
-                data[at : at + 2] = bytes([code & ~3 | length - 1])
-            else:
-                at += 2 if code >> 6 == 1 else 1
+def _raised(value: bytes, updates: list[int]) -> bytes:
+    if (found := raise_sketch(value, updates)) is None:
+        raise corrupted()
+    value, done = found
+    return value if done == len(updates) else _raised(to_dense(value), updates[done:])

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftkv.errors import CommandError
-from raftkv.store.geohash import EXACT, STEPS, Cell, Sphere, cell_at
+from raftkv.store.geohash import EXACT, FAST, STEPS, Sphere, cell_at, scores_of_cell
 
 VERTICES_MAX: Final = 1000
 EDGE_TESTS_MAX: Final = 10_000_000
@@ -78,16 +78,17 @@ class Polygon:
         crossings = sum(x < (x2 - x1) * (y - y1) / (y2 - y1) + x1 for x1, y1, x2, y2 in edges if (y1 > y) != (y2 > y))
         return crossings % 2 == 1
 
-    def distance_to(self, location: tuple[float, float], sphere: Sphere) -> float | None:
+    def distance_to(self, location: tuple[float, float], sphere: Sphere = FAST) -> float | None:
         """Return a location's distance from the centroid in metres, or None if it is outside the polygon."""
         return sphere.distance(self.center, location) if self.contains(location) else None
 
-    def cells(self, _sphere: Sphere) -> Iterator[Cell]:
-        """Yield the smallest cells of which four by four cover the bounding box."""
+    def cells(self, _sphere: Sphere) -> Iterator[tuple[int, int]]:
+        """Yield the score ranges of the smallest cells of which four by four cover the bounding box."""
         for steps in range(STEPS, 0, -1):
-            low, high = cell_at((self._west, self._south), steps), cell_at((self._east, self._north), steps)
-            if max(high.row - low.row, high.column - low.column) < 4:
+            bottom, left = cell_at((self._west, self._south), steps)
+            top, right = cell_at((self._east, self._north), steps)
+            if max(top - bottom, right - left) < 4:
                 break
-        for row in range(low.row, high.row + 1):
-            for column in range(low.column, high.column + 1):
-                yield Cell(steps, row, column)
+        for row in range(bottom, top + 1):
+            for column in range(left, right + 1):
+                yield scores_of_cell(steps, row, column)

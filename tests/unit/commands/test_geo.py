@@ -63,7 +63,7 @@ def test_search_results_and_order_match_redis(tmp_path: Path, proto: int) -> Non
 @settings(deadline=None)
 @given(locations)
 def test_location_round_trips_within_a_metre(place: tuple[float, float]) -> None:
-    found = geohash.decode_score(geohash.cell_at(place).bits)
+    found = geohash.decode_score(geohash.encode_location(place))
     assert abs(found[0] - place[0]) < 6e-6
     assert abs(found[1] - place[1]) < 6e-6
 
@@ -134,7 +134,7 @@ def test_score_bounds_exclude_no_location_of_a_shape(seed: int) -> None:
         for _ in range(50):
             longitude = (center[0] + across * rng.uniform(-1.2, 1.2) + 180) % 360 - 180
             latitude = max(LATITUDES[0], min(center[1] + up * rng.uniform(-1.2, 1.2), LATITUDES[1]))
-            bits = geohash.cell_at((longitude, latitude)).bits
+            bits = geohash.encode_location((longitude, latitude))
             if not (south <= bits & geohash.ROW_BITS <= north and west <= bits & geohash.COLUMN_BITS <= east):
                 excluded += 1
                 assert shape.distance_to(geohash.decode_score(bits), FAST) is None

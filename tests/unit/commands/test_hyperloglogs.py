@@ -11,9 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.commands.registry import Context, lookup
+from raftkv.fast import plain_sketches
 from raftkv.fast.containers.registers import REGISTERS
 from raftkv.store import hyperloglog
-from raftkv.store.hyperloglog import Sketch
+from raftkv.store.hyperloglog import EMPTY
 from raftkv.store.keyspace import Keyspace
 from tests.differential.harness import redis_server
 from tests.differential.resp import Connection
@@ -43,25 +44,22 @@ def test_estimate_is_within_three_percent(ctx: Context, count: int) -> None:
 def test_merge_takes_the_maximum_of_each_register(seed: int) -> None:
     rng = Random(seed)
     one, other = (bytes(rng.choices(range(64), k=REGISTERS)) for _ in range(2))
-    dense = Sketch(None)
-    dense.convert_to_dense()
-    dense.merge_registers(bytearray(other))
-    assert hyperloglog.merge_into(bytearray(one), dense.value) == bytes(map(max, one, other))
+    dense = hyperloglog.merge(hyperloglog.to_dense(EMPTY), bytearray(other))
+    assert hyperloglog.merge_into(bytearray(one), dense) == bytes(map(max, one, other))
 
 
 @settings(deadline=None)
 @given(st.lists(st.binary(max_size=6), max_size=300), st.lists(st.binary(max_size=6), max_size=300))
 def test_encodings_agree_and_merging_equals_adding_all_elements(some: list[bytes], others: list[bytes]) -> None:
-    sparse, dense, second = Sketch(None), Sketch(None), Sketch(None)
-    dense.convert_to_dense()
-    assert [sparse.add(item) for item in some] == [dense.add(item) for item in some]
-    assert hyperloglog.registers_of(sparse.value) == hyperloglog.registers_of(dense.value)
-    assert hyperloglog.count(sparse.finish()) == hyperloglog.count(dense.finish())
-    for other in others:
-        second.add(other)
-        dense.add(other)
-    sparse.merge_registers(hyperloglog.registers_of(second.value))
-    assert hyperloglog.registers_of(sparse.value) == hyperloglog.registers_of(dense.value)
+    sparse, dense = EMPTY, hyperloglog.to_dense(EMPTY)
+    for item in some:
+        before = sparse, dense
+        sparse, dense = (hyperloglog.add(value, [item]) for value in before)
+        assert (sparse is before[0]) == (dense is before[1])
+    assert hyperloglog.registers_of(sparse) == hyperloglog.registers_of(dense)
+    assert hyperloglog.count(hyperloglog.stale(sparse)) == hyperloglog.count(hyperloglog.stale(dense))
+    merged = hyperloglog.merge(sparse, hyperloglog.registers_of(hyperloglog.add(EMPTY, others)))
+    assert hyperloglog.registers_of(merged) == hyperloglog.registers_of(hyperloglog.add(dense, others))
 
 
 def test_pfcount_and_repeated_pfadd_change_nothing(ctx: Context) -> None:
@@ -98,25 +96,23 @@ def test_sketches_are_interchangeable_with_redis(ctx: Context, tmp_path: Path) -
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_sparse_merge_reads_on_and_gives_the_bytes_of_single_changes(seed: int, monkeypatch) -> None:
-    rng, registers, visited, locate = Random(seed), bytearray(REGISTERS), [], hyperloglog.locate
+    rng, registers, visited, locate = Random(seed), bytearray(REGISTERS), [], plain_sketches.locate
     span = rng.choice((1500, REGISTERS))
     for _ in range(600):
         registers[rng.randrange(span)] = rng.choice((1, 1, 2, 3))
-    merged = Sketch(None)
-    for _ in range(300):
-        merged._raise(rng.randrange(span), rng.choice((1, 2)))
-    expected = merged.value
+    updates = [rng.randrange(span) << 6 | rng.choice((1, 2)) for _ in range(300)]
+    expected = before = hyperloglog.raise_sketch(EMPTY, updates)[0]
     for register, length in enumerate(registers):
         if length:
-            (single := Sketch(expected))._raise(register, length)
-            expected = single.value
+            expected, _ = hyperloglog.raise_sketch(expected, [register << 6 | length])
+    assert hyperloglog.merge(before, registers) == expected
 
     def counting(data, start, register):
         found = locate(data, start, register)
         visited.append(found[1] - start)
         return found
 
-    monkeypatch.setattr(hyperloglog, "locate", counting)
-    merged.merge_registers(registers)
-    assert merged.value == expected
+    monkeypatch.setattr(plain_sketches, "locate", counting)
+    monkeypatch.setattr(hyperloglog, "raise_sketch", plain_sketches.raise_sketch)
+    assert hyperloglog.merge(before, registers) == expected
     assert sum(visited) < 30 * len(expected)

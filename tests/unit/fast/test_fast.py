@@ -110,8 +110,3 @@ def test_environment_selects_the_implementation(wanted, form):
 @given(st.binary(max_size=40), st.integers(0, 2**64 - 1))
 def test_c_and_python_hash_alike(data, seed):
     assert compiled.murmur(data, seed) == plain.murmur(data, seed)
-
-
-@given(st.binary(max_size=12), st.integers(0, 14), st.integers(0, 20_000))
-def test_c_and_python_locate_alike(runs, start, register):
-    assert compiled.locate(runs, start, register) == plain.locate(runs, start, register)

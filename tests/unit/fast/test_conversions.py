@@ -1,0 +1,68 @@
+"""Integers, geohashes and encoded HyperLogLogs are converted alike in C and in Python."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.commands import args
+from raftkv.errors import CommandError
+from raftkv.fast import plain_numbers, plain_sketches
+from raftkv.store.hyperloglog import EMPTY, to_dense
+
+compiled = pytest.importorskip("raftkv.fast._fast", reason="no compiler was there when this was installed")
+
+
+def outcome(function, *given, **named):
+    try:
+        return function(*given, **named)
+    except CommandError as error:
+        return error.message
+
+
+@given(st.integers(-(2**64), 2**64).map(b"%d".__mod__) | st.text("-+0189 _", max_size=4).map(str.encode))
+def test_integers_are_parsed_alike(raw):
+    for more, limits in ((), {}), (("bad",), {}), (("bad",), {"low": 1}), ((), {"high": 5}):
+        expected = outcome(args._parse_int, raw, *more, **limits)
+        assert outcome(compiled.parse_decimal, args._parse_int, raw, *more, **limits) == expected
+
+
+@given(st.integers(), st.integers())
+def test_bits_are_interleaved_alike(even, odd):
+    bits = compiled.interleave(even, odd)
+    assert bits == plain_numbers.interleave(even, odd)
+    assert compiled.deinterleave(bits) == (even % 2**32, odd % 2**32)
+    assert compiled.deinterleave(even) == plain_numbers.deinterleave(even)
+
+
+@given(st.lists(st.floats(0, 300) | st.floats()), st.tuples(*[st.integers(0, 255)] * 4))
+def test_the_same_scores_are_within_bounds(scores, bounds):
+    rows = [(b"member", score) for score in scores]
+    assert compiled.within_bounds(rows, *bounds) == plain_numbers.within_bounds(rows, *bounds)
+
+
+@given(st.binary(max_size=40))
+def test_an_element_has_the_same_register(element):
+    assert compiled.register_of(element) == plain_sketches.register_of(element)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_sketches_are_raised_alike_even_if_damaged(seed):
+    rng, value = Random(seed), EMPTY if seed % 4 else to_dense(EMPTY)
+    span = rng.choice((40, 4000, 16384))
+    if seed % 4 == 1:  # nearly too long for the sparse encoding
+        value, _ = compiled.raise_sketch(value, [register << 6 | 1 for register in range(0, 2980, 2)])
+    for _ in range(20):
+        updates = [
+            (rng.randrange(span) * rng.choice((1, -1)) % 16384) << 6 | rng.choice((1, 1, 2, 32)) for _ in range(8)
+        ]
+        updates = sorted(updates) if rng.random() < 0.5 else [*updates, 16383 << 6 | rng.choice((1, 33))]
+        at = rng.randrange(16, len(value))
+        for sketch in value[:at], value[:at] + rng.randbytes(1) + value[at + 1 :], value:
+            found = compiled.raise_sketch(sketch, updates)
+            assert found == plain_sketches.raise_sketch(sketch, updates)
+            assert found is None or (found[0] is sketch) == (found[0] == sketch)
+        value = found[0]
