@@ -13,9 +13,11 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from raftkv.access.rules import format_selector
 from raftkv.access.users import EVERYTHING, READ, WRITE, Selector
 from raftkv.commands.glob import Matcher, compile_glob, is_literal
+from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.key_specs import key_flags_for_call, key_spec_flags
 from raftkv.commands.registry import TABLE, Argv, Command, all_commands, lookup
 from raftkv.commands.scripts.runtime import FAST_COMMANDS, keys_of_script
+from raftkv.commands.streams.reads import stream_keys
 from raftkv.commands.traits import never
 from raftkv.errors import CommandError
 from raftkv.fast.plain import Permit
@@ -32,6 +34,8 @@ NEED_RIGHTS: Final = SCRIPTS | {HOOK_ADD}
 """The commands that run Lua code, now or later, with the permissions of their user."""
 SCRIPT_KEYS: Final = -1
 """Stands in a permit for the step of a command whose keys follow ``numkeys``, its second argument."""
+_KEY_LAYOUTS: Final[dict[object, int]] = {counted_keys: -2, stream_keys: -3}
+"""Likewise, by key finder, for keys that follow ``numkeys`` as the first argument, and for those that follow STREAMS."""
 SCANNED_RULES_BYTES_MAX: Final = 1024
 """Each script carries its user's rules. Longer rules would make the request for a whole pipeline too large."""
 _Grant: TypeAlias = tuple[int, tuple[bytes, ...]]
@@ -201,6 +205,8 @@ class _SelectorChecker:
             return SCRIPT_KEYS, prefixes
         if prefixes is _ANY:
             return 0, _ANY
+        if command.key_finder in _KEY_LAYOUTS:  # older versions find the same keys of a stream read, or none
+            return (_KEY_LAYOUTS[command.key_finder], prefixes) if prefixes else None
         if command.new_options is not None and command.new_options.old_key_finder is not None:
             return None  # its keys depend on the cluster version
         if not (first or command.key_finder):

@@ -17,13 +17,14 @@ static inline int has_prefix(const Arg *key, PyObject *prefixes)
     return 0;
 }
 
-enum { SCRIPT_KEYS = -1 }; /* as in raftkv/access/permissions.py */
+enum { SCRIPT_KEYS = -1, COUNTED_KEYS = -2, STREAM_KEYS = -3 }; /* as in raftkv/access/permissions.py */
 
 /* What a permit allows one command. */
 typedef struct {
     PyObject *prefixes; /* borrowed; NULL for an unrestricted user */
     long step;
-    long long script_keys; /* the `numkeys` argument, once it has been seen */
+    Py_ssize_t keys_after; /* the position of `numkeys` or STREAMS, once it has been seen */
+    long long key_count;
 } Grant;
 
 /* Return whether the permit has a row for the command, or there is no permit. */
@@ -40,21 +41,29 @@ static inline int find_grant(PyObject *permit, PyObject *name, Grant *grant)
         return 0;
     grant->step = PyLong_AsLongAndOverflow(PyTuple_GET_ITEM(row, 0), &overflow);
     grant->prefixes = PyTuple_GET_ITEM(row, 1);
-    return !overflow && grant->step >= SCRIPT_KEYS;
+    return !overflow && grant->step >= STREAM_KEYS;
 }
 
-/* Return whether the argument at `position` is allowed. Call this for each position in turn, from 1. */
-static inline int grants(Grant *grant, Py_ssize_t position, const Arg *word)
+/* Return whether the argument at `position` of a command with `count` words is allowed. Call this for each position in
+ * turn, from 1. */
+static inline int grants(Grant *grant, Py_ssize_t position, Py_ssize_t count, const Arg *word)
 {
     int is_key;
     if (!grant->prefixes)
         return 1;
-    if (grant->step != SCRIPT_KEYS)
+    if (grant->step >= 0)
         is_key = grant->step ? (position - 1) % grant->step == 0 : position == 1;
-    else if (position == 2)
-        return number_in(word, &grant->script_keys);
-    else
-        is_key = position > 2 && position - 2 <= grant->script_keys;
+    else if (grant->step == STREAM_KEYS && arg_equals(word, "STREAMS")) {
+        if (grant->keys_after) /* one of the two is a name, and only the parser can tell which */
+            return 0;
+        grant->keys_after = position;
+        grant->key_count = (count - position) / 2;
+        return 1;
+    } else if (grant->step != STREAM_KEYS && position == (grant->step == SCRIPT_KEYS ? 2 : 1)) {
+        grant->keys_after = position;
+        return number_in(word, &grant->key_count);
+    } else
+        is_key = grant->keys_after && position - grant->keys_after <= grant->key_count;
     return !is_key || has_prefix(word, grant->prefixes);
 }
 
@@ -64,7 +73,7 @@ static inline int permits(PyObject *permit, PyObject *name, const Arg *argv, int
     if (!find_grant(permit, name, &grant))
         return 0;
     for (int i = 1; grant.prefixes && i < count; i++)
-        if (!grants(&grant, i, &argv[i]))
+        if (!grants(&grant, i, count, &argv[i]))
             return 0;
     return 1;
 }

@@ -103,12 +103,14 @@ Permit: TypeAlias = dict[bytes, tuple[int, tuple[bytes, ...]]]
 """The commands that a restricted client may run without a full ACL check, by upper-case name.
 
 Each name maps to the step between the command's key arguments (0 if only the first argument is a key) and the allowed
-key prefixes.
+key prefixes. A negative step stands for another layout (:mod:`raftkv.access.permissions`).
 """
 
 
 CommandTable: TypeAlias = dict[bytes, tuple[bytes, bool, int]]
 """The data commands that need no check but their arity, by spelling: (upper-case name, whether it writes, arity)."""
+STREAM_READS: Final = frozenset({b"XREAD", b"XREADGROUP"})
+"""The blocking commands that a table may list. A scan accepts them unless some argument is the word BLOCK."""
 
 
 def scan(
@@ -134,6 +136,8 @@ def scan(
             return None
         name, writes, arity = table[argv[0]]
         if (len(argv) != arity) if arity >= 0 else (len(argv) < -arity):
+            return None
+        if name in STREAM_READS and b"BLOCK" in map(bytes.upper, argv):
             return None
         counts[name] = counts.get(name, 0) + 1
         if writes:

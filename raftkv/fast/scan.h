@@ -75,8 +75,8 @@ static inline int skip_args(const char **at, const char *end, Py_ssize_t arg_byt
     return 1;
 }
 
-/* Consume a command that only the Python handlers execute, if the table lists it, its arity is valid and it is
- * permitted. */
+/* Consume a command that only the Python handlers execute, if the table lists it, its arity is valid, it is
+ * permitted and it cannot block. */
 static int scan_other(const char **at, const char *end, const Rules *rules, Summary *summary)
 {
     const char *p = *at;
@@ -84,6 +84,7 @@ static int scan_other(const char **at, const char *end, const Rules *rules, Summ
     PyObject *name, *row;
     Grant grant;
     Arg word;
+    int may_block;
     if (!rules->table || !PyDict_CheckExact(rules->table) || count < 1 ||
         !read_arg(&p, end, Py_MIN(rules->arg_bytes_max, OTHER_NAME_BYTES_MAX), &word) || !(name = bytes_of(&word)))
         return 0;
@@ -96,8 +97,10 @@ static int scan_other(const char **at, const char *end, const Rules *rules, Summ
     if (PyErr_Occurred() || (arity >= 0 ? count != arity : count + arity < 0) ||
         !find_grant(rules->permit, PyTuple_GET_ITEM(row, 0), &grant))
         return 0;
+    may_block = !strncmp(PyBytes_AS_STRING(PyTuple_GET_ITEM(row, 0)), "XREAD", 5);
     for (Py_ssize_t position = 1; position < count; position++)
-        if (!read_arg(&p, end, rules->arg_bytes_max, &word) || !grants(&grant, position, &word))
+        if (!read_arg(&p, end, rules->arg_bytes_max, &word) || !grants(&grant, position, count, &word) ||
+            (may_block && arg_equals(&word, "BLOCK")))
             return 0;
     if (!summary_add(summary, PyTuple_GET_ITEM(row, 0), PyTuple_GET_ITEM(row, 1) == Py_True))
         return 0;

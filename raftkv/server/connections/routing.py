@@ -9,7 +9,7 @@ from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import NoLeaderError, RaftKVError
-from raftkv.fast.plain import READ, WRITE, CommandTable
+from raftkv.fast.plain import READ, STREAM_READS, WRITE, CommandTable
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import LINEARIZABLE, Consistency
@@ -83,10 +83,10 @@ class Routing(Component):
         self.kinds = {name: WRITE if command.write else READ for name, command in plain.items()}
         self.table: CommandTable = {
             name: (name.upper(), command.write, command.arity)
-            for name, command in plain.items()
-            if "no_multi" not in command.flags
+            for name, command in TABLE.items()
+            if (name in plain and "no_multi" not in command.flags) or name.upper() in STREAM_READS
         }
-        """The same commands, as :func:`raftkv.fast.scan` takes them."""
+        """The same commands and the stream reads, as :func:`raftkv.fast.scan` takes them."""
         self.pop_batchable = {
             name: command
             for name, command in TABLE.items()

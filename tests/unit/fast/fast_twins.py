@@ -40,7 +40,9 @@ ROOM = 1 << 28
 DATA_COMMANDS = {
     name: (name.upper(), command.write, command.arity)
     for name, command in TABLE.items()
-    if command.scope == "data" and not command.subcommands and command.blocking is None
+    if command.scope == "data"
+    and not command.subcommands
+    and (command.blocking is None or name.upper() in plain.STREAM_READS)
 }
 SESSION = [b"RAFT.SESSION", b"RUN", b"0f" * 16, b"2", b"1"]
 FAST_PATH_COMMANDS = Group(

@@ -78,7 +78,10 @@ def test_the_class_of_every_command_is_what_its_declaration_says():
     for name, command in TABLE.items():
         together = classify(router, {name})
         runs_alone = command.blocking is not None or cluster_wide_handler(command) is not None
-        if command.scope != "data" or command.subcommands or runs_alone:
+        if command.name in {"XREAD", "XREADGROUP"}:  # only the scan tells those without BLOCK apart
+            assert together == (WRITE if command.write else READ), name
+            assert name not in router.kinds
+        elif command.scope != "data" or command.subcommands or runs_alone:
             assert together == EACH, name
             assert name not in router.kinds
         else:
@@ -212,3 +215,10 @@ def test_commands_that_need_space_are_rejected_while_a_member_is_full():
     router.machine._alarms_changed()
     router.refresh()
     assert not router.slow_path_only
+
+
+@pytest.mark.parametrize("line", ["XREAD BLOCK 0 STREAMS q $", "xreadgroup GROUP g c block 5 STREAMS q >"])
+def test_a_stream_read_that_may_block_runs_alone(line):
+    data = encode_commands([line.encode().split()])
+    assert fast.scan(data, len(data), None, Router().table) is None
+    assert fast.plain.scan(data, len(data), None, Router().table) is None

@@ -78,6 +78,15 @@ def test_no_shortcut_allows_what_the_rules_forbid(seed):
         ("EVALSHA ab 2 app:1 app:2 other", True),
         ("EVALSHA ab 2 app:1 other app:2", False),
         ("EVALSHA ab 02 app:1 other", False),
+        ("SINTERCARD 2 app:1 app:2 LIMIT 5", True),
+        ("SINTERCARD 2 app:1 other", False),
+        ("SINTERCARD +2 app:1 other", False),
+        ("XREADGROUP GROUP g c COUNT 1 streams app:1 app:2 > >", True),
+        ("XREADGROUP GROUP g c STREAMS app:1 other > >", False),
+        ("XREADGROUP GROUP streams app:c STREAMS other >", False),
+        ("XREAD STREAMS other streams app:1 0 0 0", False),
+        ("XREAD STREAMS app:1 0", True),
+        ("XREAD block 0 STREAMS app:1 0", False),
         ("RAFT.AS +@all me EVAL x 0", False),
         ("HOOK.ADD h app:k AFTER f", False),
     ],
@@ -157,3 +166,11 @@ def test_an_unparsed_request_cannot_be_created_without_rights(tmp_path, name):
     assert [argv[0] for argv in parse_commands(wrapped)] == [b"GET", scripts.AS]
     assert PendingPipeline(connection, None, 2, wrapped, None, mute=False).raw == wrapped
     assert PendingScannedGroup(connection, (b"", raw, 2, None, None), 0.0).group.data == wrapped
+
+
+def test_stream_reads_that_cannot_block_stay_in_their_pipeline(tmp_path):
+    host = Host(tmp_path)
+    host.connect().send(*["XADD q * a b", "XREADGROUP GROUP g c STREAMS q >", "xread STREAMS q 0"] * 2)
+    assert [request.count for request in host.requests] == [6]
+    host.connect().send("XREADGROUP GROUP g c Block 0 STREAMS q >")
+    assert (len(host.requests), host.blocked_clients.block.call_count) == (1, 1)
