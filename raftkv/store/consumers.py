@@ -161,7 +161,7 @@ class Group:
         delivered_ms, times, number = _PENDING.unpack(rest)
         if delivered_ms & _RELEASED:
             return PendingEntry(entry_id, None, 0, times)
-        return PendingEntry(entry_id, self._by_number[number], delivered_ms, times)
+        return tuple.__new__(PendingEntry, (entry_id, self._by_number[number], delivered_ms, times))  # saves a call
 
     def pending(self, start: bytes = FIRST, consumer: Consumer | None = None) -> Iterator[PendingEntry]:
         """Yield the pending entries from ID ``start`` on, optionally of one consumer. The group must not change
@@ -178,34 +178,39 @@ class Group:
 
     def deliver(self, entry_id: bytes, consumer: Consumer, delivered_ms: int, delivery_count: int) -> None:
         """Mark an entry as pending for ``consumer``, taking it from any previous owner."""
-        self._put(entry_id, delivered_ms, delivery_count, consumer.number)
-        consumer.pending.put(entry_id)
+        self._put(entry_id, delivered_ms, delivery_count, consumer)
 
     def release(self, entry_id: bytes, delivery_count: int) -> None:
         """Mark an entry as pending for no consumer. It is claimed after the entries that were released earlier."""
-        self._put(entry_id, _RELEASED | self._release_order, delivery_count, 0)
+        self._put(entry_id, _RELEASED | self._release_order, delivery_count, None)
         self._release_order += 1
 
-    def _put(self, entry_id: bytes, time_field: int, delivery_count: int, number: int) -> None:
-        self._disown(entry_id)
-        self._pending.put(entry_id, _PENDING.pack(time_field, delivery_count, number))
+    def _put(self, entry_id: bytes, time_field: int, delivery_count: int, owner: Consumer | None) -> None:
+        old = self._pending.put(
+            entry_id, _PENDING.pack(time_field, delivery_count, 0 if owner is None else owner.number)
+        )
+        if (before := None if old is None else self._unindexed_owner(entry_id, old)) is not owner:
+            if before is not None:
+                before.pending.pop(entry_id)
+            if owner is not None:
+                owner.pending.put(entry_id)
         if self._claim_index is not None:
             self._claim_index.put(_claim_key(entry_id, time_field))
 
-    def _disown(self, entry_id: bytes) -> bool:
-        """Remove an entry from its owner's list and the claim index. Return False if it is not pending."""
-        rest = self._pending.get(entry_id)
-        if rest is None:
-            return False
+    def _unindexed_owner(self, entry_id: bytes, rest: bytes | bytearray) -> Consumer | None:
+        """Remove a row that has left the PEL from the claim index, and return its owner."""
         time_field, _, number = _PENDING.unpack(rest)
-        if not time_field & _RELEASED:
-            self._by_number[number].pending.remove(entry_id)
-        self._unindex(entry_id, rest)
-        return True
+        if self._claim_index is not None:
+            self._claim_index.pop(_claim_key(entry_id, time_field))
+        return None if time_field & _RELEASED else self._by_number[number]
 
     def acknowledge(self, entry_id: bytes) -> bool:
         """Remove an entry from the PEL. Return False if it was not pending."""
-        return self._disown(entry_id) and self._pending.remove(entry_id)
+        if (old := self._pending.pop(entry_id)) is None:
+            return False
+        if (owner := self._unindexed_owner(entry_id, old)) is not None:
+            owner.pending.pop(entry_id)
+        return True
 
     def pending_among(self, ids: Sequence[bytes]) -> set[bytes]:
         """Return those of the sorted IDs that are pending."""
@@ -222,8 +227,9 @@ class Group:
 
     def _remove_rows(self, ids: Sequence[bytes]) -> list[bytes]:
         rows = self._pending.remove_all(ids)
-        for row in () if self._claim_index is None else rows:
-            self._unindex(row[:ID_BYTES], row[ID_BYTES:])
+        if self._claim_index is not None:
+            for row in rows:
+                self._claim_index.pop(_claim_key(row[:ID_BYTES], _PENDING.unpack_from(row, ID_BYTES)[0]))
         return rows
 
     # ------------------------------------------------------------ claim index
@@ -253,10 +259,6 @@ class Group:
 
     def reset_claim_index(self) -> None:
         self._claim_index = None
-
-    def _unindex(self, entry_id: bytes, rest: bytes) -> None:
-        if self._claim_index is not None:
-            self._claim_index.remove(_claim_key(entry_id, _PENDING.unpack(rest)[0]))
 
     def memory(self) -> int:
         """Return the approximate size of the group in bytes."""

@@ -61,7 +61,7 @@ class IdRows:
 
     def _locate(self, entry_id: bytes) -> tuple[int, int, bool]:
         """Return (chunk number, offset, found) for the row with this ID, or for its insertion point."""
-        number = max(bisect_right(self._chunks, entry_id + _AFTER_ID) - 1, 0)
+        number = bisect_right(self._chunks, entry_id + _AFTER_ID, 1) - 1
         chunk = self._chunks[number]
         at = self.width * count_rows_below(chunk, 0, self.width, entry_id)
         return number, at, chunk.startswith(entry_id, at)
@@ -74,28 +74,39 @@ class IdRows:
     def __contains__(self, entry_id: bytes) -> bool:
         return self._locate(entry_id)[2]
 
-    def put(self, entry_id: bytes, rest: bytes = b"") -> None:
-        """Insert a row, or replace the data of the row with this ID."""
+    def put(self, entry_id: bytes, rest: bytes = b"") -> bytearray | None:
+        """Insert a row, or replace the data of the row with this ID. Return the old data, if any."""
         number, at, found = self._locate(entry_id)
         chunk = self._chunks[number]
-        chunk[at : at + self.width * found] = entry_id + rest
-        self._count += not found
+        if found:
+            old = chunk[at + self._id_bytes : at + self.width]
+            chunk[at + self._id_bytes : at + self.width] = rest
+            return old
+        chunk[at:at] = entry_id + rest
+        self._count += 1
         if len(chunk) > CHUNK_ROWS * self.width:
             # IDs mostly increase, so a chunk that overflows at its end is left full.
             cut = at if at == len(chunk) - self.width else CHUNK_ROWS // 2 * self.width
             self._chunks.insert(number + 1, chunk[cut:])
             self._chunks[number] = chunk[:cut]
+        return None
+
+    def pop(self, entry_id: bytes) -> bytearray | None:
+        """Remove a row and return its data, or None if there is no such row."""
+        number, at, found = self._locate(entry_id)
+        if not found:
+            return None
+        chunk = self._chunks[number]
+        old = chunk[at + self._id_bytes : at + self.width]
+        del chunk[at : at + self.width]
+        self._count -= 1
+        if not chunk and len(self._chunks) > 1:
+            del self._chunks[number]
+        return old
 
     def remove(self, entry_id: bytes) -> bool:
         """Remove a row; False if there is none."""
-        number, at, found = self._locate(entry_id)
-        if found:
-            chunk = self._chunks[number]
-            del chunk[at : at + self.width]
-            self._count -= 1
-            if not chunk and len(self._chunks) > 1:
-                del self._chunks[number]
-        return found
+        return self.pop(entry_id) is not None
 
     def _spans(self, ids: Sequence[bytes]) -> Iterator[tuple[int, int, int]]:
         """Yield (chunk number, offset, number of rows) for the parts of chunks that may hold any of the sorted IDs."""
