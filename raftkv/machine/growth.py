@@ -86,12 +86,14 @@ class GrowthLimit:
         """The common spellings of the commands that count only inside a script."""
         self.scripts = frozenset(name for name in TABLE if self._tracked.get(name.upper()) is _SCRIPT)
         """The common spellings of the commands that need only :meth:`measure_script`."""
+        self.amplifying = frozenset(name for name in TABLE if self._tracked.get(name.upper()) is _AMPLIFYING)
+        """Those of the commands that need only :meth:`run_amplifying`, outside scripts and transactions."""
         self._one_key = frozenset(name for name, command in TABLE.items() if _writes_only_its_first_key(command))
         self._taking_space = {name: takes_space(command) for name, command in TABLE.items() if not command.subcommands}
         self._needing_memory = frozenset(name for name, growth in self._tracked.items() if growth is not Growth.RENAME)
         self._depth = 0
         """The current nesting depth of scripts and transactions."""
-        self._in_transaction = False
+        self.in_transaction = False
         self._indexed_bytes = 0
         """What the running transaction or script has added to indexes."""
         self._index = 0
@@ -128,10 +130,10 @@ class GrowthLimit:
 
     def begin_transaction(self) -> None:
         """Count what the following commands add to indexes together, until :meth:`end_transaction`."""
-        self._in_transaction, self._indexed_bytes = True, 0
+        self.in_transaction, self._indexed_bytes = True, 0
 
     def end_transaction(self) -> None:
-        self._in_transaction = False
+        self.in_transaction = False
 
     def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run a transaction with no memory check between its commands."""
@@ -202,12 +204,12 @@ class GrowthLimit:
             return self.measure_script(context, self._run, argv)
         in_script, index_limit = context.meter is not None, 0
         # The other commands of a transaction may run on the fast path, which counts nothing.
-        if (in_script or (self._in_transaction and growth is _AMPLIFYING)) and context.db.collections is not None:
+        if (in_script or (self.in_transaction and growth is _AMPLIFYING)) and context.db.collections is not None:
             index_limit = _index_limit(context, argv)
             if 0 < index_limit < self._indexed_bytes and takes_space(lookup(argv)):
                 return _too_much_indexed(index_limit)
         if growth is _AMPLIFYING:
-            return self._run_amplifying(context, argv)
+            return self.run_amplifying(context, argv)
         added_before = context.added_bytes
         reply = (
             self._run_indexing(context, argv, lookup(argv).keys_of(argv)) if index_limit else self._run(context, argv)
@@ -227,7 +229,7 @@ class GrowthLimit:
         """Call ``script``, and count the bytes that its commands add."""
         runner, meter = context.runner, context.meter
         context.runner, context.meter = runner or self._runner, self
-        if meter is None and not self._in_transaction:
+        if meter is None and not self.in_transaction:
             self._indexed_bytes = 0
         if self._index != context.index:
             self._charges_of(context)  # the commands that run in C use them without this check
@@ -249,16 +251,19 @@ class GrowthLimit:
                 for key_ref in _written_keys(context, argv) if context.keyspace.loads.total_bytes else ():
                     self._let_spill(context, key_ref, size)
 
-    def _run_amplifying(self, context: Context, argv: Argv) -> Reply:
+    def run_amplifying(self, context: Context, argv: Argv) -> Reply:
+        """Execute a command, and count the change in the sizes of the keys that it may write."""
         keyspace = context.keyspace
         database = keyspace.databases[context.db_index]
         is_plain = database.collections is None and keyspace.write_gate is None
-        if is_plain and argv[0] in self._one_key and len(argv) > 1:
-            value = database.stored(argv[1])
-            size = len(value) if type(value) is bytes else None
+        if is_plain and argv[0] in self._one_key and len(argv) > 1 and type(value := database.stored(argv[1])) is bytes:
+            size = len(value)
             del value  # or the command would have to copy it
-            if size is not None:
-                return self._run_on_string(context, argv, database, size)
+            reply = self._run(context, argv)
+            if type(value := database.stored(argv[1])) is not bytes or len(value) != size:
+                self._charge_string(context, database, argv[1], size)
+            return reply
+        value = None  # the command may free or spill it
         before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
         if is_plain and before:  # only a command without keys can define the first index
             reply = self._run(context, argv)
@@ -271,18 +276,11 @@ class GrowthLimit:
                 self._charge(context, key_ref, growth)
         return reply
 
-    def _run_on_string(self, context: Context, argv: Argv, database: Database, size: int) -> Reply:
-        """Like :meth:`_run_amplifying`, but cheaper, for a command whose only key holds a string of ``size`` bytes."""
-        key = argv[1]
-        reply = self._run(context, argv)
-        if type(value := database.stored(key)) is bytes:
-            growth = len(value) - size
-        else:
-            new_bytes, new = _size_sample(database, key)
-            growth = new_bytes + element_bytes(new) - direct_bytes(key, b"") - size
-        if growth:
+    def _charge_string(self, context: Context, database: Database, key: bytes, size: int) -> None:
+        """Count what a key has gained since it held a string of ``size`` bytes."""
+        new_bytes, new = _size_sample(database, key)
+        if growth := new_bytes + element_bytes(new) - direct_bytes(key, b"") - size:
             self._charge(context, (database, key), growth)
-        return reply
 
     def _run_indexing(self, context: Context, argv: Argv, keys: list[bytes]) -> Reply:
         """Run a command that writes ``keys``, and count the bytes that it adds to indexes."""

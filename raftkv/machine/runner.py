@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 GENERAL_PATH_MAX: Final = 4
 """Up to this many already parsed commands run on the general path, as the fast path would gain nothing."""
-_GROWTH: Final = 4
+_GROWTH: Final = 8
 """Each time the fast path runs nothing, this many times more commands take the general path before the next attempt."""
 _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
 """Commands that never gain from the fast path, however many there are."""
@@ -163,8 +163,12 @@ class Runner:
         else:
             if growth.grown > ceiling:
                 growth.admit(context, (argv,))
-            if argv[0] in growth.scripts and not self.observers and context.version >= V4:  # saves two calls
+            if self.observers or context.version < V4:
+                reply = self._call(context, argv)
+            elif argv[0] in growth.scripts:  # these two cases only save calls
                 reply = growth.measure_script(context, self._run, argv)
+            elif argv[0] in growth.amplifying and context.meter is None and not growth.in_transaction:
+                reply = growth.run_amplifying(context, argv)
             else:
                 reply = self._call(context, argv)
             if growth.grown > ceiling:
