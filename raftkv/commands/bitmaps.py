@@ -23,6 +23,8 @@ from raftkv.versions import V8
 CHUNK_BYTES: Final = 1 << 16
 """The number of bytes processed at a time. A chunk fits in the CPU cache, and other threads can run between chunks."""
 
+_BITS_MAX: Final = 8 * STRING_BYTES_MAX
+_BITS: Final = {b"0": 0, b"1": 1}
 _NOT_AN_OFFSET: Final = "bit offset is not an integer or out of range"
 _NOT_A_BIT: Final = "bit is not an integer or out of range"
 _BLANK: Final = (bytes(CHUNK_BYTES), b"\xff" * CHUNK_BYTES)
@@ -34,7 +36,7 @@ def parse_offset(raw: bytes, width: int = 0) -> int:
     """Parse a bit offset. If ``width`` is given, ``#n`` means the n-th field of that width. Raises CommandError."""
     counted = width and raw[:1] == b"#"
     offset = parse_int(raw[1:], _NOT_AN_OFFSET) * width if counted else parse_int(raw, _NOT_AN_OFFSET)
-    if not 0 <= offset < 8 * STRING_BYTES_MAX:
+    if not 0 <= offset < _BITS_MAX:
         raise CommandError(_NOT_AN_OFFSET)
     return offset
 
@@ -54,15 +56,17 @@ def parse_offset(raw: bytes, width: int = 0) -> int:
     growth=Growth.AMPLIFYING,
 )
 def setbit(ctx: Context, argv: Argv) -> Reply:
-    key, offset = argv[1], parse_offset(argv[2])
-    bit = parse_int(argv[3], _NOT_A_BIT, low=0, high=1)
+    db, key, offset = ctx.db, argv[1], parse_offset(argv[2])
+    if (bit := _BITS.get(argv[3])) is None:
+        raise CommandError(_NOT_A_BIT)
     at, mask = offset >> 3, 0x80 >> (offset & 7)
-    value: bytes = ctx.db.typed(key, bytes) or b""
+    value: bytes = db.typed(key, bytes) or b""
     size, byte = len(value), value[at] if at < len(value) else 0
+    old = 1 if byte & mask else 0
     del value  # a live reference would force patch() to copy the string
-    if at >= size or bool(byte & mask) != bit:
-        ctx.db.patch(key, at + 1, [(at, bytes([byte | mask if bit else byte & ~mask]))])
-    return int(byte & mask != 0)
+    if at >= size or old != bit:
+        db.patch(key, at + 1, [(at, (byte | mask if bit else byte & ~mask).to_bytes())])
+    return old
 
 
 @command(

@@ -26,10 +26,12 @@ _NO_EXPIRY: Final = -1
 def _parse_conditions(args: list[bytes]) -> set[bytes]:
     found = set()
     for word in args:
-        if word.upper() not in _CONDITIONS:
+        if (condition := word.upper()) not in _CONDITIONS:
             raise CommandError(f"Unsupported option {printable_arg(word)}")
-        found.add(word.upper())
-    if b"NX" in found and len(found) > 1:
+        found.add(condition)
+    if len(found) == 1:
+        return found
+    if b"NX" in found:
         msg = "NX and XX, GT or LT options at the same time are not compatible"
         raise CommandError(msg)
     if {b"GT", b"LT"} <= found:
@@ -49,12 +51,11 @@ def _expire(ctx: Context, argv: Argv, *, unit_ms: int, base_ms: int) -> int:
     """Run EXPIRE or a variant: set the key's deadline to ``base_ms + argv[2] * unit_ms``. A past deadline deletes the
     key.
     """
-    name = argv[0].decode().lower()
-    conditions = _parse_conditions(argv[3:])
+    conditions = _parse_conditions(argv[3:]) if len(argv) > 3 else None
     at_ms = parse_int(argv[2]) * unit_ms
     # Negative times are allowed and delete the key. Only values that overflow 64 bits are rejected.
     if not INT64_MIN <= at_ms <= INT64_MAX - base_ms:
-        raise invalid_expire(name)
+        raise invalid_expire(argv[0].decode().lower())
     at_ms += base_ms
     db, key = ctx.db, argv[1]
     if key not in db or (conditions and not _allowed(conditions, at_ms, db.expire_at(key))):

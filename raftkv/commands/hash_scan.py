@@ -10,6 +10,7 @@ find a window without visiting the other names.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from raftkv.commands.registry import Context
@@ -35,11 +36,19 @@ def scan_page(ctx: Context, names: HashValue | LiveFields | Scores, cursor: int,
         return 0, list(names)
     if ctx.version < V10:
         count = max(count, -(-size // _OLD_CALLS_MAX))
-    end = cursor + max(_SPACE * count // size, 1)
-    page = sorted(names.names_by_crc(min(cursor, _SPACE), min(end, _SPACE)))
+    end = cursor + (_SPACE * count // size or 1)
+    page = names.names_by_crc(cursor, end) if end < _SPACE else names.names_by_crc(min(cursor, _SPACE), _SPACE)
+    page = sorted(page)
     if ctx.version >= V10:
         ctx.examined += len(page)
     return (end if end < _SPACE else 0), page
+
+
+def alternated(names: list[bytes], values: Iterable[bytes]) -> list[bytes]:
+    """Return each name followed by its value."""
+    page = names * 2
+    page[::2], page[1::2] = names, values
+    return page
 
 
 def scan_cost(run: ExecutedCommand) -> int:

@@ -8,7 +8,7 @@ Source: https://redis.io/docs/latest/commands/?group=list, version 7.0.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import islice
 from operator import indexOf
 from typing import Final
@@ -283,8 +283,9 @@ def _bounds(start: int, stop: int, length: int) -> tuple[int, int]:
     """Convert a Redis range (inclusive, negative from the end) to a half-open range in ``0..length``, or (0, 0) if
     empty.
     """
-    start = max(0, start + length if start < 0 else start)
-    end = min(length, (stop + length if stop < 0 else stop) + 1)
+    if start < 0:
+        start = start + length if start > -length else 0
+    end = stop + length + 1 if stop < 0 else stop + 1 if stop < length else length
     return (start, end) if start < end else (0, 0)
 
 
@@ -338,8 +339,8 @@ def lpos(ctx: Context, argv: Argv) -> Reply:
     # Clamp to the length, because islice rejects numbers that do not fit in a machine word.
     skip = min(abs(rank) - 1, length)
     wanted = length if count == 0 else min(count or 1, length)
-    offsets = islice(_matches(walk, argv[2]), skip, skip + wanted)
-    found = list(offsets) if rank > 0 else [length - 1 - offset for offset in offsets]
+    offsets = _matches(walk, argv[2], skip + wanted)[skip:]
+    found = offsets if rank > 0 else [length - 1 - offset for offset in offsets]
     if count is None:
         return found[0] if found else None
     return found
@@ -367,15 +368,17 @@ def _lpos_options(options: list[bytes]) -> tuple[int, int | None, int]:
     return rank, count, maxlen
 
 
-def _matches(walk: Iterable[bytes], element: bytes) -> Iterator[int]:
-    """Lazily yield the offsets of ``element`` in ``walk``, in ascending order. The comparisons run in C."""
+def _matches(walk: Iterable[bytes], element: bytes, most: int) -> list[int]:
+    """Return the first ``most`` offsets of ``element`` in ``walk``. The comparisons run in C."""
     rest, offset = iter(walk), -1
-    while True:
-        try:
+    found: list[int] = []
+    try:
+        while len(found) < most:
             offset += indexOf(rest, element) + 1
-        except ValueError:
-            return
-        yield offset
+            found.append(offset)
+    except ValueError:
+        pass
+    return found
 
 
 # -------------------------------------------------------------------- change
@@ -457,8 +460,8 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
     if items is None:
         return 0
     length = len(items)
-    wanted = min(abs(count), length) if count else length
-    offsets = list(islice(_matches(items if count >= 0 else reversed(items), argv[3]), wanted))
+    wanted = abs(count) if 0 < abs(count) < length else length
+    offsets = _matches(items if count >= 0 else reversed(items), argv[3], wanted)
     ctx.examined = offsets[0] if len(offsets) == wanted == 1 else length
     if not offsets:
         return 0
@@ -504,7 +507,7 @@ def linsert(ctx: Context, argv: Argv) -> Reply:
     items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return 0
-    at = next(_matches(items, argv[3]), None)
+    at = next(iter(_matches(items, argv[3], 1)), None)
     ctx.examined = len(items) if at is None else at
     if at is None:
         return -1

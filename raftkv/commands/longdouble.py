@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from fractions import Fraction
+from functools import partial
 from typing import Final, NamedTuple
 
 from raftkv.commands.args import NOT_A_FLOAT
@@ -31,10 +32,13 @@ _BINARY_EXPONENT_MAX: Final = 80_000
 """The corresponding limit for the binary exponent of hexadecimal text."""
 _FRACTION_DIGITS: Final = 17
 _UNITS: Final = 10**_FRACTION_DIGITS
+_POWERS: Final = tuple(10**digits for digits in range(40))
+"""The denominators of the decimals that are too short to be out of range."""
 _INT_DIGITS: Final = 4000
 """The most decimal digits converted at once. CPython rejects more than 4300, and numbers here have up to 5119."""
 _INT_LIMIT: Final = 10**_INT_DIGITS
 
+_MINUS: Final = ord("-")
 _NOT_FINITE: Final = "increment would produce NaN or Infinity"
 
 _DECIMAL = re.compile(rb"([+-]?)([0-9]*)(?:\.([0-9]*))?(?:[eE]([+-]?[0-9]+))?\Z")
@@ -51,6 +55,8 @@ class Number(NamedTuple):
     exponent: int
 
 
+_number: Final = partial(tuple.__new__, Number)
+"""Creates a Number from a pair, in half the time."""
 ZERO: Final = Number(0, 0)
 MAX: Final = Fraction((1 << _SIGNIFICAND_BITS) - 1 << _EXPONENT_MAX - _SIGNIFICAND_BITS)
 """The largest finite value."""
@@ -62,7 +68,12 @@ def parse(raw: bytes, message: str = NOT_A_FLOAT) -> Number | None:
 
     Raises CommandError(message) for malformed text, NaN, overflow and underflow to zero.
     """
-    if len(raw) >= _TEXT_MAX:
+    if len(raw) < len(_POWERS):
+        whole, _, part = raw.removeprefix(b"-").partition(b".")
+        if (digits := whole + part).isdigit() and (mantissa := int(digits)):
+            number = rounded(mantissa, _POWERS[len(part)])
+            return _number((-number[0], number[1])) if raw[0] == _MINUS else number
+    elif len(raw) >= _TEXT_MAX:
         raise CommandError(message)
     found = _DECIMAL.match(raw)
     if found is not None and (found.group(2) or found.group(3)):
@@ -118,7 +129,7 @@ def rounded(numerator: int, denominator: int) -> Number:
     # The shift that leaves 64 or 65 bits in the quotient.
     shift = _SIGNIFICAND_BITS - numerator.bit_length() + denominator.bit_length()
     if denominator == 1 and shift > 0:
-        return Number(numerator, 0)
+        return _number((numerator, 0))
     if shift >= 0:
         numerator <<= shift
     else:
@@ -132,7 +143,7 @@ def rounded(numerator: int, denominator: int) -> Number:
     else:
         twice = 2 * rest
         quotient += twice > denominator or (twice == denominator and quotient & 1)
-    return Number(quotient, -shift)
+    return _number((quotient, -shift))
 
 
 def to_fraction(number: Number) -> Fraction:
@@ -150,12 +161,14 @@ def add(a: Number | None, b: Number | None) -> Number:
     """Return the rounded sum. Raises CommandError if the sum is not finite."""
     if a is None or b is None:
         raise CommandError(_NOT_FINITE)
-    exponent = min(a.exponent, b.exponent)
-    total = (a.significand << (a.exponent - exponent)) + (b.significand << (b.exponent - exponent))
-    significand, shift = rounded(abs(total), 1)
-    if significand.bit_length() + shift + exponent > _EXPONENT_MAX:
+    (high, exponent), (low, low_exponent) = (a, b) if a[1] > b[1] else (b, a)
+    total = (high << exponent - low_exponent) + low
+    significand, exponent = abs(total), low_exponent
+    if (excess := significand.bit_length() - _SIGNIFICAND_BITS) > 0:
+        significand, exponent = _nearest(significand, excess), exponent + excess
+    if significand.bit_length() + exponent > _EXPONENT_MAX:
         raise CommandError(_NOT_FINITE)
-    return Number(-significand if total < 0 else significand, shift + exponent)
+    return _number((-significand if total < 0 else significand, exponent))
 
 
 # -------------------------------------------------------------------- number to text
@@ -166,21 +179,18 @@ def format_number(number: Number) -> bytes:
         whole, part = abs(significand) << exponent, 0
     else:
         whole, part = divmod(_nearest(abs(significand) * _UNITS, -exponent), _UNITS)
-    tail = f".{part:0{_FRACTION_DIGITS}d}".rstrip("0") if part else ""
-    sign = "-" if significand < 0 and (whole or part) else ""
-    return f"{sign}{_decimal(whole)}{tail}".encode()
+    text = b"%d" % whole if whole < _INT_LIMIT else _long_decimal(whole)
+    if part:
+        text = (b"%b.%017d" % (text, part)).rstrip(b"0")
+    return b"-" + text if significand < 0 and (whole or part) else text
 
 
 def _nearest(value: int, bits: int) -> int:
     """Return ``value / 2**bits`` rounded to nearest, ties to even."""
-    quotient = value >> bits
-    rest, half = value - (quotient << bits), 1 << (bits - 1)
-    return quotient + (rest > half or (rest == half and quotient & 1))
+    return value + (1 << bits - 1) - 1 + (value >> bits & 1) >> bits
 
 
-def _decimal(whole: int) -> str:
-    """Return ``str(whole)`` for a number of up to 4933 digits. CPython's own ``str`` refuses integers that long."""
-    if whole < _INT_LIMIT:
-        return str(whole)
+def _long_decimal(whole: int) -> bytes:
+    """Format a number of up to 4933 digits. CPython refuses to do so in one piece."""
     high, low = divmod(whole, _INT_LIMIT)
-    return f"{high}{low:0{_INT_DIGITS}d}"
+    return f"{high}{low:0{_INT_DIGITS}d}".encode()

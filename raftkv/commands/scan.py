@@ -9,7 +9,6 @@ https://redis.io/docs/latest/commands/scan/
 from __future__ import annotations
 
 from bisect import bisect_right
-from dataclasses import dataclass
 from itertools import accumulate, islice
 from typing import Final
 
@@ -22,7 +21,7 @@ from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.fast import KeyTable
 from raftkv.protocol.replies import Reply
-from raftkv.store.keyspace import Database, type_name
+from raftkv.store.keyspace import type_name
 from raftkv.store.slots import SLOTS
 from raftkv.versions import V4
 
@@ -54,14 +53,8 @@ def keys(ctx: Context, argv: Argv) -> Reply:
     return list(filter(compile_glob(pattern), ctx.db.keys()))
 
 
-@dataclass(frozen=True, slots=True)
-class _Options:
-    count: int
-    match: Matcher | None
-    type_name: str | None
-
-
-def _parse_options(args: list[bytes]) -> _Options:
+def _parse_options(args: list[bytes]) -> tuple[int, Matcher | None, str | None]:
+    """Return COUNT, MATCH and TYPE."""
     count, match, wanted = COUNT_DEFAULT, None, None
     for at in range(0, len(args), 2):
         name = args[at].upper()
@@ -78,7 +71,7 @@ def _parse_options(args: list[bytes]) -> _Options:
             wanted = raw.decode("latin-1").lower()
         else:
             raise syntax_error()
-    return _Options(count, match, wanted)
+    return count, match, wanted
 
 
 def _scan_cost(run: ExecutedCommand) -> int:
@@ -103,28 +96,23 @@ def _scan_cost(run: ExecutedCommand) -> int:
 )
 def scan(ctx: Context, argv: Argv) -> Reply:
     slot = parse_cursor(argv[1])
-    options = _parse_options(argv[2:])
+    count, match, wanted = _parse_options(argv[2:])
     db = ctx.db
     if not db.size:
         return [b"0", []]
     found: list[bytes] = []
     visited = 0
-    while slot < SLOTS and visited < options.count:
-        if db.bucket(slot):
-            names = db.keys_in_slot(slot)
+    while slot < SLOTS and visited < count:
+        if size := len(db.bucket(slot)):
+            found += db.keys_in_slot(slot)
             # Count expired keys too. Otherwise one call could traverse every key that is awaiting removal.
-            visited += len(db.bucket(slot) if ctx.version >= V4 else names)
-            found += _filtered(db, names, options)
+            visited = visited + size if ctx.version >= V4 else len(found)
         slot += 1
+    if match is not None:
+        found = list(filter(match, found))
+    if wanted is not None:
+        found = [name for name in found if type_name(db.stored(name)).lower() == wanted]
     return [b"%d" % slot if slot < SLOTS else b"0", found]
-
-
-def _filtered(db: Database, names: list[bytes], options: _Options) -> list[bytes]:
-    if options.match is not None:
-        names = list(filter(options.match, names))
-    if options.type_name is not None:
-        names = [name for name in names if type_name(db.stored(name)).lower() == options.type_name]
-    return names
 
 
 @command(

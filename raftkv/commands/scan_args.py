@@ -21,7 +21,7 @@ COUNT_DEFAULT: Final = 10
 _CURSOR: Final = re.compile(rb"(?:[+-]?[0-9]{1,40})?\Z")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ScanOptions:
     """The MATCH and COUNT options of a scan."""
 
@@ -38,6 +38,8 @@ def parse_cursor(raw: bytes) -> int:
 
     Raises CommandError("invalid cursor").
     """
+    if len(raw) < 20 and raw.isdigit():
+        return int(raw)
     if _CURSOR.match(raw) is None:
         raise CommandError("invalid cursor")
     value = int(raw or b"0")

@@ -27,7 +27,6 @@ Python             RESP2                                    RESP3
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
@@ -71,9 +70,6 @@ class Push(list[Any]):
 
 class Pairs(list[tuple[Any, Any]]):
     """Pairs such as member and score, or field and value: a flat array in RESP2, nested pairs in RESP3."""
-
-    def __init__(self, items: Iterable[tuple[Any, Any]] = ()) -> None:
-        super().__init__(items)
 
 
 class NamedPairs(list[tuple[Any, Any]]):

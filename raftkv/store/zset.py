@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from raftkv.fast import ZSet
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ScoreRange:
     """Scores between ``low`` and ``high``; an open end excludes its bound."""
 
@@ -22,7 +22,7 @@ class ScoreRange:
         return self.low > self.high or (self.low == self.high and (self.low_open or self.high_open))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LexRange:
     """A lexicographic range of members. A bound of None is unbounded, and an open end excludes its bound."""
 

@@ -28,7 +28,8 @@ def fields_of(ctx: Context, value: Hash | None) -> HashValue | LiveFields:
 
 def fields_at(ctx: Context, key: bytes) -> HashValue | LiveFields:
     """Return the unexpired fields at ``key``, which are none if it is missing. Raises WrongTypeError."""
-    return fields_of(ctx, hash_at(ctx, key))
+    value = hash_at(ctx, key)
+    return value if type(value) is HashValue else fields_of(ctx, value)
 
 
 def deadlines_of(value: Hash | None) -> Mapping[bytes, int]:

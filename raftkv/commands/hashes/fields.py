@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.commands import costs, longdouble
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int
 from raftkv.commands.events import emits
-from raftkv.commands.hash_scan import scan_cost, scan_page
+from raftkv.commands.hash_scan import alternated, scan_cost, scan_page
 from raftkv.commands.hashes.access import fields_at, fields_of, hash_at, put, remove
 from raftkv.commands.hashes.options import parse_fields
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
@@ -349,4 +349,4 @@ def hscan(ctx: Context, argv: Argv) -> Reply:
         page = list(filter(options.match, page))
     if options.names_only:
         return [b"%d" % cursor, [*page]]
-    return [b"%d" % cursor, [part for field in page for part in (field, fields[field])]]
+    return [b"%d" % cursor, alternated(page, map(fields.__getitem__, page))]

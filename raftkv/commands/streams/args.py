@@ -19,8 +19,8 @@ from raftkv.versions import LATEST, V4, V8
 _U64_MAX: Final = 2**64 - 1
 _ID_TEXT_BYTES_MAX: Final = 127
 _C_NUMBER: Final = re.compile(rb"[+-]?[0-9]{1,126}\Z")
-_PLAIN_ID: Final = re.compile(rb"([0-9]{1,19})(?:-([0-9]{1,19}))?")
-"""The usual form of an ID, whose parts cannot overflow."""
+_SAFE_DIGITS: Final = 20
+"""A number with fewer digits fits into 64 bits."""
 _DEFAULT_TRIM_LIMIT: Final = 10_000
 """The default LIMIT of approximate (``~``) trimming, in entries."""
 KEEPREF, DELREF, ACKED = POLICIES = b"KEEPREF", b"DELREF", b"ACKED"
@@ -52,8 +52,9 @@ def parse_id(raw: bytes, sequence: int = 0, *, strict: bool = True) -> Id:
 
     Unless ``strict`` is set, ``-`` and ``+`` mean the smallest and largest ID.
     """
-    if plain := _PLAIN_ID.fullmatch(raw):
-        return id_of(int(plain[1]), int(plain[2] or sequence))
+    ms, dash, rest = raw.partition(b"-")
+    if ms.isdigit() and len(ms) < _SAFE_DIGITS and ((rest.isdigit() and len(rest) < _SAFE_DIGITS) or not dash):
+        return id_of(int(ms), int(rest) if dash else sequence)
     text = raw.partition(b"\0")[0]
     if not strict and text in {b"-", b"+"}:
         return ID_MIN if text == b"-" else ID_MAX
@@ -214,6 +215,9 @@ def seen_consumer(ctx: Context, group: Group, name: bytes) -> Consumer:
     if ctx.version < V8:
         return group.consumer(name, ctx.now_ms)
     known = group.consumers.get(name)
+    if known is not None and known.active_ms is not None and ctx.keyspace.snapshot_version >= EXTENDED_VERSION:
+        known.seen_ms = ctx.now_ms
+        return known
     active_ms = NEVER if known is None else known.last_active_ms
     consumer = group.consumer(name, ctx.now_ms)
     consumer.active_ms = active_ms
@@ -225,7 +229,7 @@ def active_consumer(ctx: Context, group: Group, name: bytes) -> Consumer:
     """Like :func:`seen_consumer`, for a consumer that is about to be given entries."""
     consumer = seen_consumer(ctx, group, name)
     if ctx.version >= V8:
-        consumer.active_ms = ctx.now_ms
+        consumer.active_ms = consumer.seen_ms
     return consumer
 
 

@@ -243,7 +243,7 @@ def xack(ctx: Context, argv: Argv) -> Reply:
     group = None if stream is None else stream.groups.get(argv[2])
     if group is None:
         return 0
-    done = sum([group.acknowledge(entry_id) for entry_id in [parse_id(raw) for raw in argv[3:]]])
+    done = sum(map(group.acknowledge, [*map(parse_id, argv[3:])]))
     if done:
         ctx.db.touch(argv[1])
     return done
@@ -258,9 +258,7 @@ def _summary(group: Group) -> Reply:
     edges = group.edges()
     if edges is None:
         return [0, None, None, NIL_ARRAY]
-    busy = [
-        [consumer.name, b"%d" % len(consumer.pending)] for consumer in group.sorted_consumers() if len(consumer.pending)
-    ]
+    busy = [[name, b"%d" % size] for name, one in sorted(group.consumers.items()) if (size := len(one.pending))]
     return [len(group), id_text(edges[0]), id_text(edges[1]), busy]
 
 

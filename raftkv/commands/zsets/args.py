@@ -13,12 +13,17 @@ from raftkv.store.zset import LexRange, ScoreRange
 
 _C_SPACES = b" \t\n\v\f\r"
 _EMPTY_RANGE = LexRange(b"", b"", low_open=True, high_open=True)
+_UNBOUNDED = {b"-inf": -math.inf, b"+inf": math.inf}
 
 
 def _parse_score_bound(raw: bytes) -> tuple[float, bool]:
     """Parse a score bound into (value, exclusive). As with C's strtod, empty text is 0, and leading spaces and overflow
     are allowed.
     """
+    if raw.isdigit():
+        return float(raw), False
+    if raw in _UNBOUNDED:
+        return _UNBOUNDED[raw], False
     is_open = raw.startswith(b"(")
     text = raw[is_open:].lstrip(_C_SPACES).partition(b"\x00")[0]
     if not text:

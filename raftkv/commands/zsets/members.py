@@ -10,12 +10,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
+from operator import itemgetter
 from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import format_float, parse_float, parse_int, syntax_error
 from raftkv.commands.events import ZSET, emits, multi_pop_events
-from raftkv.commands.hash_scan import SMALL_MAX, scan_cost, scan_page
+from raftkv.commands.hash_scan import SMALL_MAX, alternated, scan_cost, scan_page
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
@@ -39,7 +41,7 @@ def zset_at(ctx: Context, key: bytes) -> ZSet | None:
 
 
 # -------------------------------------------------------------------- add
-_ADD_FLAGS: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
+_ADD_FLAGS: Final = {word: 1 << bit for bit, word in enumerate((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))}
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,32 +88,24 @@ class _AddOptions:
         return wanted
 
 
-_PLAIN: Final = _AddOptions()
-_INCREMENT: Final = _AddOptions(incr=True)
+@cache
+def _add_options(flags: int) -> _AddOptions:
+    return _AddOptions(**{word.decode().lower(): bool(flags & bit) for word, bit in _ADD_FLAGS.items()})
 
 
 def _parse_add(argv: Argv, *, incr: bool) -> tuple[_AddOptions, list[tuple[bytes, float]]]:
-    at, flags = 2, set()
+    at, flags = 2, _ADD_FLAGS[b"INCR"] if incr else 0
     while at < len(argv) and (word := argv[at].upper()) in _ADD_FLAGS:
-        flags.add(word)
+        flags |= _ADD_FLAGS[word]
         at += 1
     count = len(argv) - at
     if count == 0 or count % 2:
         raise syntax_error()
-    if not flags:
-        options = _INCREMENT if incr else _PLAIN
-    else:
-        options = _AddOptions(
-            nx=b"NX" in flags,
-            xx=b"XX" in flags,
-            gt=b"GT" in flags,
-            lt=b"LT" in flags,
-            ch=b"CH" in flags,
-            incr=incr or b"INCR" in flags,
-        )
+    options = _add_options(flags)
     options.check(count // 2)
-    scores = [parse_float(raw) for raw in argv[at::2]]
-    return options, list(zip(argv[at + 1 :: 2], scores, strict=True))
+    if count == 2:
+        return options, [(argv[-1], parse_float(argv[at]))]
+    return options, list(zip(argv[at + 1 :: 2], map(parse_float, argv[at::2]), strict=True))
 
 
 def _add(ctx: Context, argv: Argv, *, incr: bool) -> Reply:
@@ -480,9 +474,12 @@ def zrandmember(ctx: Context, argv: Argv) -> Reply:
     return members_reply(entries, with_scores=with_scores)
 
 
+_MEMBER: Final = itemgetter(0)
+
+
 def members_reply(entries: Sequence[tuple[bytes, float]], *, with_scores: bool) -> Reply:
     """Return the reply for a list of members, including their scores if ``with_scores`` is set."""
-    return Pairs(entries) if with_scores else [member for member, _ in entries]
+    return Pairs(entries) if with_scores else [*map(_MEMBER, entries)]
 
 
 @command(
@@ -513,11 +510,11 @@ def zscan(ctx: Context, argv: Argv) -> Reply:
         page = list(filter(options.match, page))
     if options.names_only:
         return [b"%d" % cursor, page]
-    return [b"%d" % cursor, [part for member in page for part in (member, _scan_text(scores[member]))]]
+    return [b"%d" % cursor, alternated(page, map(_scan_text, map(scores.__getitem__, page)))]
 
 
 def _scan_text(score: float) -> bytes:
     """Format a score for ZSCAN, which sends bulk strings in both protocols. Integral scores are printed without an
     exponent.
     """
-    return b"%d" % int(score) if abs(score) <= INTEGRAL_SCORE_MAX and score.is_integer() else format_float(score)
+    return b"%d" % score if score.is_integer() and abs(score) <= INTEGRAL_SCORE_MAX else format_float(score)

@@ -8,8 +8,7 @@ Source: https://redis.io/docs/latest/commands/zrange/, version 7.0.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
@@ -23,16 +22,11 @@ from raftkv.fast import ZSet
 from raftkv.protocol.replies import Reply
 from raftkv.store.zset import LexRange, ScoreRange, span_of_members, span_of_scores
 
-
-class RangeType(Enum):
-    """The kind of bounds that a range has: ranks, scores or members."""
-
-    RANK = "rank"
-    SCORE = "score"
-    LEX = "lex"
+RangeType: TypeAlias = Literal["rank", "score", "lex"]
+"""The kind of bounds that a range has: ranks, scores or members."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RankRange:
     """An inclusive range of ranks. Ranks count from the lowest score, or from the highest in a reverse query such as
     ZREVRANGE. Negative ranks count from the opposite end.
@@ -46,8 +40,8 @@ Bounds: TypeAlias = RankRange | ScoreRange | LexRange
 
 
 @dataclass(slots=True)
-class _Options:
-    """The options of a command such as ZRANGE.
+class Query:
+    """The options of a range command, such as ZRANGE.
 
     ``by`` and ``reverse`` are None until an option such as BYSCORE or REV sets them, unless the command implies them,
     as ZREVRANGEBYSCORE does.
@@ -60,38 +54,62 @@ class _Options:
     limit: int = -1
     """The LIMIT count. A negative value means no limit."""
 
+    def parse(self, argv: Argv, at: int, *, store: bool = False) -> Bounds:
+        """Parse ``min max [options]`` from ``argv[at]`` on, and return the bounds. Raises CommandError."""
+        low, high = argv[at], argv[at + 1]
+        if len(argv) > at + 2:
+            self._parse_options(argv, at + 2, store=store)
+        if self.by is None or self.by == "rank":
+            if self.limit != -1:
+                raise CommandError("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+            return RankRange(parse_int(low), parse_int(high))
+        if self.reverse:
+            low, high = high, low
+        if self.by == "score":
+            return parse_score_range(low, high)
+        if self.with_scores:
+            raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
+        return parse_lex_range(low, high)
 
-@dataclass(frozen=True, slots=True)
-class Query:
-    """A parsed range command."""
+    def _parse_options(self, argv: Argv, at: int, *, store: bool) -> None:
+        """Read ``[BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`` in any order."""
+        while at < len(argv):
+            word = argv[at].upper()
+            if word == b"WITHSCORES" and not store:
+                self.with_scores = True
+            elif word == b"LIMIT" and at + 2 < len(argv):
+                self.offset, self.limit = parse_int(argv[at + 1]), parse_int(argv[at + 2])
+                at += 2
+            elif word == b"REV" and self.reverse is None:
+                self.reverse = True
+            elif word == b"BYLEX" and self.by is None:
+                self.by = "lex"
+            elif word == b"BYSCORE" and self.by is None:
+                self.by = "score"
+            else:
+                raise syntax_error()
+            at += 1
 
-    bounds: Bounds
-    reverse: bool
-    with_scores: bool
-    offset: int
-    limit: int
-
-    def select(self, zset: ZSet) -> list[tuple[bytes, float]]:
-        """Return the matching members and scores in the requested order."""
-        found = zset.slice(*self._span(zset))
-        return found[::-1] if self.reverse else found
-
-    def _span(self, zset: ZSet) -> tuple[int, int]:
-        """Return the half-open range of ranks that the query selects, with its LIMIT applied.
+    def select(self, zset: ZSet, bounds: Bounds) -> list[tuple[bytes, float]]:
+        """Return the members and scores within ``bounds``, in the requested order.
 
         LIMIT does not apply to a query by rank. A negative LIMIT offset selects nothing.
         """
-        if isinstance(self.bounds, RankRange):
-            return span_of(zset, self.bounds, reverse=self.reverse)
-        skip = self.offset if 0 <= self.offset < len(zset) else len(zset)
-        if isinstance(self.bounds, LexRange):
-            start, stop = span_of_members(zset, self.bounds, reverse=self.reverse, skip=skip)
+        reverse = bool(self.reverse)
+        if isinstance(bounds, RankRange):
+            start, stop = span_of(zset, bounds, reverse=reverse)
         else:
-            start, stop = span_of_scores(zset, self.bounds)
-            start, stop = (start, max(stop - skip, start)) if self.reverse else (min(start + skip, stop), stop)
-        if 0 <= self.limit < stop - start:
-            return (stop - self.limit, stop) if self.reverse else (start, start + self.limit)
-        return start, stop
+            skip = self.offset if 0 <= self.offset < len(zset) else len(zset)
+            if isinstance(bounds, LexRange):
+                start, stop = span_of_members(zset, bounds, reverse=reverse, skip=skip)
+            else:
+                start, stop = span_of_scores(zset, bounds)
+                if skip:
+                    start, stop = (start, max(stop - skip, start)) if reverse else (min(start + skip, stop), stop)
+            if 0 <= self.limit < stop - start:
+                start, stop = (stop - self.limit, stop) if reverse else (start, start + self.limit)
+        found = zset.slice(start, stop)
+        return found[::-1] if reverse else found
 
 
 def span_of(zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, int]:
@@ -109,51 +127,9 @@ def span_of(zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, 
 
 
 # -------------------------------------------------------------------- parsing
-def _parse_options(args: list[bytes], options: _Options, *, store: bool) -> None:
-    """Read ``[BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`` in any order into ``options``."""
-    at = 0
-    while at < len(args):
-        word = args[at].upper()
-        if word == b"WITHSCORES" and not store:
-            options.with_scores = True
-        elif word == b"LIMIT" and at + 2 < len(args):
-            options.offset, options.limit = parse_int(args[at + 1]), parse_int(args[at + 2])
-            at += 2
-        elif word == b"REV" and options.reverse is None:
-            options.reverse = True
-        elif word == b"BYLEX" and options.by is None:
-            options.by = RangeType.LEX
-        elif word == b"BYSCORE" and options.by is None:
-            options.by = RangeType.SCORE
-        else:
-            raise syntax_error()
-        at += 1
-
-
-def _parse_bounds(by: RangeType, low: bytes, high: bytes) -> Bounds:
-    if by is RangeType.SCORE:
-        return parse_score_range(low, high)
-    if by is RangeType.LEX:
-        return parse_lex_range(low, high)
-    return RankRange(parse_int(low), parse_int(high))
-
-
-def _parse(args: list[bytes], options: _Options, *, store: bool = False) -> Query:
-    """Parse ``min max [options]``. Raises CommandError."""
-    _parse_options(args[2:], options, store=store)
-    by, reverse = options.by or RangeType.RANK, bool(options.reverse)
-    if options.limit != -1 and by is RangeType.RANK:
-        raise CommandError("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
-    if options.with_scores and by is RangeType.LEX:
-        raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
-    low, high = (args[1], args[0]) if reverse and by is not RangeType.RANK else (args[0], args[1])
-    return Query(_parse_bounds(by, low, high), reverse, options.with_scores, options.offset, options.limit)
-
-
-def _range(ctx: Context, argv: Argv, options: _Options) -> Reply:
-    query = _parse(argv[2:], options)
-    zset = zset_at(ctx, argv[1])
-    return [] if zset is None else members_reply(query.select(zset), with_scores=query.with_scores)
+def _range(ctx: Context, argv: Argv, query: Query) -> Reply:
+    bounds, zset = query.parse(argv, 2), ctx.db.typed(argv[1], ZSet)
+    return [] if zset is None else members_reply(query.select(zset, bounds), with_scores=query.with_scores)
 
 
 # -------------------------------------------------------------------- read
@@ -170,7 +146,7 @@ def _range(ctx: Context, argv: Argv, options: _Options) -> Reply:
     complexity="O(log N + M) for M of N members returned",
 )
 def zrange(ctx: Context, argv: Argv) -> Reply:
-    return _range(ctx, argv, _Options())
+    return _range(ctx, argv, Query())
 
 
 @command(
@@ -186,7 +162,7 @@ def zrange(ctx: Context, argv: Argv) -> Reply:
     complexity="O(log N + M) for M of N members returned",
 )
 def zrevrange(ctx: Context, argv: Argv) -> Reply:
-    return _range(ctx, argv, _Options(by=RangeType.RANK, reverse=True))
+    return _range(ctx, argv, Query("rank", True))
 
 
 @command(
@@ -202,7 +178,7 @@ def zrevrange(ctx: Context, argv: Argv) -> Reply:
     complexity="O(log N + M) for M of N members returned",
 )
 def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
-    return _range(ctx, argv, _Options(by=RangeType.SCORE, reverse=False))
+    return _range(ctx, argv, Query("score", False))
 
 
 @command(
@@ -218,7 +194,7 @@ def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
     complexity="O(log N + M) for M of N members returned",
 )
 def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
-    return _range(ctx, argv, _Options(by=RangeType.SCORE, reverse=True))
+    return _range(ctx, argv, Query("score", True))
 
 
 @command(
@@ -234,7 +210,7 @@ def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
     complexity="O(log N + M) for M of N members returned",
 )
 def zrangebylex(ctx: Context, argv: Argv) -> Reply:
-    return _range(ctx, argv, _Options(by=RangeType.LEX, reverse=False))
+    return _range(ctx, argv, Query("lex", False))
 
 
 @command(
@@ -250,7 +226,7 @@ def zrangebylex(ctx: Context, argv: Argv) -> Reply:
     complexity="O(log N + M) for M of N members returned",
 )
 def zrevrangebylex(ctx: Context, argv: Argv) -> Reply:
-    return _range(ctx, argv, _Options(by=RangeType.LEX, reverse=True))
+    return _range(ctx, argv, Query("lex", True))
 
 
 # -------------------------------------------------------------------- write
@@ -274,9 +250,10 @@ def _zrangestore_cost(run: ExecutedCommand) -> int:
     complexity="O(log N + M) for M of N members stored",
 )
 def zrangestore(ctx: Context, argv: Argv) -> Reply:
-    query = _parse(argv[3:], _Options(), store=True)
+    query = Query()
+    bounds = query.parse(argv, 3, store=True)
     source = zset_at(ctx, argv[2])
-    found = [] if source is None else query.select(source)
+    found = [] if source is None else query.select(source, bounds)
     ctx.db.store(argv[1], ZSet(found))
     return len(found)
 
