@@ -129,6 +129,11 @@ class LiveFields(Mapping[bytes, bytes]):
         """Return the names at positions among the unexpired fields."""
         return names_at(self, positions)
 
+    @property
+    def stored(self) -> HashValue:
+        """All fields, including the expired ones."""
+        return self._hash.fields
+
     def names_by_crc(self, low: int, high: int) -> list[bytes]:
         """Return the unexpired names whose CRC-32 is at least ``low`` and below ``high``."""
         return list(self._live(self._hash.fields.names_by_crc(low, high)))

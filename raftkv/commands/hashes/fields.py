@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftkv.commands import costs, longdouble
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int
 from raftkv.commands.events import emits
 from raftkv.commands.hash_scan import alternated, scan_cost, scan_page
 from raftkv.commands.hashes.access import fields_at, fields_of, hash_at, put, remove
 from raftkv.commands.hashes.options import parse_fields
-from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
+from raftkv.commands.random_draws import REPEATS_MAX, check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.commands.traits import NewOptions, always
 from raftkv.errors import CommandError
+from raftkv.fast import HashValue
 from raftkv.protocol.replies import OK, Pairs, Reply
-from raftkv.versions import V8
+from raftkv.store.expiring_hash import LiveFields
+from raftkv.versions import V8, V10
+
+_DRAW_COST: Final = 16
+"""Drawing a field takes at most as long as visiting this many."""
 
 
 # -------------------------------------------------------------------- write
@@ -297,6 +304,25 @@ def hstrlen(ctx: Context, argv: Argv) -> Reply:
     return len(fields_at(ctx, argv[1]).get(argv[2], b""))
 
 
+def _random_fields(ctx: Context, fields: HashValue | LiveFields, count: int) -> list[bytes]:
+    """Draw ``count`` distinct fields, or ``-count`` with replacement."""
+    if type(fields) is not LiveFields or ctx.version < V10:
+        return fields.names_at([draw(ctx.rng, len(fields))] if count == -1 else positions(ctx.rng, len(fields), count))
+    stored, live = fields.stored, len(fields)
+    # A position among the live fields can be found only by visiting all. So draw among all fields, and skip the expired.
+    # With few live fields, the number of draws that this needs would be the greater cost.
+    if abs(count) > min(live // _DRAW_COST, REPEATS_MAX):
+        return fields.names_at(positions(ctx.rng, live, count))
+    picked: list[bytes] = []
+    seen: set[bytes] = set()
+    while len(picked) < abs(count):
+        (name,) = stored.names_at([draw(ctx.rng, len(stored))])
+        if name in fields and (count < 0 or name not in seen):
+            picked.append(name)
+            seen.add(name)
+    return picked
+
+
 @command(
     "HRANDFIELD",
     arity=-2,
@@ -312,12 +338,12 @@ def hstrlen(ctx: Context, argv: Argv) -> Reply:
 def hrandfield(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 2:
         fields = fields_at(ctx, argv[1])
-        return fields.names_at([draw(ctx.rng, len(fields))])[0] if fields else None
+        return _random_fields(ctx, fields, -1)[0] if fields else None
     count, with_values = parse_count(argv, b"WITHVALUES")
     fields = fields_at(ctx, argv[1])
     if not fields or count == 0:
         return []
-    picked = fields.names_at(positions(ctx.rng, len(fields), count))
+    picked = _random_fields(ctx, fields, count)
     check_repeated(count, picked)
     if not with_values:
         return picked

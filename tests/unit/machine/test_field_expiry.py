@@ -20,10 +20,11 @@ from raftkv.migration.aof_loader import AofLoader
 from raftkv.migration.mirror import Mirror, MirrorBatch
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.store.cold import is_cold
+from raftkv.store.expiring_hash import LiveFields
 from raftkv.store.rdb.joining import join
 from raftkv.store.rdb.reader import RdbReader, Source
 from raftkv.store.slots import SLOTS
-from raftkv.versions import LATEST, V7
+from raftkv.versions import LATEST, V7, V9
 from tests.unit.commands.json_nodes import to_argv
 
 
@@ -224,3 +225,20 @@ def test_no_field_expires_while_an_append_only_file_is_replayed():
     for command in ("HSETEX h PXAT 5 FIELDS 1 a 1", "HPEXPIREAT h 2000 FIELDS 1 a"):
         loader.run(0, to_argv(command), 1000)
     assert [piece.elements for piece in loader.content()] == [[(b"a", b"1", 2000)]]
+
+
+def test_hrandfield_does_not_visit_all_fields_while_expired_ones_await_removal(monkeypatch):
+    names = [b"%d" % number for number in range(400)]
+    node = Node("HSET h " + " ".join(f"{number} v" for number in range(400)))
+    node.apply(1, "HPEXPIREAT h 5 FIELDS 200 " + " ".join(map(str, range(0, 400, 2))))
+
+    def drawn(command, version):
+        context = node.machine.read_context(10, Random(0))
+        context.version = version
+        return node.machine.runner.run_one(context, to_argv(command))
+
+    assert drawn("HRANDFIELD h", V9) == names[1::2][int(Random(0).random() * 200)]
+    monkeypatch.delattr(LiveFields, "_live")
+    assert drawn("HRANDFIELD h", LATEST) in names[1::2]
+    assert len({*drawn("HRANDFIELD h 12", LATEST)} & {*names[1::2]}) == 12
+    assert [name in names[1::2] for name in drawn("HRANDFIELD h -12", LATEST)] == [True] * 12
