@@ -320,10 +320,11 @@ class Command:
     removes: Removes | None = None
     """What the command deletes, if it does nothing else."""
 
-    @property
-    def full_name(self) -> str:
-        """The name including the parent command, such as ``CLUSTER INFO`` or ``GET``."""
-        return f"{self.parent} {self.name}" if self.parent else self.name
+    full_name: str = field(init=False)
+    """The name including the parent command, such as ``CLUSTER INFO`` or ``GET``."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "full_name", f"{self.parent} {self.name}" if self.parent else self.name)
 
     @property
     def wire_name(self) -> str:

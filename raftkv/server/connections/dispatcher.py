@@ -26,6 +26,7 @@ from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast.plain import READ, WRITE
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import QUEUED, Reply
+from raftkv.protocol.sizes import SMALL
 from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN, ResolvedCommand, resolve, slot_of_result
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.admission import admit, ends_transaction, is_batchable, needs_leader
@@ -34,6 +35,7 @@ from raftkv.server.connections.cluster_wide import is_cluster_wide, run_cluster_
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE, exec_once
 from raftkv.server.connections.pop_batches import row_at, submit_row
+from raftkv.server.connections.publishing import publish_following
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_sequencer import (
     PENDING,
@@ -115,6 +117,8 @@ class Dispatcher(ReplySequencer):
                 consumed = self._route_data(resolved, commands, at, raw)
             else:
                 consumed = self._route_local(resolved)
+                if consumed and resolved.command.name == "PUBLISH":
+                    consumed += publish_following(self, resolved, commands, at + 1)
             if not consumed:
                 self._hold(commands[at:], None if at else raw, resolved)
                 return
@@ -328,7 +332,7 @@ class Dispatcher(ReplySequencer):
             if self._requests:  # the error reply would overtake the replies to earlier requests
                 raise
             result = self.command_failed(error)
-        if isinstance(result, Awaitable):
+        if type(result) not in SMALL and isinstance(result, Awaitable):  # the second test is slow
             self.suspend()
             self._task = asyncio.ensure_future(self._finish_later(resolved, started, result))
         elif isinstance(result, SessionRequest):

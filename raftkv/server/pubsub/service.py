@@ -199,7 +199,7 @@ class PubSub(Component):
         """Send a message to this node's subscribers and return their number."""
         clients = self._subscribers.by_type[kind].get(channel)
         receivers = 0 if clients is None else self._send(clients, Push([_MESSAGES[kind], channel, message]))
-        if kind == CHANNEL:
+        if kind == CHANNEL and self._subscribers.by_type[PATTERN]:
             for pattern, clients in self._subscribers.patterns_of(channel):
                 receivers += self._send(clients, Push([b"pmessage", pattern, channel, message]))
         return receivers

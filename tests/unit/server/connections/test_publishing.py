@@ -1,0 +1,48 @@
+"""A pipeline of PUBLISH commands is dispatched once, and behaves like the same commands sent one by one."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from raftkv.commands.registry import TABLE
+from raftkv.server.connections import dispatcher
+from tests.unit.server.connections.harness import Host
+
+LINES = [
+    "PUBLISH a 1",
+    "PUBLISH a 2",
+    "PUBLISH b 3",
+    "PUBLISH a",
+    "PUBLISH a 4",
+    "PUBLISH a 5",
+    "ECHO a",
+    "PUBLISH a 6",
+]
+
+
+@pytest.mark.parametrize("rules", ["", "+@all ~* &a"])
+@pytest.mark.parametrize("before", ["PING", "HELLO 3|SUBSCRIBE a", "MULTI", "CLIENT REPLY SKIP", "SUBSCRIBE a"])
+def test_a_pipeline_gives_the_output_of_single_commands(tmp_path, rules, before):
+    async def observed(packets):
+        host = Host(tmp_path)
+        if rules:
+            host.restrict(rules)
+        publisher, subscriber = host.connect(), host.connect()
+        subscriber.connection.context.may_block = publisher.connection.context.may_block = False
+        subscriber.send("SUBSCRIBE a")
+        publisher.send(*before.split("|"))
+        replies = b"".join(publisher.send(*lines) for lines in packets)
+        await asyncio.sleep(0)
+        stat = host.metrics.stat(TABLE[b"PUBLISH"])
+        return replies + publisher.read(), subscriber.read(), stat.calls, stat.rejected
+
+    assert asyncio.run(observed([LINES])) == asyncio.run(observed([[line] for line in LINES]))
+
+
+def test_only_the_first_is_admitted(tmp_path, monkeypatch):
+    monkeypatch.setattr(dispatcher, "admit", admit := mock.Mock(wraps=dispatcher.admit))
+    assert Host(tmp_path).connect().send(*["PUBLISH a 1"] * 5) == b":0\r\n" * 5
+    assert admit.call_count == 1
