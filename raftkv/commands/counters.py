@@ -112,12 +112,12 @@ def decrby(ctx: Context, argv: Argv) -> Reply:
     increments=always,
 )
 def incrbyfloat(ctx: Context, argv: Argv) -> Reply:
-    key = argv[1]
-    old = ctx.db.typed(key, bytes)
+    db, key = ctx.db, argv[1]
+    old = db.typed(key, bytes)
     text = longdouble.format_number(
         longdouble.add(longdouble.parse(b"0" if old is None else old), longdouble.parse(argv[2]))
     )
-    ctx.db.replace(key, text)
+    db.replace(key, text)
     return text
 
 

@@ -110,7 +110,7 @@ static PyObject *decode_scalars(PyObject *Py_UNUSED(module), PyObject *replies)
 }
 
 /* ---------------------------------------------------------------- encoding */
-enum { SHAPE_SET, SHAPE_PUSH, SHAPE_PAIRS, SHAPE_NAMED_PAIRS, SHAPE_NIL_ARRAY, SHAPES }; /* as in encoder.py */
+enum { SHAPE_SET, SHAPE_PUSH, SHAPE_PAIRS, SHAPE_NAMED_PAIRS, SHAPE_NIL_ARRAY, SHAPE_COORDINATE, SHAPES }; /* as in encoder.py */
 enum { REPLY_DEPTH_MAX = 16, SHORT_REPLY_BYTES = 256 * 1024 }; /* longer replies are encoded in steps, for other threads */
 
 /* None of these functions runs Python code, so borrowed references stay valid. They return false to decline. */
@@ -163,6 +163,25 @@ static int put_status(Replies *out, PyObject *status)
            put_text(out, "+", 1) && put_text(out, text, size) && put_text(out, "\r\n", 2);
 }
 
+static int put_coordinate(Replies *out, double degrees)
+{
+    char *text = PyOS_double_to_string(degrees, 'f', 17, 0, NULL);
+    Py_ssize_t size = text && isfinite(degrees) ? (Py_ssize_t)strlen(text) : 0;
+    int done = 0;
+    if (size) {
+        const char *start = text;
+        while (text[size - 1] == '0')
+            size--;
+        size -= text[size - 1] == '.';
+        if (size == 2 && !memcmp(text, "-0", 2))
+            start++, size--;
+        done = out->proto == 3 ? put_text(out, ",", 1) && put_text(out, start, size) && put_text(out, "\r\n", 2)
+                               : put_string(out, start, size);
+    }
+    PyMem_Free(text);
+    return done;
+}
+
 /* Write an instance of one of the classes in `shapes`. */
 static int put_shaped(Replies *out, PyObject *shapes, PyObject *value, int depth)
 {
@@ -171,6 +190,8 @@ static int put_shaped(Replies *out, PyObject *shapes, PyObject *value, int depth
         shape++;
     if (shape == SHAPE_NIL_ARRAY)
         return resp3 ? put_nil(out) : put_number(out, '*', -1);
+    if (shape == SHAPE_COORDINATE)
+        return PyFloat_Check(value) && put_coordinate(out, PyFloat_AS_DOUBLE(value));
     if (shape == SHAPES || !PyList_Check(value))
         return 0;
     if (shape == (resp3 ? SHAPE_NAMED_PAIRS : SHAPE_PAIRS))

@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 from raftkv.commands import args
 from raftkv.errors import CommandError
 from raftkv.fast import plain_numbers, plain_sketches
+from raftkv.protocol import encoder
+from raftkv.protocol.replies import Coordinate
 from raftkv.store.hyperloglog import EMPTY, to_dense
 
 compiled = pytest.importorskip("raftkv.fast._fast", reason="no compiler was there when this was installed")
@@ -66,3 +68,10 @@ def test_sketches_are_raised_alike_even_if_damaged(seed):
             assert found == plain_sketches.raise_sketch(sketch, updates)
             assert found is None or (found[0] is sketch) == (found[0] == sketch)
         value = found[0]
+
+
+@given(st.floats(-180, 180) | st.floats(-1e-17, 1e-17) | st.integers(-180, 180))
+def test_coordinates_are_encoded_alike(degrees):
+    value = Coordinate(degrees)
+    for proto in 2, 3:
+        assert compiled.encode_reply(encoder._SHAPES, value, proto, 1000) == encoder.encode_many([value], proto)
