@@ -15,10 +15,11 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys, NewOptions
 from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError
-from raftkv.fast import ZSet, within_bounds
+from raftkv.fast import ZSet, decode_score, within_bounds
+from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES, STEPS
 from raftkv.protocol.replies import NIL_ARRAY, Coordinate, Reply
 from raftkv.store import geohash
-from raftkv.store.geohash import EXACT, FAST, LATITUDES, LONGITUDES, WHOLE_MAP, Shape
+from raftkv.store.geohash import EXACT, FAST, WHOLE_MAP, Shape
 from raftkv.store.polygons import VERTICES_MAX, Polygon
 from raftkv.versions import V8, V10
 
@@ -84,7 +85,7 @@ def _member_location(zset: ZSet, member: bytes) -> Location:
     score = zset.score(member)
     if score is None:
         raise CommandError("could not decode requested zset member")
-    return geohash.decode_score(score)
+    return decode_score(score)
 
 
 # ------------------------------------------------------------------ members and locations
@@ -131,7 +132,7 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
 def geopos(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
     scores = map(zset.score, argv[2:])
-    return [NIL_ARRAY if score is None else list(map(Coordinate, geohash.decode_score(score))) for score in scores]
+    return [NIL_ARRAY if score is None else list(map(Coordinate, decode_score(score))) for score in scores]
 
 
 @command(
@@ -154,7 +155,7 @@ def geodist(ctx: Context, argv: Argv) -> Reply:
     one, other = map(zset.score, argv[2:4])
     if one is None or other is None:
         return None
-    return _format_distance(FAST.distance(geohash.decode_score(one), geohash.decode_score(other)) / unit)
+    return _format_distance(FAST.distance(decode_score(one), decode_score(other)) / unit)
 
 
 def _format_distance(distance: float) -> bytes:
@@ -184,8 +185,8 @@ def _geohash_string(score: float) -> bytes:
 
     Eleven characters need 55 bits and a score has only 52, so like Redis this computes ten characters and appends a 0.
     """
-    bits = geohash.encode_location(geohash.decode_score(score), latitudes=(-90.0, 90.0))
-    found = [_BASE32[bits >> (2 * geohash.STEPS - 5 * at) & 31] for at in range(1, _GEOHASH_LENGTH)]
+    bits = geohash.encode_location(decode_score(score), latitudes=(-90.0, 90.0))
+    found = [_BASE32[bits >> (2 * STEPS - 5 * at) & 31] for at in range(1, _GEOHASH_LENGTH)]
     return bytes([*found, _BASE32[0]])
 
 
@@ -306,7 +307,7 @@ def _matches_in_cells(
             for at in within_bounds(rows, *bounds):
                 member, score = rows[at]
                 ctx.examined = examined + at + 1
-                if (distance := measure(location := geohash.decode_score(score))) is not None:
+                if (distance := measure(location := decode_score(score))) is not None:
                     yield member, score, location, distance
             ctx.examined = examined + len(rows)
             start += _READ_MEMBERS

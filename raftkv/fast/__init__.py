@@ -32,7 +32,7 @@
 * :func:`murmur` hashes an element, :func:`register_of` finds its register in a HyperLogLog, and :func:`raise_sketch`
   changes such registers;
 * :func:`parse_decimal` parses common integers;
-* :func:`interleave` and :func:`deinterleave` convert geohashes, and :func:`within_bounds` selects those in a box.
+* :func:`interleave` and :func:`decode_score` convert geohashes, and :func:`within_bounds` selects those in a box.
 
 These functions leave anything uncommon untouched, and the caller falls back to the general path:
 :mod:`raftkv.protocol.parser` for parsing and the handlers in :mod:`raftkv.commands` for execution. So each command is
@@ -72,7 +72,7 @@ try:
         count_registers,
         count_rows_below,
         decode_scalars,
-        deinterleave,
+        decode_score,
         delete_keys,
         encode_reply,
         find_cold,
@@ -144,7 +144,7 @@ except ImportError:
     from raftkv.fast.plain_expiry_index import ExpiryIndex
     from raftkv.fast.plain_find_cold import find_cold
     from raftkv.fast.plain_key_table import KeyTable, key_slot
-    from raftkv.fast.plain_numbers import deinterleave, interleave, parse_decimal, within_bounds
+    from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
     from raftkv.fast.plain_proxy import advance_replies, merge_replies, split_by_shard
     from raftkv.fast.plain_sketches import raise_sketch, register_of
 
@@ -170,7 +170,7 @@ __all__ = [
     "count_registers",
     "count_rows_below",
     "decode_scalars",
-    "deinterleave",
+    "decode_score",
     "delete_keys",
     "encode_reply",
     "find_cold",

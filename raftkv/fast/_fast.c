@@ -394,7 +394,7 @@ static PyMethodDef FUNCTIONS[] = {
     {"raise_sketch", (PyCFunction)(void (*)(void))raise_sketch, METH_FASTCALL, NULL},
     {"interleave", (PyCFunction)(void (*)(void))interleave, METH_FASTCALL, NULL},
     {"within_bounds", (PyCFunction)(void (*)(void))within_bounds, METH_FASTCALL, NULL},
-    {"deinterleave", deinterleave, METH_O, NULL},
+    {"decode_score", decode_score, METH_O, NULL},
     {NULL, NULL, 0, NULL},
 };
 

@@ -38,7 +38,7 @@ from raftkv.fast.plain_expiry_index import ExpiryIndex as ExpiryIndex
 from raftkv.fast.plain_find_cold import find_cold as find_cold
 from raftkv.fast.plain_key_table import KeyTable as KeyTable
 from raftkv.fast.plain_key_table import key_slot as key_slot
-from raftkv.fast.plain_numbers import deinterleave as deinterleave
+from raftkv.fast.plain_numbers import decode_score as decode_score
 from raftkv.fast.plain_numbers import interleave as interleave
 from raftkv.fast.plain_numbers import parse_decimal as parse_decimal
 from raftkv.fast.plain_numbers import within_bounds as within_bounds

@@ -1,4 +1,4 @@
-/* Conversions of integers that many command handlers need. plain_numbers.py documents them. */
+/* Conversions of integers and geohashes for command handlers. plain_numbers.py documents them. */
 #ifndef RAFTKV_NUMBERS_H
 #define RAFTKV_NUMBERS_H
 
@@ -51,11 +51,22 @@ static PyObject *interleave(PyObject *Py_UNUSED(module), PyObject *const *args, 
     return PyLong_FromUnsignedLongLong(spread_bits(even) | spread_bits(odd) << 1);
 }
 
-static PyObject *deinterleave(PyObject *Py_UNUSED(module), PyObject *given)
+/* Return the middle of part `number` of the range from -limit to limit. */
+static double middle_of(uint64_t number, double limit)
 {
-    uint64_t bits;
-    PyObject *even = read_bits(given, &bits) ? PyLong_FromUnsignedLongLong(gather_bits(bits)) : NULL;
-    return pair_or_null(even, even ? PyLong_FromUnsignedLongLong(gather_bits(bits >> 1)) : NULL);
+    /* The products are stored, because a fused multiply-add would round differently on some replicas. */
+    volatile double low = (double)number * 0x1p-26 * (2 * limit), high = (double)(number + 1) * 0x1p-26 * (2 * limit);
+    volatile double west = low - limit, east = high - limit;
+    return (west + east) / 2;
+}
+
+static PyObject *decode_score(PyObject *Py_UNUSED(module), PyObject *given)
+{
+    const double longitude_max = 180, latitude_max = 85.05112878, score = PyFloat_AsDouble(given);
+    uint64_t bits = !(fabs(score) < 0x1p64) ? 1ULL << 63 : score < 0 ? 0 - (uint64_t)-score : (uint64_t)score;
+    double longitude = middle_of(gather_bits(bits >> 1), longitude_max), latitude = middle_of(gather_bits(bits), latitude_max);
+    PyObject *first = PyErr_Occurred() ? NULL : PyFloat_FromDouble(Py_MIN(longitude, longitude_max));
+    return pair_or_null(first, first ? PyFloat_FromDouble(Py_MIN(latitude, latitude_max)) : NULL);
 }
 
 static PyObject *within_bounds(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)

@@ -14,24 +14,18 @@ import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftkv.fast import deinterleave, interleave
-from raftkv.fast.plain_numbers import EVEN_BITS
+from raftkv.fast import interleave
+from raftkv.fast.plain_numbers import EVEN_BITS, LATITUDES, LONGITUDES, STEPS
 from raftkv.store import trigonometry
 
-LONGITUDES: Final = (-180.0, 180.0)
-LATITUDES: Final = (-85.05112878, 85.05112878)
-"""The latitude limits of a square Mercator map."""
 _WEST: Final = LONGITUDES[0]
 _SOUTH: Final = LATITUDES[0]
 _WIDTH: Final = LONGITUDES[1] - _WEST
 _HEIGHT: Final = LATITUDES[1] - _SOUTH
-STEPS: Final = 26
 RADIUS_M: Final = 6372797.560856
 _MERCATOR_MAX_M: Final = 20037726.37
 _MERCATOR_FRACTION, _MERCATOR_EXPONENT = math.frexp(_MERCATOR_MAX_M)
 _RADIAN: Final = math.pi / 180.0
-_PART: Final = 1 / (1 << STEPS)
-_TWO_TO_64: Final = 2.0**64
 _BOUNDARY_MARGIN: Final = 1e-9
 """The relative distance from a shape's boundary within which containment is decided with exact math."""
 _MARGIN_DEGREES: Final = 1e-5
@@ -96,19 +90,6 @@ def _corner(row: int, column: int, parts: int) -> tuple[float, float]:
 def encode_location(location: tuple[float, float], latitudes: tuple[float, float] = LATITUDES) -> int:
     """Return the score of a location."""
     return interleave(*cell_at(location, STEPS, latitudes))
-
-
-def decode_score(score: float) -> tuple[float, float]:
-    """Decode a score into the (longitude, latitude) of its cell's center. Any float is accepted and converted
-    as in C.
-    """
-    row, column = deinterleave(int(score) if -_TWO_TO_64 < score < _TWO_TO_64 else 1 << 63)
-    x, y = column * _PART, row * _PART  # exact, as are the sums with _PART
-    longitude = ((_WEST + x * _WIDTH) + (_WEST + (x + _PART) * _WIDTH)) / 2.0
-    latitude = ((_SOUTH + y * _HEIGHT) + (_SOUTH + (y + _PART) * _HEIGHT)) / 2.0
-    if x < 1.0 and y < 1.0:
-        return longitude, latitude
-    return min(longitude, LONGITUDES[1]), min(latitude, LATITUDES[1])
 
 
 # ------------------------------------------------------------------ searching

@@ -9,7 +9,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftkv.errors import CommandError
-from raftkv.store.geohash import EXACT, FAST, STEPS, Sphere, cell_at, scores_of_cell
+from raftkv.fast.plain_numbers import STEPS
+from raftkv.store.geohash import EXACT, FAST, Sphere, cell_at, scores_of_cell
 
 VERTICES_MAX: Final = 1000
 EDGE_TESTS_MAX: Final = 10_000_000

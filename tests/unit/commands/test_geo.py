@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.commands.registry import Context, lookup
+from raftkv.fast import decode_score
 from raftkv.store import geohash, trigonometry
 from raftkv.store.geohash import EXACT, FAST, LATITUDES, LONGITUDES, Shape, Sphere
 from raftkv.store.keyspace import Keyspace
@@ -63,7 +64,7 @@ def test_search_results_and_order_match_redis(tmp_path: Path, proto: int) -> Non
 @settings(deadline=None)
 @given(locations)
 def test_location_round_trips_within_a_metre(place: tuple[float, float]) -> None:
-    found = geohash.decode_score(geohash.encode_location(place))
+    found = decode_score(geohash.encode_location(place))
     assert abs(found[0] - place[0]) < 6e-6
     assert abs(found[1] - place[1]) < 6e-6
 
@@ -137,5 +138,5 @@ def test_score_bounds_exclude_no_location_of_a_shape(seed: int) -> None:
             bits = geohash.encode_location((longitude, latitude))
             if not (south <= bits & geohash.ROW_BITS <= north and west <= bits & geohash.COLUMN_BITS <= east):
                 excluded += 1
-                assert shape.distance_to(geohash.decode_score(bits), FAST) is None
+                assert shape.distance_to(decode_score(bits), FAST) is None
     assert excluded

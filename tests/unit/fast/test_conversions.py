@@ -34,10 +34,12 @@ def test_integers_are_parsed_alike(raw):
 
 @given(st.integers(), st.integers())
 def test_bits_are_interleaved_alike(even, odd):
-    bits = compiled.interleave(even, odd)
-    assert bits == plain_numbers.interleave(even, odd)
-    assert compiled.deinterleave(bits) == (even % 2**32, odd % 2**32)
-    assert compiled.deinterleave(even) == plain_numbers.deinterleave(even)
+    assert compiled.interleave(even, odd) == plain_numbers.interleave(even, odd)
+
+
+@given(st.floats() | st.integers(0, 2**54).map(float) | st.integers(-(2**65), 2**65).map(float))
+def test_scores_are_decoded_alike(score):
+    assert compiled.decode_score(score) == plain_numbers.decode_score(score)
 
 
 @given(st.lists(st.floats(0, 300) | st.floats()), st.tuples(*[st.integers(0, 255)] * 4))
@@ -75,3 +77,24 @@ def test_coordinates_are_encoded_alike(degrees):
     value = Coordinate(degrees)
     for proto in 2, 3:
         assert compiled.encode_reply(encoder._SHAPES, value, proto, 1000) == encoder.encode_many([value], proto)
+
+
+def test_a_failed_allocation_raises_memory_error():
+    hooks = pytest.importorskip("_testcapi")
+    calls = [
+        (compiled.raise_sketch, (EMPTY, [5 << 6 | 1, 900 << 6 | 2])),
+        (compiled.raise_sketch, (to_dense(EMPTY), [65] * 300)),
+        (compiled.within_bounds, ([(b"", 1.0)] * 300, 0, 9, 0, 9)),
+        (compiled.decode_score, (12345.0,)),
+    ]
+    for function, given_args in calls:
+        expected = function(*given_args)
+        for fails in range(40):
+            hooks.set_nomemory(fails, fails + 1)
+            try:
+                found = function(*given_args)
+            except MemoryError:
+                found = expected
+            finally:
+                hooks.remove_mem_hooks()
+            assert found == expected
