@@ -79,8 +79,7 @@ def test_coordinates_are_encoded_alike(degrees):
         assert compiled.encode_reply(encoder._SHAPES, value, proto, 1000) == encoder.encode_many([value], proto)
 
 
-def test_a_failed_allocation_raises_memory_error():
-    hooks = pytest.importorskip("_testcapi")
+def test_a_failed_allocation_raises_memory_error(allocation_hooks):
     calls = [
         (compiled.raise_sketch, (EMPTY, [5 << 6 | 1, 900 << 6 | 2])),
         (compiled.raise_sketch, (to_dense(EMPTY), [65] * 300)),
@@ -90,11 +89,11 @@ def test_a_failed_allocation_raises_memory_error():
     for function, given_args in calls:
         expected = function(*given_args)
         for fails in range(40):
-            hooks.set_nomemory(fails, fails + 1)
+            allocation_hooks.set_nomemory(fails, fails + 1)
             try:
                 found = function(*given_args)
             except MemoryError:
                 found = expected
             finally:
-                hooks.remove_mem_hooks()
+                allocation_hooks.remove_mem_hooks()
             assert found == expected
