@@ -7,7 +7,7 @@ commands, in a form that :mod:`raftkv.fast` can check without allocating objects
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftkv.access.rules import format_selector
@@ -21,6 +21,7 @@ from raftkv.commands.streams.reads import stream_keys
 from raftkv.commands.traits import never
 from raftkv.errors import CommandError
 from raftkv.fast.plain import Permit
+from raftkv.util.bounded_cache import BoundedCache
 
 ALWAYS_ALLOWED: Final = frozenset(
     {"RAFT.SESSION OPEN", "RAFT.SESSION RUN", "RAFT.SLOTS", "RAFT.STATUS", "RAFT.TOKEN", "RAFT.UNWATCH", "READ"}
@@ -38,6 +39,8 @@ _KEY_LAYOUTS: Final[dict[object, int]] = {counted_keys: -2, stream_keys: -3}
 """Likewise, by key finder, for keys that follow ``numkeys`` as the first argument, and for those that follow STREAMS."""
 SCANNED_RULES_BYTES_MAX: Final = 1024
 """Each script carries its user's rules. Longer rules would make the request for a whole pipeline too large."""
+CACHED_RULES_BYTES_MAX: Final = 1 << 20
+"""The total text of the rules in a cache of parsed rules. No cache counts against ``maxmemory``."""
 _Grant: TypeAlias = tuple[int, tuple[bytes, ...]]
 """One row of a permit."""
 _ANY: Final = (b"",)
@@ -155,10 +158,17 @@ class Rights:
         return self._grants[name]
 
 
-@lru_cache(maxsize=1024)
+_RIGHTS: Final = BoundedCache[tuple[Selector, ...], Rights](
+    Rights,
+    lambda selectors: sum(len(format_selector(selector)) for selector in selectors),
+    entries_max=1024,
+    bytes_max=CACHED_RULES_BYTES_MAX,
+)
+
+
 def rights_of(selectors: tuple[Selector, ...]) -> Rights | None:
     """Return the permissions for these selectors, or None if the user is unrestricted."""
-    return None if EVERYTHING in selectors else Rights(selectors)
+    return None if EVERYTHING in selectors else _RIGHTS[selectors]
 
 
 class _SelectorChecker:

@@ -10,10 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Final
 
-from raftkv.access.permissions import HOOK_ADD, NEED_RIGHTS, SCRIPTS, Rights
+from raftkv.access.permissions import CACHED_RULES_BYTES_MAX, HOOK_ADD, NEED_RIGHTS, SCRIPTS, Rights
 from raftkv.access.rules import extend_selector, format_selector
 from raftkv.access.users import EVERYTHING, Selector
 from raftkv.commands.events import no_events
@@ -25,6 +24,7 @@ from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.scripting.native import EXTENSION
+from raftkv.util.bounded_cache import BoundedCache
 from raftkv.versions import LATEST, V9, V10
 
 AS: Final = b"RAFT.AS"
@@ -83,9 +83,11 @@ def no_rights_error() -> CommandError:
     )
 
 
-@lru_cache(maxsize=1024)
 def _decode_rights(rules: bytes) -> Rights:
     return Rights(tuple(extend_selector(Selector(), line.split()) for line in rules.split(b"\n")))
+
+
+_RIGHTS: Final = BoundedCache(_decode_rights, len, entries_max=1024, bytes_max=CACHED_RULES_BYTES_MAX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +102,7 @@ class RestrictedCaller:
     @classmethod
     def of(cls, rules: bytes, name: bytes = b"") -> RestrictedCaller:
         """Parse ``rules``. ``name`` identifies the client in the ACL log. Raises CommandError."""
-        rights = _decode_rights(rules)
+        rights = _RIGHTS[rules]
         return cls(rules, rights, name, rights.permit_in_scripts)
 
     def is_allowed(self, called: Command, argv: Argv) -> bool:
@@ -114,13 +116,11 @@ class RestrictedCaller:
             raise CommandError(f"The user executing the script can't {_CANNOT[refusal.reason]}")
 
 
-@lru_cache(maxsize=4096)
-def _resolve(
-    rules: bytes, caller: bytes, word: bytes, version: int
-) -> tuple[bytes, RestrictedCaller | None, bool, Command]:
-    """Interpret the words of RAFT.AS, which a client repeats for every script. Return the upper-case name of the wrapped
+def _resolve(words: tuple[bytes, bytes, bytes, int]) -> tuple[bytes, RestrictedCaller | None, bool, Command]:
+    """Interpret the first three arguments of RAFT.AS in a cluster version. Return the upper-case name of the wrapped
     command, its caller, whether it came through the proxy, and its declaration. Raises CommandError.
     """
+    rules, caller, word, version = words
     name = word.upper()
     if name not in SCRIPTS and (name != HOOK_ADD or version < V9):
         raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")
@@ -128,6 +128,12 @@ def _resolve(
     is_unrestricted = via_proxy and rules == ALL_RULES
     restricted = None if is_unrestricted else RestrictedCaller.of(rules, caller.removeprefix(_VIA_PROXY))
     return name, restricted, via_proxy, TABLE[name]
+
+
+_RESOLVED: Final = BoundedCache(
+    _resolve, lambda words: len(words[0]) + len(words[1]), entries_max=4096, bytes_max=CACHED_RULES_BYTES_MAX
+)
+"""A client repeats the same words for every script."""
 
 
 @command(
@@ -147,7 +153,7 @@ def _resolve(
 def run_as(ctx: Context, argv: Argv) -> Reply:
     """Run the wrapped script under the given rules and return its reply."""
     script = argv[3:]
-    ctx.keyspace.cause, ctx.caller, ctx.via_proxy, wrapped = _resolve(argv[1], argv[2], script[0], ctx.version)
+    ctx.keyspace.cause, ctx.caller, ctx.via_proxy, wrapped = _RESOLVED[argv[1], argv[2], argv[3], ctx.version]
     try:
         if len(script) < -wrapped.arity or wrapped.arity > 0:
             wrapped.check_arity(script)

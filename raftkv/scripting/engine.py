@@ -27,7 +27,7 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK as OK_REPLY
 from raftkv.protocol.replies import Reply
 from raftkv.scripting.bytecode import instrument
-from raftkv.scripting.program import SEED, AclCheck, Call, Declaration, Log, Program
+from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, SEED, AclCheck, Call, Declaration, Log, Program
 from raftkv.scripting.values import (
     CHARGE,
     ENDED,
@@ -149,6 +149,7 @@ class State:
         self._run, self._run_tables, self._examine = core[b"run"], core[b"run_tables"], core[b"examine"]
         self.settle, self._compile = core[b"settle"], core[b"compile"]
         self._compiled: dict[tuple[bytes, bool], Any] = {}
+        self._compiled_bytes = 0
 
     def _prepare(self, lua: Any) -> None:
         """Change the new Lua state before the library is loaded."""
@@ -172,14 +173,16 @@ class State:
             chunk = self._compile(program.code, b"@user_script" if program.function is None else b"@user_function")
             if isinstance(chunk, tuple):
                 raise CommandError(chunk[1].decode("utf-8", "surrogateescape"))
-            if len(self._compiled) >= _COMPILED_MAX:
+            if len(self._compiled) >= _COMPILED_MAX or self._compiled_bytes + len(program.code) > CACHED_CODE_BYTES_MAX:
                 self.forget_chunks()
             self._compiled[key] = chunk
+            self._compiled_bytes += len(program.code)
         return chunk
 
     def forget_chunks(self) -> None:
         """Free all compiled programs."""
         self._compiled.clear()
+        self._compiled_bytes = 0
         self.settle()
 
 

@@ -26,6 +26,8 @@ its arguments count against ``maxmemory``.
 Declaration = tuple[bytes, list[bytes], bytes | None]
 """The name, flags and description of a library function."""
 
+CACHED_CODE_BYTES_MAX: Final = 16 << 20
+"""The total source code in a cache of compiled programs. No cache counts against ``maxmemory``."""
 SEED: Final = b"\0SEED"
 """A pseudo-command that returns the seed of ``math.random``."""
 

@@ -39,7 +39,7 @@ MAY_IMPORT: Final = {
     "raftkv.consensus": "errors util fast replicator tls",
     "raftkv.store": "errors util fast protocol vectors documents indexes",
     "raftkv.commands": "errors util fast protocol vectors documents indexes store scripting",
-    "raftkv.access": "errors fast protocol scripting commands",
+    "raftkv.access": "errors util fast protocol scripting commands",
     "raftkv.history": "errors util protocol documents store commands access",
     "raftkv.branches": "errors fast protocol indexes store commands",
     "raftkv.hooks": "errors protocol documents scripting store commands access",

@@ -79,7 +79,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     library = ctx.keyspace.library
     runtime = get_runtime(library, ctx.version)
-    script = runtime.script(argv[1])
+    script = runtime.scripts[argv[1]]
     if script.program.digest not in library.scripts:
         library.cache_transient(script.program.digest, argv[1])
     record_json_use(ctx, argv[1])
@@ -102,7 +102,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
 def eval_ro(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     runtime = get_runtime(ctx.keyspace.library, ctx.version)
-    script = runtime.script(argv[1])
+    script = runtime.scripts[argv[1]]
     return runtime.run(ctx, script.program, argv, count, script.flags, reads=_is_read_only(script, read_only=True))
 
 
@@ -131,7 +131,7 @@ def evalsha(ctx: Context, argv: Argv, *, read_only: bool = False) -> Reply:
     if text is None:
         raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
     runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
-    script = runtime.scripts.get(text) or runtime.script(text)
+    script = runtime.scripts[text]
     reads = read_only if script.flags is None else _is_read_only(script, read_only=read_only)
     return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
 
@@ -171,7 +171,7 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
     if ctx.native_locks and not is_built_in(name):
         raise CommandError("scripting is not supported yet: only the scripts of redis-py's Lock are known")
     if ctx.version > 1:
-        get_runtime(library, ctx.version).script(argv[2])
+        get_runtime(library, ctx.version).scripts[argv[2]]
         library.load(name, argv[2])
         record_json_use(ctx, argv[2])
     return name

@@ -22,9 +22,10 @@ from raftkv.documents.budget import metered
 from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.scripting import SEED, Engine, EngineV3, EngineV6, Program, parse_script_shebang
-from raftkv.scripting.program import FastCosts, OpenedDatabase
+from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, FastCosts, OpenedDatabase
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
+from raftkv.util.bounded_cache import BoundedCache
 from raftkv.versions import V3, V4, V6
 
 PROGRAMS_MAX: Final = 1000
@@ -63,8 +64,8 @@ class ScriptRuntime:
             self.engine = EngineV6(*host, version, self._open_database, _fast_costs(), steps_max)
         else:
             self.engine = EngineV3(*host) if self.legacy else Engine(*host, version)
-        self.scripts: dict[bytes, Script] = {}
-        """The cache of :meth:`script`."""
+        self.scripts = BoundedCache(self._compile, len, entries_max=PROGRAMS_MAX, bytes_max=CACHED_CODE_BYTES_MAX)
+        """The compiled form of any text. A lookup raises CommandError if the text is not a valid script."""
         self._direct = {
             name: (command.function, command.as_of(version).arity, command.write, self._cost_of(command))
             for name, command in TABLE.items()
@@ -91,20 +92,14 @@ class ScriptRuntime:
     def _cost_of(self, command: Command) -> Cost | None:
         return None if self.legacy or command.script_cost is no_cost else command.script_cost or DEFAULT_COST
 
-    def script(self, text: bytes) -> Script:
-        """Compile a script, or return it from the cache. Raises CommandError if the text is not a valid script."""
-        found = self.scripts.get(text)
-        if found is None:
-            head = parse_script_shebang(text)
-            found = Script(Program(digest_of(text), head.body), head.flags)
-            try:
-                self.engine.check(found.program)
-            except CommandError as error:
-                raise CommandError(f"Error compiling script (new function): {error.message}") from None
-            if len(self.scripts) >= PROGRAMS_MAX:
-                self.scripts.clear()
-            self.scripts[text] = found
-        return found
+    def _compile(self, text: bytes) -> Script:
+        head = parse_script_shebang(text)
+        script = Script(Program(digest_of(text), head.body), head.flags)
+        try:
+            self.engine.check(script.program)
+        except CommandError as error:
+            raise CommandError(f"Error compiling script (new function): {error.message}") from None
+        return script
 
     def run(
         self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, *, reads: bool
