@@ -26,10 +26,13 @@ from raftkv.protocol.decoder import ReplyParser, ResponseError
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.protocol.sizes import exceeds
+from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 
 ROWS_MAX: Final = 1024
 REPLY_BYTES_MAX: Final = 4 << 20
-"""Every replica keeps the replies, so beyond this many bytes of them, a row runs no read and no second command."""
+"""Every replica keeps the replies, so a batch runs no further command once they have this many bytes."""
+_FAST_BYTES_MAX: Final = 2 * FAST_REPLY_BYTES_MAX
+"""A bound on the replies of one call of the fast path."""
 _SCALAR_FORMS: Final = {b"BLPOP": b"LPOP", b"BRPOP": b"RPOP", b"blpop": b"LPOP", b"brpop": b"RPOP"}
 """The blocking commands whose non-blocking form has a fast path."""
 _SHORT_NAMES: Final = b"LPUSH RPUSH XADD ZADD ZREM SADD SREM HSET HDEL INCR INCRBY EXPIRE PEXPIRE"
@@ -62,7 +65,7 @@ def run_batch(runner: Runner, context: Context, rows: Sequence[EqualRows], proto
     outcome = Outcome([], {}, [])
     room = REPLY_BYTES_MAX
     for commands, count in rows:
-        popped = _pop_on_fast_path(runner, context, commands[0], count) if len(commands) == 1 else []
+        popped = _pop_on_fast_path(runner, context, commands[0], count, room) if len(commands) == 1 else []
         outcome.replies += popped
         room -= sum(map(len, popped))
         for _ in range(count - len(popped)):
@@ -77,8 +80,8 @@ def run_batch(runner: Runner, context: Context, rows: Sequence[EqualRows], proto
 def _run_row(runner: Runner, context: Context, commands: Sequence[Argv], proto: int, room: int) -> list[bytes]:
     """Run commands until one must wait, belongs to another shard or lacks room for its reply. Return the replies."""
     replies: list[bytes] = []
-    while (at := len(replies)) < len(commands) and (room > 0 or not at):
-        if room > 0 and len(commands) > 1 and (done := _run_on_fast_path(runner, context, commands, at, proto)):
+    while (at := len(replies)) < len(commands) and room > 0:
+        if len(commands) > 1 and (done := _run_on_fast_path(runner, context, commands, at, proto)):
             replies += done
             room -= len(done[-1]) if commands[len(replies) - 1][0] in _SCALAR_FORMS else 0
             continue
@@ -116,7 +119,7 @@ def _run_on_fast_path(runner: Runner, context: Context, commands: Sequence[Argv]
     return [encode(reply, proto) for reply in found]
 
 
-def _pop_on_fast_path(runner: Runner, context: Context, argv: Argv, count: int) -> list[bytes]:
+def _pop_on_fast_path(runner: Runner, context: Context, argv: Argv, count: int, room: int) -> list[bytes]:
     """Run ``argv`` up to ``count`` times as LPOP or RPOP, and return the replies that :func:`_run_row` would give."""
     replies: list[bytes] = []
     if (name := _scalar_form(argv)) is None:
@@ -125,12 +128,15 @@ def _pop_on_fast_path(runner: Runner, context: Context, argv: Argv, count: int) 
         return replies  # these check all keys of a command, not only the one that serves it
     for key in argv[1:-1]:
         plain, left = [name, key], count - len(replies)
-        found = runner.run_scalars(context, encode_command(plain) * left, [plain] * left)
-        is_emptied = bool(found) and found[-1] is None
         head = b"*2\r\n$%d\r\n%b\r\n" % (len(key), key)
-        replies += [b"%b$%d\r\n%b\r\n" % (head, len(item), item) for item in found if item is not None]
-        if not is_emptied:  # all rows are served, or the fast path has declined
+        if room <= left * len(head) + _FAST_BYTES_MAX:  # the batch may have to stop at one of these rows
             break
+        found = runner.run_scalars(context, encode_command(plain) * left, [plain] * left)
+        served = [b"%b$%d\r\n%b\r\n" % (head, len(item), item) for item in found if item is not None]
+        replies += served
+        if len(served) == len(found):  # all rows are served, or the fast path has declined
+            break
+        room -= sum(map(len, served))
     return replies
 
 

@@ -134,7 +134,7 @@ def test_a_frozen_slot_stops_rows_and_waits_for_the_delivery_of_earlier_ones() -
     assert stage.machine.blocked.unconfirmed(range(SLOT, SLOT + 1)) == []
 
 
-@pytest.mark.parametrize("room", [0, 30, 100, 1000])
+@pytest.mark.parametrize("room", [0, 30, 100, 1000, pop_batches.REPLY_BYTES_MAX])
 def test_the_fast_path_changes_no_outcome(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     monkeypatch.setattr(pop_batches, "REPLY_BYTES_MAX", room)
     for seed in range(15):
@@ -146,9 +146,19 @@ def test_the_fast_path_changes_no_outcome(monkeypatch: pytest.MonkeyPatch, room:
 
 
 def test_large_replies_stop_pipelines_and_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pop_batches, "REPLY_BYTES_MAX", 10)
-    outcome = Stage().batch(("BLPOP a 0", 2), ("BLPOP a 0;BLPOP a 0", 1), ("XREAD BLOCK 0 STREAMS s 0", 1))
-    assert outcome.stopped == {2: 1, 3: 0}
+    monkeypatch.setattr(pop_batches, "REPLY_BYTES_MAX", 40)
+    rows = ("BLPOP a 0", 2), ("XREAD BLOCK 0 STREAMS s 0", 1), ("BLPOP a 0;BLPOP a 0", 1), ("BLPOP a 0", 1)
+    assert Stage().batch(*rows).stopped == {2: 0, 3: 1, 4: 0}
+
+
+@pytest.mark.parametrize("size", [1000, 30_000, 100_000])
+def test_a_batch_exceeds_its_limit_by_one_reply_at_most(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    monkeypatch.setattr(pop_batches, "REPLY_BYTES_MAX", room := 200_000)
+    count, fitting = 2 * room // size, -(-room // len(encode([b"q", bytes(size)], 2)))
+    stage = Stage()
+    stage.do("RPUSH q" + f" {'x' * size}" * count)
+    outcome = stage.batch(("BLPOP q 0", count // 4), ("BLPOP none q 0", count - count // 4))
+    assert (outcome.stopped, stage.do("LLEN q")) == (dict.fromkeys(range(fitting, count), 0), [count - fitting])
 
 
 def test_batches_need_cluster_version_10() -> None:
