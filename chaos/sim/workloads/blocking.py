@@ -354,7 +354,7 @@ class SimBatch(PopBatch):
         self._consumers = sorted(consumers, key=self.row_of.__getitem__)
         super().__init__(0, 2, sorted(Counter(self.row_of.values()).items()))
 
-    def departed(self, rows: Sequence[int], *, is_late: bool) -> Iterable[int]:  # noqa: ARG002 -- nobody half-closes
+    def disconnected(self, rows: Sequence[int], *, is_late: bool) -> Iterable[int]:  # noqa: ARG002 -- nobody half-closes
         return [row for row in rows if self._consumers[row].batch is not self]
 
     def complete(self, rows: Sequence[int], replies: list[bytes]) -> None:

@@ -27,7 +27,7 @@ from raftkv.server.blocking.pop_batch import NIL, PopBatch
 RETRY_S: Final = 0.05
 """The delay before retrying a submission whose outcome is unknown."""
 LATE_S: Final = 0.05
-"""A reply is late after this long. A late batch is checked at this interval for timeouts and departed clients."""
+"""A reply is late after this long. A late batch is checked at this interval for timeouts and disconnected clients."""
 SLOT_IDLE_S: Final = 5.0
 """A client's last reply is removed from the state machine when the client has not blocked again for this long."""
 SWEEP_S: Final = 1.0

@@ -36,7 +36,7 @@ class Row(NamedTuple):
 class PopBatch:
     """One row from each of several clients that have nothing else in flight. A subclass connects the rows to the clients.
 
-    Each row ends with one call of :meth:`complete`, :meth:`resume` or :meth:`fail`, unless its client has departed.
+    Each row ends with one call of :meth:`complete`, :meth:`resume` or :meth:`fail`, unless its client has disconnected.
     """
 
     def __init__(self, database: int, proto: int, rows: Iterable[tuple[Row, int]]) -> None:
@@ -52,7 +52,7 @@ class PopBatch:
         """The rows that have ended without the batch's reply."""
 
     # ------------------------------------------------------------ the clients
-    def departed(self, rows: Sequence[int], *, is_late: bool) -> Iterable[int]:
+    def disconnected(self, rows: Sequence[int], *, is_late: bool) -> Iterable[int]:
         """Return those of ``rows`` whose clients can no longer get a reply. ``is_late`` says that none is due yet."""
         raise NotImplementedError
 
@@ -83,7 +83,7 @@ class PopBatch:
 
     def accepts(self, outcome: Outcome) -> bool:
         """Return whether ``outcome`` may be delivered. If not, it has rows that must be put back first."""
-        self._dropped.update(self.departed(self.rows, is_late=False))
+        self._dropped.update(self.disconnected(self.rows, is_late=False))
         return self._dropped.issubset(outcome.dropped)
 
     def deliver(self, outcome: Outcome) -> None:
@@ -114,7 +114,7 @@ class PopBatch:
 
     def expire(self, overdue_s: float) -> None:
         """End the rows that cannot wait for the reply any longer. ``overdue_s`` counts from the request timeout."""
-        self._dropped.update(self.departed(self.rows, is_late=True))
+        self._dropped.update(self.disconnected(self.rows, is_late=True))
         for row in self.rows if overdue_s >= 0 else ():
             if self._rows[row].size > 1:
                 if overdue_s >= _GRACE_S:

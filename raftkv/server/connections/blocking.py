@@ -47,7 +47,7 @@ def run_blocking(
 
     def done(reply: EncodedReply | None, error: RaftKVError | None) -> bool:
         try:
-            if close_if_departed(connection, was_awaiting=client.blocked or is_awaiting):
+            if close_if_disconnected(connection, was_awaiting=client.blocked or is_awaiting):
                 return False
             client.blocked, client.blocked_command = False, None
             connection.pops_at_once = not request.has_waited and node.machine.cluster_version >= V10
@@ -87,7 +87,7 @@ def run_blocking(
     node.blocked_clients.block(client.id, request)
 
 
-def close_if_departed(connection: ReplySequencer, *, was_awaiting: bool) -> bool:
+def close_if_disconnected(connection: ReplySequencer, *, was_awaiting: bool) -> bool:
     """Return whether a popped element must be put back instead of being sent, and if so close the connection.
 
     A client that hangs up right after its commands may still read (``printf ... | nc``). One that resets the connection
@@ -96,10 +96,10 @@ def close_if_departed(connection: ReplySequencer, *, was_awaiting: bool) -> bool
     if connection.client.closing:
         return True
     events = _hang_up_events(connection)
-    has_departed = bool(events & (select.POLLERR | select.POLLHUP) or (events and was_awaiting))
-    if has_departed:
+    is_gone = bool(events & (select.POLLERR | select.POLLHUP) or (events and was_awaiting))
+    if is_gone:
         connection.close()
-    return has_departed
+    return is_gone
 
 
 def has_hung_up(connection: ReplySequencer) -> bool:

@@ -24,7 +24,7 @@ from raftkv.protocol.parser import parse_commands
 from raftkv.server.blocking import PopBatch, Row
 from raftkv.server.client_state import SharedBatch
 from raftkv.server.connections.admission import is_batchable
-from raftkv.server.connections.blocking import close_if_departed, has_hung_up
+from raftkv.server.connections.blocking import close_if_disconnected, has_hung_up
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.reply_sequencer import ReplySequencer
 from raftkv.server.telemetry import containment
@@ -181,20 +181,20 @@ class _ConnectionBatch(PopBatch):
         self._awaiting: set[int] = set()
         """The rows whose clients had not hung up when the reply became late."""
 
-    def departed(self, rows: Sequence[int], *, is_late: bool) -> Iterable[int]:
+    def disconnected(self, rows: Sequence[int], *, is_late: bool) -> Iterable[int]:
         states = self._shared.socket_states
         unusual = {-1, *self._node.batch_reader.ready_sockets()}  # these have been closed, or have more to read
         is_prompt = not (is_late or self._awaiting)
         if is_prompt and unusual.isdisjoint(map(_SOCKET, states)) and not any(map(_IS_CLOSING, states)):
             return ()
-        return [row for row in rows if self._close_if_departed(row, is_late=is_late)]
+        return [row for row in rows if self._close_if_disconnected(row, is_late=is_late)]
 
-    def _close_if_departed(self, row: int, *, is_late: bool) -> bool:
+    def _close_if_disconnected(self, row: int, *, is_late: bool) -> bool:
         connection = self._shared.socket_states[row].owner
-        has_departed = close_if_departed(connection, was_awaiting=row in self._awaiting)
-        if is_late and not (has_departed or has_hung_up(connection)):
+        is_gone = close_if_disconnected(connection, was_awaiting=row in self._awaiting)
+        if is_late and not (is_gone or has_hung_up(connection)):
             self._awaiting.add(row)
-        return has_departed
+        return is_gone
 
     def complete(self, rows: Sequence[int], replies: list[bytes]) -> None:
         shared = self._shared

@@ -26,7 +26,7 @@ class Batch(PopBatch):
         self.gone: set[int] = set()
         self.ends: dict[int, object] = {}
 
-    def departed(self, rows, *, is_late):
+    def disconnected(self, rows, *, is_late):
         return self.gone.intersection(rows)
 
     def _end(self, row, end) -> None:
