@@ -75,7 +75,7 @@ def test_a_batch_takes_one_entry_and_one_announcement() -> None:
     assert (len(origin.broadcasts), origin.pending) == (1, [])
 
 
-def test_the_element_of_a_departed_client_is_put_back_before_the_delivery_is_announced() -> None:
+def test_the_element_of_a_disconnected_client_is_put_back_before_the_delivery_is_announced() -> None:
     origin = Origin(FOREVER, FOREVER)
     origin.batch.gone.add(0)
     origin.commit()
