@@ -99,15 +99,16 @@ class EngineV6(Engine):
 
     def _new_state(self, *, private: bool) -> State:
         host = self._host()
-        host[b"call"] = self._priced_command
-        host[b"call_taken"] = lambda: self._priced_command(*self._pop_buffered())
+        host[b"call"] = call = partial(self._priced, self._run_command)
+        host[b"call_taken"] = lambda: call(*self._pop_buffered())
         host[b"drop_taken"] = self._drop_buffered
         if private:
             return State(host, self._version, self._limits, private=True)
+        host[b"last_reply"] = partial(self._priced, self._last_reply)
         state = _SharedState(host, self._version, self._limits, self._costs)
         self._accelerator = state.accelerator
         if state.accelerator is not None:
-            start = partial(state.accelerator.run, state.positions, self._add, self._open_database)
+            start = partial(state.accelerator.run, state.positions, self._add, self._open_database, self._handle)
             state.start = start  # type: ignore[method-assign]  # an override would cost each script a Python call
         return state
 
@@ -133,25 +134,14 @@ class EngineV6(Engine):
             self._recorded.append(_Journal(journal))
 
     # ------------------------------------------------------------ called by Lua
-    def _priced_command(self, *values: Any) -> tuple[Any, ...]:
-        """Run a command, and return its price followed by its reply. native/calls.h does the same.
+    def _priced(self, run: Callable[..., Reply], *values: Any) -> tuple[Any, ...]:
+        """Call ``run`` for a command's reply, and return its price followed by the reply. native/calls.h does the same.
 
         No local variable may hold a Lua object. A traceback can keep this frame alive, and the garbage collector could
         then free the object in another thread while the accelerator runs Lua, which it does without lupa's lock.
         """
-        self._pending_steps = _COMMAND_STEPS
         try:
-            size = 0
-            for value in values:
-                if type(value) is not bytes:
-                    args = command_args(values)
-                    size = sum(map(len, args))
-                    break
-                size += len(value)
-            else:
-                args = list(values)
-            self._charge_for(args, size)
-            reply = self._next_recorded_reply() if self._replay else self._execute(args)
+            reply = run(*values)
             kind = type(reply)
             if self._resp == 2 and kind in _AS_IN_RESP2:
                 reply = _AS_IN_RESP2[kind](reply)
@@ -171,12 +161,30 @@ class EngineV6(Engine):
         finally:
             self._pending_steps = 0
 
+    def _run_command(self, *values: Any) -> Reply:
+        self._pending_steps = _COMMAND_STEPS
+        args = command_args(values)
+        self._charge_for(args, sum(map(len, args)))
+        return self._next_recorded_reply() if self._replay else self._execute(args)
+
+    def _handle(self, args: list[bytes]) -> tuple[int, Reply]:
+        """Run a command whose arguments the accelerator has converted and priced. Return its cost and its reply."""
+        self._pending_steps = 0
+        reply = self._execute(args)
+        steps, self._pending_steps = self._pending_steps, 0
+        return steps, reply
+
+    def _last_reply(self, steps: int) -> Reply:
+        """Return a reply of :meth:`_handle` that the accelerator cannot convert. ``steps`` is the price so far."""
+        self._pending_steps = steps
+        return self._recorded[-1]
+
     def _with_price(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
         return self._pending_steps, *values
 
     def _execute(self, args: list[bytes]) -> Reply:
         self._record_journal()
-        return super()._execute(args)
+        return Engine._execute(self, args)  # super() costs more than the call
 
     def _check_acl(self, values: list[Any]) -> tuple[Any, ...]:
         try:

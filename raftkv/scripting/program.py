@@ -19,9 +19,9 @@ None, and the growth meter or None.
 """
 OpenDatabase = Callable[[], OpenedDatabase | None]
 """Returns None if all further commands of the script must go through :data:`Call`."""
-FastCosts = dict[bytes, tuple[int, int, bool]]
-"""The commands that may run in C, each with its ``script_cost`` in steps per call and steps per argument, and whether
-its arguments count against ``maxmemory``.
+FastCosts = dict[bytes, tuple[int, int, int, int, bool]]
+"""The commands that may run in C, each with its ``script_cost`` and whether its arguments count against ``maxmemory``.
+The cost is in steps per call, per argument, per item of the reply, and per entry by which a stream's length changes.
 """
 Declaration = tuple[bytes, list[bytes], bytes | None]
 """The name, flags and description of a library function."""

@@ -29,6 +29,7 @@ from raftkv.util.bounded_cache import BoundedCache
 from raftkv.versions import V3, V4, V6
 
 PROGRAMS_MAX: Final = 1000
+_DECLARED_ARGS_MAX: Final = 32
 _SMALL_COUNTS: Final = {b"%d" % count: count for count in range(10)}
 _LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
 """The Python log levels for the four ``redis.log`` levels."""
@@ -76,6 +77,8 @@ class ScriptRuntime:
             and _exists_in(command, version)
         }
         """Dispatch table by upper-case and lower-case name, so that most commands need a single lookup."""
+        self._declarations: dict[tuple[bytes, int, int], Command] = {}
+        """The results of :func:`_declaration_for` for short calls of those commands, by name, length and version."""
         self._ctx = Context(Keyspace())
         """The context of the running script."""
         self._read_only = False
@@ -181,7 +184,11 @@ class ScriptRuntime:
         if ctx.keyspace.loads.total_bytes:
             ctx.keyspace.loads.between_commands()
         if ctx.caller is not None and argv[0] != SEED:
-            ctx.caller.check(ctx, _declaration_for(argv, ctx.version), argv)
+            if (called := self._declarations.get(shape := (argv[0], len(argv), ctx.version))) is None:
+                called = _declaration_for(argv, ctx.version)
+                if argv[0] in self._direct and len(argv) <= _DECLARED_ARGS_MAX:
+                    self._declarations[shape] = called
+            ctx.caller.check(ctx, called, argv)
         if ctx.monitor is not None and ctx.monitor.clients and argv[0] != SEED:
             ctx.monitor.script_called(ctx.db_index, argv)
         if ctx.keyspace.slot_states is not None:
@@ -289,10 +296,10 @@ class ScriptRuntime:
 FAST_COMMANDS: Final = b"""
     GET SET SETNX SETEX PSETEX GETDEL GETEX MGET MSET STRLEN INCR DECR INCRBY DECRBY EXISTS DEL UNLINK TYPE EXPIRE
     PEXPIRE TTL PTTL PERSIST HSET HMSET HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HINCRBY HDEL LPUSH RPUSH LPOP RPOP
-    LLEN SADD SREM SISMEMBER SMEMBERS SCARD ZADD ZINCRBY ZREM ZSCORE ZCARD
+    LLEN SADD SREM SISMEMBER SMEMBERS SCARD ZADD ZINCRBY ZREM ZSCORE ZCARD ZRANGE ZREVRANGE XADD
     """.split()
-"""The commands of :mod:`raftkv.fast` whose reply is not nested, and whose ``script_cost`` is linear in the number of
-arguments and depends on nothing else.
+"""The commands of :mod:`raftkv.fast` whose reply is not nested, and whose ``script_cost`` has only the linear
+terms of :data:`FastCosts`.
 """
 
 
@@ -301,8 +308,12 @@ def _fast_costs() -> FastCosts:
     costs = {}
     for name in FAST_COMMANDS:
         cost = TABLE[name].script_cost or DEFAULT_COST
-        per_call, with_one = (cost(ExecutedCommand(db, argv, None, 0, 0, V4)) for argv in ([], [name]))
-        costs[name] = per_call, with_one - per_call, "denyoom" in TABLE[name].flags
+        samples = (2, [], 0), (3, [], 0), (2, [b""], 0), (2, [], 1)
+        base, *others = (
+            cost(ExecutedCommand(db, [name] * count, reply, size, 0, V4)) for count, reply, size in samples
+        )
+        per_arg, per_item, per_change = (steps - base for steps in others)
+        costs[name] = base - 2 * per_arg, per_arg, per_item, per_change, "denyoom" in TABLE[name].flags
     return costs
 
 

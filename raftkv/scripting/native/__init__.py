@@ -1,5 +1,5 @@
 """An optional C extension for scripts of cluster version 6 and later: ``redis.call`` of the most common commands,
-``cjson.encode``, ``cjson.decode``, ``cmsgpack.pack``, ``cmsgpack.unpack``, ``tonumber``, ``tostring``, the start of a
+the arguments and flat replies of the others, ``cjson.encode``, ``cjson.decode``, ``cmsgpack.pack``, ``cmsgpack.unpack``, ``tonumber``, ``tostring``, the start of a
 script, and the allocator of the shared Lua state.
 
 Replicas with and without the extension stay identical, including the point at which a script is stopped:

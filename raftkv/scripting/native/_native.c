@@ -20,36 +20,49 @@ typedef struct {
     PyThreadState *thread;      /* set while a script runs */
     PyObject *fault[3];         /* the exception of a command, raised once Lua has returned */
     Calls calls;
-    Buffer text;                /* for the codecs */
+    Buffer text;                /* scratch space of the codecs and commands */
     size_t shared_bytes, allowance;
 } Accelerator;
 
 /* ---------------------------------------------------------------- functions in core.native */
 static inline Accelerator *accelerator_of(lua_State *L) { return lua.touserdata(L, LUA_UPVALUE(1)); }
 
-/* Upvalues: the accelerator and host.call. */
+/* Call the Python function in an upvalue with the values on the stack. lua_call would count as one more nested C call
+ * than a replica without the extension makes. */
+static int call_host(const Accelerator *self, lua_State *L, int upvalue)
+{
+    lua.pushvalue(L, LUA_UPVALUE(upvalue));
+    lua.insert(L, 1);
+    return self->call_python(L);
+}
+
+/* Upvalues: the accelerator, host.call and host.last_reply. */
 static int call_command(lua_State *L)
 {
     Accelerator *self = accelerator_of(L);
     Calls *calls = &self->calls;
-    Outcome outcome = FALLBACK;
+    Outcome outcome;
     Request request;
-    if (calls->open && calls->journaled < calls->journal_max && read_request(calls, L, &request) &&
-        lua.checkstack(L, ROW_MAX + 8)) {
-        PyEval_RestoreThread(self->thread);
-        outcome = execute(calls, &request);
-        if (outcome == FAILED)
-            PyErr_Fetch(&self->fault[0], &self->fault[1], &self->fault[2]);
-        PyEval_SaveThread();
-    }
+    int is_in_python;
+    if (!calls->open || calls->journaled >= calls->journal_max || !read_request(L, &request) ||
+        !lua.checkstack(L, ROW_MAX + 8))
+        return call_host(self, L, 2);
+
+    PyEval_RestoreThread(self->thread);
+    outcome = execute(calls, &request, &self->text);
+    if ((is_in_python = outcome == FALLBACK))
+        outcome = call_handler(calls, &request, &self->text);
+    if (outcome == FAILED)
+        PyErr_Fetch(&self->fault[0], &self->fault[1], &self->fault[2]);
+    PyEval_SaveThread();
+
     if (outcome == FALLBACK) {
-        /* lua_call would count as one more nested C call than a replica without the extension makes. */
-        lua.pushvalue(L, LUA_UPVALUE(2));
-        lua.insert(L, 1);
-        return self->call_python(L);
+        lua.settop(L, 0);
+        lua.pushnumber(L, request.steps);
+        return call_host(self, L, 3);
     }
     if (outcome == DONE)
-        push_reply(L, &calls->run.replies, request.steps);
+        push_reply(L, is_in_python ? self->text.bytes : calls->run.replies.bytes, request.steps);
     else {
         calls->open = NULL;
         lua.pushnumber(L, 0);
@@ -184,7 +197,7 @@ static int prepare_start(lua_State *L)
 /* Called from Lua with Accelerator.address, `core` and the table of compiled chunks. Returns whether it succeeded. */
 Py_EXPORTED_SYMBOL int raftkv_install(lua_State *L)
 {
-    enum { ADDRESS = 1, CORE, CHUNKS, NATIVE, HOST_CALL };
+    enum { ADDRESS = 1, CORE, CHUNKS, NATIVE, HOST, HOST_CALL };
     static const struct {
         const char *name;
         lua_CFunction function;
@@ -197,6 +210,7 @@ Py_EXPORTED_SYMBOL int raftkv_install(lua_State *L)
     Accelerator *self;
     memcpy(&self, lua.tolstring(L, ADDRESS, NULL), sizeof self);
     lua.getfield(L, CORE, "native");
+    lua.getfield(L, CORE, "host");
     lua.getfield(L, NATIVE, "call");
     if (lua.type(L, HOST_CALL) != LUA_TUSERDATA || !lua.getmetatable(L, HOST_CALL))
         return 0;
@@ -206,7 +220,8 @@ Py_EXPORTED_SYMBOL int raftkv_install(lua_State *L)
 
     lua.pushlightuserdata(L, self);
     lua.pushvalue(L, HOST_CALL);
-    lua.pushcclosure(L, call_command, 2);
+    lua.getfield(L, HOST, "last_reply");
+    lua.pushcclosure(L, call_command, 3);
     lua.setfield(L, NATIVE, "call");
     for (size_t i = 0; i < sizeof CODECS / sizeof CODECS[0]; i++) {
         lua.pushlightuserdata(L, self);
@@ -250,6 +265,32 @@ static PyObject *to_python(lua_State *L, int index, int as_reply)
     }
 }
 
+enum { KIND_ARRAY = 1 }; /* as in values.py */
+
+/* Convert the value at *index of a row as values.from_lua does, and advance *index. Return NULL without an exception if
+ * it holds a table that is not an array. */
+static PyObject *from_row(lua_State *L, int *index)
+{
+    int at = (*index)++, count;
+    PyObject *items;
+    if (lua.type(L, at) != LUA_TBOOLEAN)
+        return to_python(L, at, 1);
+    if (!lua.toboolean(L, at))
+        Py_RETURN_NONE;
+    if (lua.tonumber(L, at + 1) != KIND_ARRAY)
+        return NULL;
+    items = PyList_New(count = (int)lua.tonumber(L, at + 2));
+    *index += 2;
+    for (int i = 0; items && i < count; i++) {
+        PyObject *item = from_row(L, index);
+        if (item)
+            PyList_SET_ITEM(items, i, item);
+        else
+            Py_CLEAR(items);
+    }
+    return items;
+}
+
 /* Convert the results of core.run_tables, from index `first` to the top of the stack. */
 static PyObject *results_of(lua_State *L, int first)
 {
@@ -257,6 +298,11 @@ static PyObject *results_of(lua_State *L, int first)
     PyObject *results;
     if (first == last)
         return to_python(L, first, 1);
+    if (last > first + 1 && lua.tonumber(L, first) == TAG_ROW) { /* a single value may end a row that was sent ahead */
+        int index = first + 1;
+        if ((results = from_row(L, &index)) || PyErr_Occurred())
+            return results;
+    }
     is_list = lua.tonumber(L, first) == TAG_LIST;
     first += is_list ? 2 : 0;
     results = is_list ? PyList_New(last - first + 1) : PyTuple_New(last - first + 1);
@@ -273,7 +319,7 @@ static PyObject *results_of(lua_State *L, int first)
 }
 
 /* ---------------------------------------------------------------- Accelerator */
-enum { ARG_POSITIONS, ARG_ADD, ARG_OPEN, ARG_PROGRAM, ARG_ARGS, ARG_KEY_COUNT, RUN_ARGS }; /* see _native.pyi */
+enum { ARG_POSITIONS, ARG_ADD, ARG_OPEN, ARG_HANDLE, ARG_PROGRAM, ARG_ARGS, ARG_KEY_COUNT, RUN_ARGS }; /* see _native.pyi */
 enum { PROGRAM_FUNCTION = 2, PROGRAM_FIELDS };
 
 static int find_chunk(PyObject *const *args)
@@ -316,12 +362,13 @@ static PyObject *Accelerator_run(Accelerator *self, PyObject *const *args, Py_ss
     int top, status;
     if (nargs != RUN_ARGS || !L || self->thread || !read_start(&start, args)) {
         if (!PyErr_Occurred())
-            PyErr_SetString(PyExc_TypeError, "run(positions, add, database, program, args, count), once installed");
+            PyErr_SetString(PyExc_TypeError, "run(positions, add, database, handle, program, args, count), once installed");
         return NULL;
     }
     buffer_reset(&calls->journal);
     calls->journaled = 0;
     calls->open = args[ARG_OPEN];
+    calls->handle = args[ARG_HANDLE];
     self->allowance = self->shared_bytes / 2;
 
     self->thread = PyEval_SaveThread();
@@ -384,7 +431,8 @@ static PyObject *Accelerator_new(PyTypeObject *type, PyObject *args, PyObject *P
     for (int i = 0; i < COUNT && !PyErr_Occurred(); i++) {
         Price *price = &self->calls.prices[i];
         PyObject *cost = PyDict_GetItemWithError(costs, names[i]);
-        price->is_allowed = cost && PyArg_ParseTuple(cost, "llp", &price->steps, &price->steps_per_arg, &price->takes_space);
+        price->is_allowed = cost && PyArg_ParseTuple(cost, "llllp", &price->steps, &price->steps_per_arg,
+                                                     &price->steps_per_item, &price->steps_per_change, &price->takes_space);
     }
     if (PyErr_Occurred())
         Py_CLEAR(self);

@@ -1,6 +1,7 @@
 from collections.abc import Callable
 from typing import Any, Self
 
+from raftkv.protocol.replies import Reply
 from raftkv.scripting.program import FastCosts, OpenDatabase, Program
 
 # Puts the words of the encoded command `prefix` before those of each command in `data` whose upper-case name is in
@@ -14,13 +15,15 @@ class Accelerator:
     # Returns the first argument for the Lua function raftkv_install.
     def address(self) -> bytes: ...
 
-    # Calls core.run_tables and returns its results as lupa would, but a number or a plain array as a reply. The
-    # program's position in the table of compiled chunks comes from `positions`, or else from `add`.
+    # Calls core.run_tables and returns its results as lupa would, but a number or nested arrays as a reply. The
+    # program's position in the table of compiled chunks comes from `positions`, or else from `add`. `handle` runs a
+    # command that C does not, and returns its script_cost and its reply.
     def run(
         self,
         positions: dict[Program, int],
         add: Callable[[Program], int],
         database: OpenDatabase,
+        handle: Callable[[list[bytes]], tuple[int, Reply]],
         program: Program,
         args: list[bytes],
         count: int,

@@ -1,6 +1,7 @@
-/* redis.call on the fast path: from Lua values to the commands of raftkv/fast/, and from their replies to Lua values.
+/* redis.call on the fast path: from Lua values to the commands of raftkv/fast/, or to their handlers in Python, and
+ * from the replies to Lua values.
  *
- * EngineV6._priced_command defines the values that a call returns, and its price. */
+ * EngineV6._priced defines the values that a call returns, and its price. */
 #ifndef RAFTKV_CALLS_H
 #define RAFTKV_CALLS_H
 
@@ -31,11 +32,12 @@ static int calls_init(void)
 
 typedef struct {
     int is_allowed, takes_space;
-    long steps, steps_per_arg; /* the command's script_cost */
+    long steps, steps_per_arg, steps_per_item, steps_per_change; /* the command's script_cost; see FastCosts */
 } Price;
 
 typedef struct {
     PyObject *open;   /* returns the database; borrowed for one run, and NULL while all commands are left to Python */
+    PyObject *handle; /* runs a command in Python; borrowed for one run */
     PyObject *opened; /* what `open` returned, or NULL if Python may have changed the database since */
     Run run;
     Py_ssize_t grown; /* the bytes to add to the meter, when the database is detached */
@@ -113,16 +115,15 @@ typedef struct {
     Call call;
     Arg argv[ARGS_MAX];
     char numbers[ARGS_MAX][NUMBER_BYTES];
-    Py_ssize_t growth; /* what the command counts against maxmemory */
-    long cost, steps; /* the script_cost, and the whole price without the reply */
+    Py_ssize_t bytes; /* of all arguments */
+    double steps;     /* the price without the reply; it includes the script_cost once the command has run */
 } Request;
 
 /* Read the arguments of redis.call. Return false if the call needs the general path. */
-static int read_request(const Calls *calls, lua_State *L, Request *request)
+static int read_request(lua_State *L, Request *request)
 {
     int count = lua.gettop(L);
     size_t bytes = 0;
-    const Price *price;
     if (count < 2 || count > ARGS_MAX)
         return 0;
     for (int i = 0; i < count; i++) {
@@ -141,14 +142,66 @@ static int read_request(const Calls *calls, lua_State *L, Request *request)
         bytes += size;
     }
     request->command = command_of(&request->argv[0]);
-    if (!request->command || count < request->command->argc_min || count > request->command->argc_max)
-        return 0;
-    price = &calls->prices[request->command - COMMANDS];
     request->call = (Call){.argv = request->argv, .count = count};
-    request->cost = price->steps + price->steps_per_arg * count;
-    request->steps = COMMAND_STEPS + ARG_STEPS * count + (long)(bytes / BYTES_PER_STEP) + request->cost;
-    request->growth = price->takes_space ? (Py_ssize_t)bytes + ARGUMENT_OVERHEAD_BYTES * count : 0;
-    return price->is_allowed;
+    request->bytes = (Py_ssize_t)bytes;
+    request->steps = (double)(COMMAND_STEPS + ARG_STEPS * count + request->bytes / BYTES_PER_STEP);
+    return 1;
+}
+
+static int add_number(Buffer *out, char mark, long long number)
+{
+    char line[LINE_MAX_BYTES];
+    return buffer_add(out, line, (size_t)write_number(line, mark, number));
+}
+
+static int add_string(Buffer *out, const char *bytes, Py_ssize_t size)
+{
+    return add_number(out, '$', size) && buffer_add(out, bytes, (size_t)size) && buffer_add(out, "\r\n", 2);
+}
+
+/* Move the arguments into `out`, in RESP. XADD copies them together with their headers. */
+static int encode_request(Buffer *out, Request *request)
+{
+    out->size = 0;
+    /* With room for all, the buffer does not move. */
+    if (!buffer_room(out, (size_t)request->bytes + (LINE_MAX_BYTES + 2) * ARGS_MAX))
+        return 0;
+    for (Arg *word = request->argv; word < request->argv + request->call.count; word++) {
+        (void)add_string(out, word->at, word->size);
+        word->at = out->bytes + out->size - 2 - word->size;
+    }
+    return 1;
+}
+
+/* Return the price of a command that may run in C, or NULL. */
+static const Price *price_of(const Calls *calls, const Request *request)
+{
+    const Command *command = request->command;
+    int count = request->call.count;
+    if (!command || count < command->argc_min || count > command->argc_max || !calls->prices[command - COMMANDS].is_allowed)
+        return NULL;
+    /* With scores, a handler returns pairs, whose price does not follow from their RESP2 form. */
+    return (command->run == zrange || command->run == zrevrange) && count > 4 ? NULL : &calls->prices[command - COMMANDS];
+}
+
+/* Return the length of the stream at the key, 0 for anything else, or -1 on an exception. */
+static Py_ssize_t stream_length(const Run *run, const Call *call)
+{
+    const Record *record;
+    PyObject *value = peek(run, &call->key, &record) == DONE && record ? record_object(record) : NULL;
+    return value && is_stream(value) ? PyObject_Length(value) : PyErr_Occurred() ? -1 : 0;
+}
+
+/* Parse the number in the line at *at, and advance *at to the next line. */
+static inline long long next_number(const char **at)
+{
+    const char *p = *at + 1;
+    int negative = *p == '-';
+    unsigned long long number = 0;
+    for (p += negative; *p != '\r'; p++)
+        number = number * 10 + (unsigned)(*p - '0');
+    *at = p + 2;
+    return (long long)(negative ? 0 - number : number);
 }
 
 static int add_to_journal(Calls *calls, long cost)
@@ -165,16 +218,17 @@ static int add_to_journal(Calls *calls, long cost)
 static int charge(Calls *calls, const Request *request)
 {
     PyObject *meter = PyTuple_GET_ITEM(calls->opened, OPENED_METER), *charges, *key, *owned_key, *total;
+    Py_ssize_t growth = request->bytes + ARGUMENT_OVERHEAD_BYTES * request->call.count;
     int charged;
-    if (meter == Py_None || !request->growth)
+    if (meter == Py_None)
         return 1;
-    calls->grown += request->growth;
+    calls->grown += growth;
     if (key_step(request->command))
         return 1;
     charges = PyObject_GetAttr(meter, name_charges);
     key = charges ? bytes_of(&request->argv[1]) : NULL;
     owned_key = key ? PyTuple_Pack(2, PyTuple_GET_ITEM(calls->opened, OPENED_DATABASE), key) : NULL;
-    total = owned_key ? sum_of(PyDict_GetItemWithError(charges, owned_key), request->growth) : NULL;
+    total = owned_key ? sum_of(PyDict_GetItemWithError(charges, owned_key), growth) : NULL;
     charged = total && !PyDict_SetItem(charges, owned_key, total);
     Py_XDECREF(total);
     Py_XDECREF(owned_key);
@@ -185,40 +239,102 @@ static int charge(Calls *calls, const Request *request)
 
 /* Run a command and leave its reply in calls->run. A write to a key of the key filter falls back, and so does whatever
  * the user's permit does not cover. Needs the GIL. */
-static Outcome execute(Calls *calls, Request *request)
+static Outcome execute(Calls *calls, Request *request, Buffer *scratch)
 {
     Run *run = &calls->run;
     Call *call = &request->call;
-    Outcome outcome = calls->opened ? DONE : attach(calls);
+    const Price *price = price_of(calls, request);
+    const char *reply;
+    Py_ssize_t before = 0, after = 0;
+    long cost;
+    Outcome outcome = !price ? FALLBACK : calls->opened ? DONE : attach(calls);
     if (outcome != DONE)
         return outcome;
     if ((request->command->writes && !run->changed) ||
         !permits(PyTuple_GET_ITEM(calls->opened, OPENED_PERMIT), names[request->command - COMMANDS], call->argv, call->count))
         return FALLBACK;
+    if (request->command->run == xadd && !encode_request(scratch, request))
+        return FALLBACK;
     call->key = key_of_arg(&call->argv[1]);
     run->replies.size = 0;
+    if (price->steps_per_change && (before = stream_length(run, call)) < 0)
+        return FAILED;
     outcome = run_command(run, request->command, call);
-    if (outcome == FAILED || (outcome == DONE && !(add_to_journal(calls, request->cost) && charge(calls, request)))) {
-        if (!PyErr_Occurred())
-            PyErr_NoMemory();
+    if (outcome == DONE && price->steps_per_change && (after = stream_length(run, call)) < 0)
+        return FAILED;
+    if (outcome == DONE) {
+        reply = run->replies.bytes;
+        cost = price->steps + price->steps_per_arg * call->count + price->steps_per_change * labs(after - before) +
+               price->steps_per_item * (*reply == '*' ? (long)next_number(&reply) : 0);
+        request->steps += (double)cost;
+        if (!add_to_journal(calls, cost) || (price->takes_space && !charge(calls, request)))
+            outcome = FAILED;
     }
+    if (outcome == FAILED && !PyErr_Occurred())
+        PyErr_NoMemory();
     return PyErr_Occurred() ? FAILED : outcome;
+}
+
+/* ---------------------------------------------------------------- commands that run in Python */
+enum { FLAT_BYTES_MAX = 64 * 1024 }; /* a longer reply goes through the memory checks of Engine._deliver */
+
+static int add_bulk(Buffer *out, PyObject *reply)
+{
+    if (!PyBytes_CheckExact(reply))
+        return reply == Py_None && out->size < FLAT_BYTES_MAX && add_number(out, '$', -1);
+    return out->size + (size_t)PyBytes_GET_SIZE(reply) < FLAT_BYTES_MAX &&
+           add_string(out, PyBytes_AS_STRING(reply), PyBytes_GET_SIZE(reply));
+}
+
+/* Encode a handler's reply, if it is of a kind that push_reply() takes. */
+static int encode_flat(Buffer *out, PyObject *reply)
+{
+    out->size = 0;
+    if (PyLong_CheckExact(reply) || PyBool_Check(reply)) {
+        int overflow;
+        long long number = PyLong_AsLongLongAndOverflow(reply, &overflow);
+        return !overflow && add_number(out, ':', number);
+    }
+    if (PyUnicode_CheckExact(reply))
+        return !PyUnicode_CompareWithASCIIString(reply, "OK") && buffer_add(out, "+OK\r\n", 5);
+    if (!PyList_CheckExact(reply))
+        return add_bulk(out, reply);
+    if (!add_number(out, '*', PyList_GET_SIZE(reply)))
+        return 0;
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(reply); i++)
+        if (!add_bulk(out, PyList_GET_ITEM(reply, i)))
+            return 0;
+    return 1;
+}
+
+/* Run a command with its handler, and leave its reply in `out`. FALLBACK means that the command has run, but that
+ * EngineV6._last_reply must convert its reply. Needs the GIL. */
+static Outcome call_handler(Calls *calls, Request *request, Buffer *out)
+{
+    PyObject *args = PyList_New(request->call.count), *result;
+    int is_flat = 0;
+    for (int i = 0; args && i < request->call.count; i++) {
+        PyObject *word = bytes_of(&request->argv[i]);
+        if (word)
+            PyList_SET_ITEM(args, i, word);
+        else
+            Py_CLEAR(args);
+    }
+    result = args ? PyObject_CallOneArg(calls->handle, args) : NULL;
+    Py_XDECREF(args);
+    if (result && (!PyTuple_CheckExact(result) || PyTuple_GET_SIZE(result) != 2))
+        PyErr_SetString(PyExc_TypeError, "expected the cost and the reply of a command");
+    else if (result) {
+        request->steps += PyFloat_AsDouble(PyTuple_GET_ITEM(result, 0));
+        is_flat = encode_flat(out, PyTuple_GET_ITEM(result, 1));
+        calls->journaled += out->size + LINE_MAX_BYTES; /* Python has recorded the reply */
+    }
+    Py_XDECREF(result);
+    return PyErr_Occurred() ? FAILED : is_flat ? DONE : FALLBACK;
 }
 
 /* ---------------------------------------------------------------- replies */
 /* A reply is RESP2 that this process wrote: a status, an integer, a bulk string, nil or an array of the last two. */
-
-/* Parse the number in the line at *at, and advance *at to the next line. */
-static inline long long next_number(const char **at)
-{
-    const char *p = *at + 1;
-    int negative = *p == '-';
-    unsigned long long number = 0;
-    for (p += negative; *p != '\r'; p++)
-        number = number * 10 + (unsigned)(*p - '0');
-    *at = p + 2;
-    return (long long)(negative ? 0 - number : number);
-}
 
 static inline void push_bulk(lua_State *L, const char **at)
 {
@@ -232,9 +348,9 @@ static inline void push_bulk(lua_State *L, const char **at)
 }
 
 /* Push the price of a call whose reply has `bytes` in its strings. Lua checks its memory after a long reply. */
-static void push_price(lua_State *L, long steps, long items, long bytes)
+static void push_price(lua_State *L, double steps, long items, long bytes)
 {
-    lua.pushnumber(L, (double)(steps + items * ITEM_STEPS + bytes / BYTES_PER_STEP));
+    lua.pushnumber(L, steps + (double)(items * ITEM_STEPS + bytes / BYTES_PER_STEP));
     if (bytes > LONG_BYTES) {
         lua.pushnumber(L, 0);
         lua.pushnumber(L, TAG_CHARGE);
@@ -242,7 +358,7 @@ static void push_price(lua_State *L, long steps, long items, long bytes)
     }
 }
 
-static void push_array(lua_State *L, const char *at, long steps)
+static void push_array(lua_State *L, const char *at, double steps)
 {
     int count = (int)next_number(&at), nils = 0;
     long bytes = 0;
@@ -269,9 +385,9 @@ static void push_array(lua_State *L, const char *at, long steps)
 }
 
 /* Push the price and the reply. The stack must have room for a row. */
-static void push_reply(lua_State *L, const Replies *replies, long steps)
+static void push_reply(lua_State *L, const char *at, double steps)
 {
-    const char *at = replies->bytes, *ahead = at;
+    const char *ahead = at;
     if (*at == '*')
         push_array(L, at, steps);
     else if (*at == '$') {
@@ -283,7 +399,7 @@ static void push_reply(lua_State *L, const Replies *replies, long steps)
         lua.pushnumber(L, (double)next_number(&at));
     } else {
         push_price(L, steps, 0, 0);
-        lua.pushlstring(L, at + 1, (size_t)replies->size - 3);
+        lua.pushlstring(L, at + 1, strcspn(at + 1, "\r"));
         lua.pushnumber(L, TAG_OK);
     }
 }

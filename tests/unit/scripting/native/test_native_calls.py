@@ -26,7 +26,11 @@ MGET s s s|MGET s|MSET s v s v|STRLEN s|INCR s|DECR s|INCRBY s n|DECRBY s n|EXIS
 PEXPIRE k n|TTL k|PTTL k|PERSIST k|HSET h f v f v|HMSET h f v|HGET h f|HMGET h f f f|HGETALL h|HKEYS h|HVALS h|HLEN h
 HEXISTS h f|HINCRBY h f n|HDEL h f|LPUSH l v v|RPUSH l v|LPOP l|RPOP l|LLEN l|SADD m f f|SREM m f|SISMEMBER m f
 SMEMBERS m|SCARD m|ZADD z n f n f|ZINCRBY z n f|ZREM z f|ZSCORE z f|ZCARD z|APPEND s v|LRANGE l 0 n|ZRANGE z 0 n WITHSCORES
-RENAME k k|DBSIZE|GET|GET s s|NOTHING s""".replace("\n", "|").split("|")
+ZRANGE z 0 n|ZREVRANGE z n -1|XADD x * f v|XADD x MAXLEN ~ n * f v|XADD x MAXLEN n * f v|XRANGE x - +|XLEN x|LINDEX l n
+LTRIM l 0 n|LREM l n v|LPOP l n|RPOPLPUSH l l|ZRANGEBYSCORE z 0 n|ZPOPMIN z|ZMSCORE z f f|SMISMEMBER m f f|ECHO v|PING v
+GETRANGE s 0 n|EXPIREAT k n|HSETNX h f v|SORT l ALPHA GET nothing|RENAME k k|DBSIZE|GET|GET s s|NOTHING s""".replace(
+    "\n", "|"
+).split("|")
 RARE = ["SELECT 1", "SELECT 0", "SWAPDB 0 1", "FLUSHDB", "SET s {}", "resp3", "random", "acl"]
 NUMBERS = [
     "1",
@@ -71,8 +75,8 @@ return out"""
 
 
 def random_word(rng: Random, kind: str) -> str:
-    if kind in "khlmsz":
-        return (rng.choice("hlmsz") if kind == "k" or rng.random() < 0.05 else kind) + rng.choice("012")
+    if kind in "khlmsxz":
+        return (rng.choice("hlmsxz") if kind == "k" or rng.random() < 0.05 else kind) + rng.choice("012")
     if kind == "n" or (kind == "v" and rng.random() < 0.5):
         return rng.choice(["#", ""]) + rng.choice(NUMBERS[:4] if rng.random() < 0.6 else NUMBERS)
     if kind == "v":
@@ -136,6 +140,36 @@ def test_long_replies_arguments_and_results(pair: Pair, count: int) -> None:
 def test_results(pair: Pair, value: str) -> None:
     for shape in ("return X", "return {X, 1}", "return {{X}}", "error(X)", "return redis.call('SET', 'k', X)"):
         pair.eval(shape.replace("X", value))
+
+
+@needs_extension
+@pytest.mark.parametrize("item", ["{}", "{{}, {1, {'a'}}}", "false", "{ok = 'x'}", "{err = 'x'}", "{map = {a = {1}}}"])
+@pytest.mark.parametrize("count", [1, 196, 197, 198, 300])
+def test_nested_results(pair: Pair, item: str, count: int) -> None:
+    pair.eval(f"return {{{'1, ' * count}{item}}}")
+
+
+@needs_extension
+def test_trimming_a_stream_costs_the_same_in_c(pair: Pair) -> None:
+    for most in (1000, 150, 100):
+        pair.eval("for i = 1, 400 do redis.call('XADD', 'x', 'MAXLEN', '~', ARGV[1], '*', 'n', i) end", most)
+    assert pair.fast.python_commands.count(b"XADD") < 10
+    pair.check_state()
+
+
+@needs_extension
+def test_the_replies_of_handlers_are_recorded_within_the_limit(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(shared_kib=4096))
+    pair.run("RPUSH", "l", "x" * 2000)
+    script = "for i = 1, 5000 do redis.call('LINDEX', 'l', 0) end return redis.call('RPOPLPUSH', 'l', 'm') and 1"
+    assert (pair.eval(script), pair.fast.restarts) == (1, 1)
+
+
+@needs_extension
+def test_a_script_cannot_catch_an_exception_of_a_handler(pair: Pair) -> None:
+    pair.fast.engine._call = lambda _: 1 / 0
+    with pytest.raises(ApplyFailedError, match="ZeroDivisionError"):
+        pair.fast.eval("pcall(redis.pcall, 'LINDEX', 'l', 0) return 1")
 
 
 @needs_extension
