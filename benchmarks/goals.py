@@ -138,6 +138,11 @@ TIME_SERIES_GOALS: Final = (
     Goal("TS.RANGE of 100 samples, long series : short", "timeseries/TS.RANGE, long series : short", (), 0.8),
 )
 
+QUEUE_GOALS: Final = tuple(
+    Goal(f"CPU of {case} : Redis 8.8", f"queues/CPU of {case} : Redis 8.8", (), 2.0, at_most=True)
+    for case in (f"{package}, concurrency {clients}" for package in ("BullMQ", "limits") for clients in (1, 32))
+)
+
 GOALS: Final = (
     Goal("commands that grow too fast", "complexity/rows that grow faster than declared", (), 0, at_most=True),
     Goal("memory of values : Redis 8.8, mean", "values/memory : Redis 8.8, geometric mean", (), 1.2, at_most=True),
@@ -233,6 +238,7 @@ GOALS: Final = (
     *COST_GOALS,
     *SHARD_GOALS,
     *TIER_GOALS,
+    *QUEUE_GOALS,
     *TIME_SERIES_GOALS,
     *(
         Goal(
