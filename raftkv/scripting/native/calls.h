@@ -245,7 +245,8 @@ static Outcome execute(Calls *calls, Request *request, Buffer *scratch)
     Call *call = &request->call;
     const Price *price = price_of(calls, request);
     const char *reply;
-    Py_ssize_t before = 0, after = 0;
+    Py_ssize_t before = 0, after = 1; /* the lengths of a stream, which only an XADD that trims needs to ask for */
+    int trims = price && price->steps_per_change && *call->argv[2].at != '*';
     long cost;
     Outcome outcome = !price ? FALLBACK : calls->opened ? DONE : attach(calls);
     if (outcome != DONE)
@@ -257,10 +258,10 @@ static Outcome execute(Calls *calls, Request *request, Buffer *scratch)
         return FALLBACK;
     call->key = key_of_arg(&call->argv[1]);
     run->replies.size = 0;
-    if (price->steps_per_change && (before = stream_length(run, call)) < 0)
+    if (trims && (before = stream_length(run, call)) < 0)
         return FAILED;
     outcome = run_command(run, request->command, call);
-    if (outcome == DONE && price->steps_per_change && (after = stream_length(run, call)) < 0)
+    if (outcome == DONE && trims && (after = stream_length(run, call)) < 0)
         return FAILED;
     if (outcome == DONE) {
         reply = run->replies.bytes;
