@@ -340,7 +340,8 @@ class Replica:
         if self.reads.has_work:
             self.reads.pump()
         core, replication = self.core, self.replication
-        if core.committed > replication.commit_when_planned and core.is_leader and not replication.is_flush_planned:
+        has_news = replication.progress and core.committed > replication.commit_when_planned
+        if has_news and core.is_leader and not replication.is_flush_planned:
             replication.plan_flush()
 
     def flush(self) -> None:

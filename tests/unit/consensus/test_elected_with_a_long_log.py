@@ -85,3 +85,12 @@ def test_each_entry_is_read_once_to_apply_it(replica):
     assert machine.applied == ENTRIES - 1  # the engine treats a log's first entry as its own no-op
     assert log.reads < ENTRIES * 1.2
     assert most < 200  # every tick is short, including the one that elects the leader
+
+
+def test_a_leader_without_followers_sets_no_timer_to_announce_commits(replica):
+    timers = []
+    replica.replication.on_flush_due = timers.append
+    while replica.core.applied < ENTRIES:
+        replica.now[0] += 0.01
+        replica.tick()
+    assert (replica.core.is_leader, timers) == (True, [])
