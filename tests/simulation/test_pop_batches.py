@@ -12,7 +12,7 @@ from tests.simulation.engines import Simulator
 SHORT = replace(PROFILES["batches"], storm_s=3.0, calm_s=0.5)
 
 
-def test_a_delivery_that_ignores_departed_clients_loses_an_element(finds, monkeypatch):
+def test_a_delivery_that_ignores_disconnected_clients_loses_an_element(finds, monkeypatch):
     monkeypatch.setattr(PopBatch, "accepts", lambda *_: True)
     finds(Simulator(SHORT), "lost element")
 
