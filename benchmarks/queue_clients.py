@@ -35,9 +35,9 @@ def _bullmq(port: int, clients: int) -> Batch:
     async def process(_job: object, _token: str) -> dict[str, bool]:
         return {"sent": True}
 
-    def add(number: int) -> Awaitable[object]:
+    async def add(number: int) -> None:
         data = {"to": f"user{number}@example.com", "template": "welcome"}
-        return queue.add("mail", data, {"removeOnComplete": KEPT_JOBS, "attempts": 3})
+        await queue.add("mail", data, {"removeOnComplete": KEPT_JOBS, "attempts": 3})
 
     async def batch(count: int) -> None:
         await _share(clients, count, add)

@@ -308,9 +308,9 @@ def _fast_costs() -> FastCosts:
     costs = {}
     for name in FAST_COMMANDS:
         cost = TABLE[name].script_cost or DEFAULT_COST
-        samples = (2, [], 0), (3, [], 0), (2, [b""], 0), (2, [], 1)
         base, *others = (
-            cost(ExecutedCommand(db, [name] * count, reply, size, 0, V4)) for count, reply, size in samples
+            cost(ExecutedCommand(db, [name] * args, [b""] * items, change, 0, V4))
+            for args, items, change in ((2, 0, 0), (3, 0, 0), (2, 1, 0), (2, 0, 1))
         )
         per_arg, per_item, per_change = (steps - base for steps in others)
         costs[name] = base - 2 * per_arg, per_arg, per_item, per_change, "denyoom" in TABLE[name].flags
