@@ -112,6 +112,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
         "chaos",
         "tests",
         "examples",
+        "benchmarks.queue_clients",
     ),
     "uvloop": ("raftkv.server", "raftkv.client", "raftkv.cli", "chaos", "tests"),
     "aiohttp": ("raftkv.server", "raftkv.cli", "chaos", "tests"),
