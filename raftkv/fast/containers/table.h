@@ -4,7 +4,7 @@
  * takes the place. The order is replicated state; which of the two forms a table has is not.
  *
  * A small table is *packed*: its rows follow each other in one allocation, and every lookup scans them. A large one is
- * *indexed*: each row is an TreeEntry in two or three trees. A change that fails for lack of memory changes nothing. */
+ * *indexed*: each row is a TreeEntry in two or three trees. A change that fails for lack of memory changes nothing. */
 #ifndef RAFTKV_TABLE_H
 #define RAFTKV_TABLE_H
 
@@ -16,6 +16,8 @@ enum {
     PACKED_BYTES_MAX = 16384,
     ROW_BYTES_MAX = 2 * ENCODED_MAX,
     SCORE_BYTES = 8,
+    TABLE_ROWS_MAX = INT32_MAX,
+    NUMBERS_PER_ROW = 256, /* rows are renumbered once they have used up this many sequence numbers each */
 };
 
 typedef enum { HASH_TABLE, SET_TABLE, SCORE_TABLE } TableKind;
@@ -24,8 +26,8 @@ typedef struct {
     Tree by_name;  /* the key is the name's CRC-32, so this is also the order of HSCAN and ZSCAN */
     Tree by_order; /* the key is TreeEntry.order: the position in a set, otherwise a sequence number */
     Tree by_score;
-    uint64_t next_order;
     size_t entry_bytes;
+    uint32_t next_order;
 } Indexes;
 
 typedef struct {
@@ -256,10 +258,10 @@ static inline const uint8_t *row_at(const Table *table, Order order, size_t rank
  * A row that is passed in is copied bytewise. If that succeeds, its references have moved to the table. */
 static inline size_t entry_bytes(const uint8_t *row, size_t size)
 {
-    return allocated_bytes(sizeof(TreeEntry) + size) + referenced_bytes(row, size);
+    return block_bytes(sizeof(TreeEntry) + size) + referenced_bytes(row, size);
 }
 
-static TreeEntry *new_entry(uint64_t order, const uint8_t *row, size_t size)
+static TreeEntry *new_entry(uint32_t order, const uint8_t *row, size_t size)
 {
     TreeEntry *entry = data_malloc(sizeof(TreeEntry) + size);
     if (!entry)
@@ -287,15 +289,21 @@ static inline size_t rank_by_score(const Table *table, const uint8_t *row)
     return table_rank(table, score_key(row_score(row)), decode_element(row));
 }
 
-static inline size_t rank_by_order(const Table *table, const TreeEntry *entry)
+/* Make every entry's `order` its rank, which it always is in a set. */
+static void renumber_entries(const Table *table)
 {
-    return tree_search(&indexes_of(table)->by_order, entry->order, decode_element(entry->row), NULL);
+    Indexes *indexes = indexes_of(table);
+    if (table->kind != SET_TABLE && indexes->next_order != table->count)
+        indexes->next_order = renumber_subtree(indexes->by_order.root, 0);
 }
 
 static TreeEntry *add_entry(Table *table, const Place *place, const uint8_t *row, size_t size)
 {
     Indexes *indexes = indexes_of(table);
-    TreeEntry *entry = new_entry(table->kind == SET_TABLE ? table->count : indexes->next_order, row, size);
+    TreeEntry *entry;
+    if (indexes->next_order == UINT32_MAX || indexes->next_order / NUMBERS_PER_ROW > table->count)
+        renumber_entries(table);
+    entry = new_entry(table->kind == SET_TABLE ? table->count : indexes->next_order, row, size);
     if (entry && tree_insert(&indexes->by_name, place->rank, place->crc, entry)) {
         if (tree_insert(&indexes->by_order, table->count, entry->order, entry)) {
             if (table->kind != SCORE_TABLE || tree_insert(&indexes->by_score, rank_by_score(table, row), score_key(row_score(row)), entry)) {
@@ -332,7 +340,7 @@ static int replace_entry(Table *table, const Place *place, const uint8_t *row, s
         }
         tree_remove(&indexes->by_score, from + (to <= from));
     }
-    tree_replace(&indexes->by_order, rank_by_order(table, place->entry), entry);
+    tree_replace(&indexes->by_order, tree_rank_of(&indexes->by_order, place->entry), entry);
     tree_replace(&indexes->by_name, place->rank, entry);
     indexes->entry_bytes += entry_bytes(row, size);
     free_entry(table, place->entry);
@@ -349,7 +357,7 @@ static void remove_entry(Table *table, const Place *place)
         path_entry(&last)->order = place->entry->order;
         tree_replace(&indexes->by_order, place->entry->order, path_entry(&last));
     } else {
-        rank = rank_by_order(table, place->entry);
+        rank = tree_rank_of(&indexes->by_order, place->entry);
     }
     tree_remove(&indexes->by_order, rank);
     if (table->kind == SCORE_TABLE)
@@ -386,6 +394,8 @@ static int index_rows(Table *table, const Table *source, int detach)
     Walk walk;
     if (!(table->rows = PyObject_Calloc(1, sizeof(Indexes))))
         return (PyErr_NoMemory(), 0);
+    indexes_of(table)->by_name.key_bytes = sizeof(uint32_t);
+    indexes_of(table)->by_score.key_bytes = sizeof(uint64_t);
     table->is_indexed = 1;
     table->had_references = source->had_references;
     for (walk_from(&walk, source, BY_ORDER, 0); table->count < source->count;) {
@@ -454,7 +464,7 @@ static int store_row(Table *table, Place *place, const uint8_t *row, size_t size
     }
     if (place->row)
         return replace_entry(table, place, row, size);
-    return (table->count < UINT32_MAX ? add_entry(table, place, row, size) : (TreeEntry *)PyErr_NoMemory()) != NULL;
+    return (table->count < TABLE_ROWS_MAX ? add_entry(table, place, row, size) : (TreeEntry *)PyErr_NoMemory()) != NULL;
 }
 
 /* Add or update the row of `name`, which was looked up as `place`. A set ignores `value`. Return 1 if the row is new,

@@ -1,58 +1,42 @@
 /* Copies a table in linear time. COPY, branches and CHECK hooks depend on that, and scripts are charged accordingly.
  *
- * The trees of an indexed table are copied node by node. To find the copy of an entry, its address is kept meanwhile in
- * the original's `order`, which only changes to a table read. The caller must prevent those, also during a pause. */
+ * The trees of an indexed table are copied node by node. The entries are renumbered first, so that an entry's `order`
+ * is the position of its copy in an array. The caller must prevent changes to the table, also during a pause. */
 #ifndef RAFTKV_TABLE_COPY_H
 #define RAFTKV_TABLE_COPY_H
 
 #include "iteration.h"
 #include "table.h"
 
-static inline TreeEntry *copy_of(const TreeEntry *entry) { return (TreeEntry *)(uintptr_t)entry->order; }
-
 /* Copy the entries in order, and return how many were copied before an exception. */
-static size_t copy_entries(const Table *source)
+static size_t copy_entries(const Table *source, TreeEntry **copies)
 {
     size_t done = 0;
     Path path;
     for (tree_seek(&indexes_of(source)->by_order, 0, &path); done < source->count; path_advance(&path)) {
-        TreeEntry *entry = path_entry(&path);
+        const TreeEntry *entry = path_entry(&path);
         size_t size = row_size(source, entry->row);
-        TreeEntry *copy = new_entry(entry->order, entry->row, size);
-        if (!copy)
+        if (!(copies[done] = new_entry(entry->order, entry->row, size)))
             break;
         if (source->had_references)
-            retain_elements(copy->row, size, 0);
-        entry->order = (uintptr_t)copy;
+            retain_elements(copies[done]->row, size, 0);
         if (++done % PAUSE_EVERY == 0 && !pause_loop())
             break;
     }
     return done;
 }
 
-/* Give the first `count` entries their `order` back, and free their copies unless those are `kept`. */
-static void restore_entries(const Table *source, size_t count, int kept)
-{
-    Path path;
-    for (tree_seek(&indexes_of(source)->by_order, 0, &path); count; count--, path_advance(&path)) {
-        TreeEntry *entry = path_entry(&path), *copy = copy_of(entry);
-        entry->order = copy->order;
-        if (!kept)
-            discard_entry(source, copy);
-    }
-}
-
 /* Return NULL on an exception. The depth of this recursion is at most HEIGHT_MAX. */
-static Node *copy_subtree(Node *node)
+static Node *copy_subtree(Node *node, TreeEntry *const *copies)
 {
-    Node *copy = PyMem_RawMalloc(node_bytes(node->is_inner));
+    Node *copy = PyMem_RawMalloc(node_bytes(node));
     if (!copy)
         return (Node *)PyErr_NoMemory();
-    memcpy(copy, node, node_bytes(node->is_inner));
+    memcpy(copy, node, node_bytes(node));
     for (int i = 0; i < node->count; i++)
-        copy->entries[i] = copy_of(node->entries[i]);
+        copy->entries[i] = copies[node->entries[i]->order];
     for (int i = 0; node->is_inner && i < node->count; i++)
-        if ((!i && !pause_loop()) || !(inner(copy)->children[i] = copy_subtree(inner(node)->children[i]))) {
+        if ((!i && !pause_loop()) || !(inner(copy)->children[i] = copy_subtree(inner(node)->children[i], copies))) {
             copy->count = i;
             free_subtree(copy);
             return NULL;
@@ -62,19 +46,25 @@ static Node *copy_subtree(Node *node)
 
 static int copy_indexed(Table *copy, const Table *source)
 {
-    Indexes *indexes = data_malloc(sizeof *indexes);
+    TreeEntry **copies = PyMem_RawMalloc(source->count * sizeof *copies);
+    Indexes *indexes = copies ? data_malloc(sizeof *indexes) : NULL;
     size_t copied;
-    if (!indexes)
+    if (!indexes) {
+        PyMem_RawFree(copies);
         return (PyErr_NoMemory(), 0);
+    }
+    renumber_entries(source);
     *indexes = *indexes_of(source);
-    copied = copy_entries(source);
+    copied = copy_entries(source, copies);
     Tree *trees[] = {&indexes->by_name, &indexes->by_order, &indexes->by_score};
     for (int i = 0; i < 3; i++)
-        trees[i]->root = trees[i]->root && !PyErr_Occurred() ? copy_subtree(trees[i]->root) : NULL;
-    restore_entries(source, copied, !PyErr_Occurred());
+        trees[i]->root = trees[i]->root && !PyErr_Occurred() ? copy_subtree(trees[i]->root, copies) : NULL;
+    while (PyErr_Occurred() && copied)
+        discard_entry(source, copies[--copied]);
+    PyMem_RawFree(copies);
     copy->rows = (uint8_t *)indexes;
     copy->is_indexed = 1;
-    copy->count = PyErr_Occurred() ? 0 : source->count; /* then table_clear() frees only the nodes */
+    copy->count = (uint32_t)copied; /* after an exception, table_clear() frees only the nodes */
     return !PyErr_Occurred();
 }
 

@@ -1,4 +1,4 @@
-/* A counted B+ tree of entries, ordered by a 64-bit key and then by name. It does not own the entries.
+/* A counted B+ tree of entries, ordered by an integer key and then by name. It does not own the entries.
  *
  * An inner node holds the size and the first slot of each child, so a search gives a rank and a rank gives an entry,
  * both in O(log n). All changes are by rank. A tree grows one node at a time, so it never stops to rehash, and no
@@ -9,24 +9,27 @@
 #include "elements.h"
 
 enum {
-    FANOUT = 31,     /* a leaf takes 512 bytes with malloc's header */
+    FANOUT = 31,     /* the largest leaf takes 512 bytes with malloc's header */
+    SHARED_MIN = 4,  /* a full leaf passes slots to a neighbour with this much room, instead of splitting */
     MERGED_MAX = 20, /* neighbours merge if together they have at most this many slots */
     HEIGHT_MAX = 24, /* 2^32 entries need about ten levels */
 };
 
 typedef struct {
-    uint64_t order;
+    uint32_t order;
     uint8_t row[]; /* encoded elements, starting with the name */
 } TreeEntry;
 
+/* FANOUT keys follow a node. A leaf with keys of 0 bytes uses the `order` of its entries. */
 typedef struct {
-    int count, is_inner;
-    uint64_t keys[FANOUT];
     TreeEntry *entries[FANOUT];
+    int count;
+    uint8_t is_inner, key_bytes;
 } Node;
 
 typedef struct {
     Node node;
+    uint64_t room_for_keys[FANOUT];
     Node *children[FANOUT];
     uint32_t sizes[FANOUT];
 } Inner;
@@ -34,7 +37,8 @@ typedef struct {
 typedef struct {
     Node *root; /* NULL if the tree is empty */
     size_t size, bytes;
-    int height; /* the number of inner levels */
+    int height;    /* the number of inner levels */
+    int key_bytes; /* in a leaf: 0, 4 or 8 */
 } Tree;
 
 /* A slot of a leaf, and the way to it from the root. */
@@ -46,31 +50,54 @@ typedef struct {
 
 static inline Inner *inner(Node *node) { return (Inner *)node; }
 
+/* ---------------------------------------------------------------- keys */
+static inline char *key_address(const Node *node, int at) { return (char *)(node + 1) + at * node->key_bytes; }
+
+static inline uint32_t *narrow_keys(const Node *node) { return (uint32_t *)key_address(node, 0); }
+
+static inline uint64_t *wide_keys(const Node *node) { return (uint64_t *)key_address(node, 0); }
+
+static inline uint64_t key_at(const Node *node, int at)
+{
+    return node->key_bytes == 8 ? wide_keys(node)[at] : node->key_bytes ? narrow_keys(node)[at] : node->entries[at]->order;
+}
+
+static inline void set_slot(Node *node, int at, uint64_t key, TreeEntry *entry)
+{
+    if (node->key_bytes == 8)
+        wide_keys(node)[at] = key;
+    else if (node->key_bytes)
+        narrow_keys(node)[at] = (uint32_t)key;
+    node->entries[at] = entry;
+}
+
 /* ---------------------------------------------------------------- nodes
  * They come from malloc, not from Python's pools, whose free space large strings cannot use and nothing returns. */
-static inline size_t node_bytes(int is_inner) { return is_inner ? sizeof(Inner) : sizeof(Node); }
+static inline size_t node_bytes(const Node *node) { return node->is_inner ? sizeof(Inner) : sizeof(Node) + FANOUT * node->key_bytes; }
+
+static inline size_t node_memory(const Node *node) { return (node_bytes(node) + sizeof(size_t) + GRAIN - 1) / GRAIN * GRAIN; }
 
 static Node *new_node(Tree *tree, int is_inner)
 {
-    Node *node = PyMem_RawMalloc(node_bytes(is_inner));
+    const Node empty = {.is_inner = (uint8_t)is_inner, .key_bytes = (uint8_t)(is_inner ? Py_MAX(tree->key_bytes, 4) : tree->key_bytes)};
+    Node *node = PyMem_RawMalloc(node_bytes(&empty));
     if (!node)
         return (Node *)PyErr_NoMemory();
-    node->count = 0;
-    node->is_inner = is_inner;
-    tree->bytes += allocated_bytes(node_bytes(is_inner));
+    *node = empty;
+    tree->bytes += node_memory(node);
     return node;
 }
 
 static void free_node(Tree *tree, Node *node)
 {
-    tree->bytes -= allocated_bytes(node_bytes(node->is_inner));
+    tree->bytes -= node_memory(node);
     PyMem_RawFree(node);
 }
 
 /* Copy slots within a node, or between nodes of one level. */
 static inline void move_slots(Node *to, int at, Node *from, int start, size_t count)
 {
-    memmove(to->keys + at, from->keys + start, count * sizeof(uint64_t));
+    memmove(key_address(to, at), key_address(from, start), count * to->key_bytes);
     memmove(to->entries + at, from->entries + start, count * sizeof(TreeEntry *));
     if (to->is_inner) {
         memmove(inner(to)->children + at, inner(from)->children + start, count * sizeof(Node *));
@@ -84,8 +111,8 @@ static inline void close_slot(Node *node, int at) { move_slots(node, at, node, a
 
 static inline void copy_first_slot(Node *parent, int at)
 {
-    parent->keys[at] = inner(parent)->children[at]->keys[0];
-    parent->entries[at] = inner(parent)->children[at]->entries[0];
+    const Node *child = inner(parent)->children[at];
+    set_slot(parent, at, key_at(child, 0), child->entries[0]);
 }
 
 static void add_child(Node *parent, int at, Node *child, size_t size)
@@ -113,6 +140,31 @@ static int split_child(Tree *tree, Node *parent, int at, int moved)
     return 1;
 }
 
+/* Even out the leaves at `at` and `at + 1`, if both exist and have room. This keeps leaves about 85% full, where
+ * splitting alone leaves them at 70%. */
+static int share_slots(Node *parent, int at)
+{
+    Node *left, *right;
+    int moved; /* to the right */
+    if (at < 0 || at + 1 >= parent->count)
+        return 0;
+    left = inner(parent)->children[at];
+    right = inner(parent)->children[at + 1];
+    if (left->is_inner || left->count + right->count > 2 * FANOUT - SHARED_MIN)
+        return 0;
+    if ((moved = (left->count - right->count) / 2) > 0) {
+        move_slots(right, moved, right, 0, right->count);
+        move_slots(right, 0, left, left->count - moved, moved);
+    } else {
+        move_slots(left, left->count, right, 0, -moved);
+        move_slots(right, 0, right, -moved, right->count + moved);
+    }
+    inner(parent)->sizes[at] = left->count -= moved;
+    inner(parent)->sizes[at + 1] = right->count += moved;
+    copy_first_slot(parent, at + 1);
+    return 1;
+}
+
 /* Merge the children at `at` and `at + 1`, if both exist and are small. */
 static inline int merge_children(Tree *tree, Node *parent, int at)
 {
@@ -132,13 +184,19 @@ static inline int merge_children(Tree *tree, Node *parent, int at)
 }
 
 /* ---------------------------------------------------------------- search */
-/* Count the slots before (key, name), and with `inclusive` also one that equals it. */
+/* Count the slots before (key, name), and with `inclusive` also one that equals it. The node must have keys. */
 static inline int count_before(const Node *node, uint64_t key, Element name, int inclusive)
 {
     int low = 0, high;
-    for (int i = 0; i < node->count; i++)
-        low += node->keys[i] < key;
-    for (high = low; high < node->count && node->keys[high] == key;)
+    if (node->key_bytes == 8)
+        for (int i = 0; i < node->count; i++)
+            low += wide_keys(node)[i] < key;
+    else if (key > UINT32_MAX)
+        return node->count;
+    else
+        for (int i = 0; i < node->count; i++)
+            low += narrow_keys(node)[i] < (uint32_t)key;
+    for (high = low; high < node->count && key_at(node, high) == key;)
         high++;
     while (low < high) {
         int middle = (low + high) / 2;
@@ -150,26 +208,44 @@ static inline int count_before(const Node *node, uint64_t key, Element name, int
     return low;
 }
 
+/* Return the leaf where (key, name) belongs, and add the entries of earlier leaves to `rank`. The tree has a root. */
+static inline const Node *find_leaf(const Tree *tree, uint64_t key, Element name, size_t *rank)
+{
+    Node *node = tree->root;
+    while (node->is_inner) {
+        int at = count_before(node, key, name, 1);
+        at -= at > 0;
+        for (int i = 0; i < at; i++)
+            *rank += inner(node)->sizes[i];
+        node = inner(node)->children[at];
+    }
+    return node;
+}
+
 /* Return the number of entries before (key, name). If `found` is given, set it to the equal entry or to NULL. */
 static size_t tree_search(const Tree *tree, uint64_t key, Element name, TreeEntry **found)
 {
-    Node *node = tree->root;
+    const Node *node;
     size_t rank = 0;
     int at;
     if (found)
         *found = NULL;
-    if (!node)
+    if (!tree->root)
         return 0;
-    for (; node->is_inner; node = inner(node)->children[at]) {
-        at = count_before(node, key, name, 1);
-        at -= at > 0;
-        for (int i = 0; i < at; i++)
-            rank += inner(node)->sizes[i];
-    }
+    node = find_leaf(tree, key, name, &rank);
     at = count_before(node, key, name, 0);
-    if (found && at < node->count && node->keys[at] == key && !compare_elements(decode_element(node->entries[at]->row), name))
+    if (found && at < node->count && key_at(node, at) == key && !compare_elements(decode_element(node->entries[at]->row), name))
         *found = node->entries[at];
     return rank + at;
+}
+
+/* Return the rank of an entry of a tree by `order`. It is found by its address, so that no other entry is read. */
+static size_t tree_rank_of(const Tree *tree, const TreeEntry *entry)
+{
+    size_t rank = 0;
+    for (TreeEntry *const *slot = find_leaf(tree, entry->order, decode_element(entry->row), &rank)->entries; *slot != entry; slot++)
+        rank++;
+    return rank;
 }
 
 /* Find the slot of a rank, which must exist. */
@@ -208,7 +284,8 @@ static void update_ancestors(const Path *path, int added)
 {
     for (int level = path->leaf; level--;) {
         inner(path->nodes[level])->sizes[path->at[level]] += added;
-        copy_first_slot(path->nodes[level], path->at[level]);
+        if (!path->at[level + 1])
+            copy_first_slot(path->nodes[level], path->at[level]);
     }
 }
 
@@ -237,17 +314,23 @@ static int tree_insert(Tree *tree, size_t rank, uint64_t key, TreeEntry *entry)
         int at = 0;
         while (rank > sizes[at])
             rank -= sizes[at++];
-        if (inner(node)->children[at]->count == FANOUT && !split_child(tree, node, at, moved))
-            return 0;
+        if (inner(node)->children[at]->count == FANOUT) {
+            size_t before = at ? sizes[at - 1] : 0;
+            if (share_slots(node, at - 1)) {
+                rank += before;
+                at--;
+            } else if (!share_slots(node, at) && !split_child(tree, node, at, moved)) {
+                return 0;
+            }
+        }
         if (rank > sizes[at])
             rank -= sizes[at++];
         path.nodes[path.leaf] = node;
         path.at[path.leaf] = at;
         node = inner(node)->children[at];
     }
-    open_slot(node, (int)rank);
-    node->keys[rank] = key;
-    node->entries[rank] = entry;
+    open_slot(node, path.at[path.leaf] = (int)rank);
+    set_slot(node, (int)rank, key, entry);
     update_ancestors(&path, 1);
     tree->size++;
     return 1;
@@ -288,7 +371,20 @@ static void tree_remove(Tree *tree, size_t rank)
     }
 }
 
-/* The depth of this recursion is at most HEIGHT_MAX. */
+/* In a tree by `order`, number the entries from `next` on, and return the number after the last. The depth of this
+ * recursion, and of the next, is at most HEIGHT_MAX. */
+static uint32_t renumber_subtree(Node *node, uint32_t next)
+{
+    for (int i = 0; node && i < node->count; i++)
+        if (node->is_inner) {
+            next = renumber_subtree(inner(node)->children[i], next);
+            copy_first_slot(node, i);
+        } else {
+            node->entries[i]->order = next++;
+        }
+    return next;
+}
+
 static void free_subtree(Node *node)
 {
     for (int i = 0; node && node->is_inner && i < node->count; i++)

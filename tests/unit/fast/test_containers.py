@@ -227,6 +227,28 @@ def test_small_containers_take_little_more_than_their_elements():
     assert not gc.is_tracked(fields)
 
 
+@pytest.mark.parametrize(("kind", "most"), [("HashValue", 60), ("IndexedSet", 52), ("ZSet", 76)])
+def test_the_bytes_per_element_of_a_large_table(kind, most):
+    names = [b"member:%d" % number for number in range(10_000, 30_000)]
+    items = {
+        "HashValue": dict.fromkeys(names, b"value12345"),
+        "ZSet": [(name, int(name[7:]) * 7919 % 999) for name in names],
+    }
+    assert getattr(compiled, kind)(items.get(kind, names)).memory(0) <= most * len(names)
+
+
+def test_the_order_survives_when_sequence_numbers_are_used_up():
+    """The rows are renumbered after 256 insertions per row."""
+    fields = {b"%d" % number: bytes(200) for number in range(100)}
+    value = compiled.HashValue(fields)
+    for number in range(60_000):
+        name = b"%d" % (number % 1009 % 80)
+        del fields[name]
+        fields[name] = value.pop(name)
+        value.update({name: fields[name]})
+    assert list(value) == list(value.copy()) == list(fields)
+
+
 def test_a_long_element_is_shared_instead_of_copied():
     long = bytes(1000)
     fields, items = compiled.HashValue({long: long}), compiled.ListValue([long])
