@@ -61,28 +61,6 @@ static int integer_bytes(int64_t number)
                                                         : 10;
 }
 
-/* Parse a 64-bit integer in canonical form. */
-static int is_integer(const Arg *word, int64_t *number)
-{
-    const char *at = word->at;
-    Py_ssize_t size = word->size;
-    int negative = size > 0 && at[0] == '-';
-    uint64_t found = 0;
-    at += negative;
-    size -= negative;
-    if (size < 1 || size > 19 || (at[0] == '0' && (size > 1 || negative)))
-        return 0;
-    for (; size; size--, at++) { /* 19 digits fit 64 bits without a sign */
-        if (*at < '0' || *at > '9')
-            return 0;
-        found = found * 10 + (uint64_t)(*at - '0');
-    }
-    if (found > (uint64_t)INT64_MAX + negative)
-        return 0;
-    *number = negative ? (int64_t)(0 - found) : (int64_t)found;
-    return 1;
-}
-
 static Py_ssize_t element_bytes(const Arg *word)
 {
     int64_t number;

@@ -146,11 +146,12 @@ static Outcome zrevrange(Run *run, const Call *call) { return members_by_rank(ru
 static Outcome zpopmin(Run *run, const Call *call)
 {
     Table *set;
+    Walk walk;
     const uint8_t *row;
     Outcome outcome = table_at(run, call, zset_type, &set);
     if (outcome != DONE || !set)
         return outcome == DONE ? reply_text(run, "*0\r\n") : outcome;
-    if (!set->count || !put_scored(run, row = row_at(set, BY_SCORE, 0), 1, 1))
+    if (!set->count || !put_scored(run, row = row_at(&walk, set, BY_SCORE, 0), 1, 1))
         return FALLBACK;
     (void)table_remove(set, decode_element(row));
     return after_removal(run, call, set->count);

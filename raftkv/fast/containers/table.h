@@ -1,19 +1,23 @@
 /* The table behind hashes, sets and sorted sets: rows with unique names, in insertion order.
  *
  * A row is a name, followed by a value in a hash and by a score in a sorted set. When a set loses a row, its last row
- * takes the place. The order is replicated state; which of the two forms a table has is not.
+ * takes the place. The order is replicated state; which form a table has is not.
  *
- * A small table is *packed*: its rows follow each other in one allocation, and every lookup scans them. A large one is
- * *indexed*: each row is a TreeEntry in two or three trees. A change that fails for lack of memory changes nothing. */
+ * A small table is *packed*: its rows follow each other in one allocation, and every lookup scans them. In a set of
+ * integers they are numbers instead of strings (integers.h). A large table is *indexed*: each row is a TreeEntry in two
+ * or three trees. A change that fails for lack of memory changes nothing. */
 #ifndef RAFTKV_TABLE_H
 #define RAFTKV_TABLE_H
 
+#include "integers.h"
 #include "tree.h"
 
 enum {
-    PACKED_ROWS_MAX = 256,
+    PACKED_ROWS_MAX = 512, /* of a hash, or a set of integers */
+    PACKED_MEMBERS_MAX = 256,
     PACKED_SCORES_MAX = 128, /* a packed sorted set is sorted again for each query by rank */
     PACKED_BYTES_MAX = 16384,
+    REPACKED_ROWS_MAX = 64, /* a table that shrinks to this and to half of PACKED_BYTES_MAX is packed again */
     ROW_BYTES_MAX = 2 * ENCODED_MAX,
     SCORE_BYTES = 8,
     TABLE_ROWS_MAX = INT32_MAX,
@@ -36,12 +40,13 @@ typedef struct {
     uint32_t count;
     uint16_t size; /* of the packed rows */
     uint8_t kind;
-    uint8_t is_indexed : 1, had_references : 1;
+    uint8_t is_indexed : 1, had_references : 1; /* the latter never with a width */
+    uint8_t width : 4; /* the bytes per row of a set of integers, which is never empty; otherwise 0 */
 } Table;
 
 /* The result of a lookup, valid until the table changes. */
 typedef struct {
-    uint8_t *row; /* NULL if the name is missing */
+    uint8_t *row; /* NULL if the name is missing; not to be decoded in a set */
     TreeEntry *entry; /* this and the rest only in an indexed table */
     size_t rank;
     uint32_t crc;
@@ -152,7 +157,7 @@ static inline Place table_find(const Table *table, Element name)
 {
     Place place = {0};
     if (!table->is_indexed) {
-        place.row = find_packed(table, name);
+        place.row = table->width ? find_integer(table->rows, table->size, table->width, name) : find_packed(table, name);
         return place;
     }
     place.crc = crc32_of(name);
@@ -187,6 +192,7 @@ typedef struct {
     union {
         Path path;
         const uint8_t *sorted[PACKED_SCORES_MAX];
+        uint8_t spelled[LINE_MAX_BYTES];
     };
 } Walk;
 
@@ -227,12 +233,12 @@ static void walk_from(Walk *walk, const Table *table, Order order, size_t rank)
         tree_seek(order == BY_ORDER ? &indexes->by_order : order == BY_SCORE ? &indexes->by_score : &indexes->by_name, rank, &walk->path);
     else if (order == BY_SCORE)
         sort_packed(table, walk->sorted);
-    else
+    else if (!table->width)
         while (rank--)
             walk->row += row_size(table, walk->row);
 }
 
-/* Return the next row, which must exist. */
+/* Return the next row, which must exist. That of a set is valid only until the next step. */
 static inline const uint8_t *walk_next(Walk *walk)
 {
     const uint8_t *row = walk->row;
@@ -241,17 +247,18 @@ static inline const uint8_t *walk_next(Walk *walk)
         path_advance(&walk->path);
     } else if (walk->order == BY_SCORE) {
         row = walk->sorted[walk->rank++];
+    } else if (walk->table->width) {
+        row = spell_integer(walk->spelled, integer_at(row + walk->rank++ * walk->table->width, walk->table->width));
     } else {
         walk->row += row_size(walk->table, row);
     }
     return row;
 }
 
-static inline const uint8_t *row_at(const Table *table, Order order, size_t rank)
+static inline const uint8_t *row_at(Walk *walk, const Table *table, Order order, size_t rank)
 {
-    Walk walk;
-    walk_from(&walk, table, order, rank);
-    return walk_next(&walk);
+    walk_from(walk, table, order, rank);
+    return walk_next(walk);
 }
 
 /* ---------------------------------------------------------------- changes to an indexed table
@@ -384,7 +391,7 @@ static void table_clear(Table *table)
     }
     data_free(table->rows);
     table->rows = NULL;
-    table->count = table->size = table->is_indexed = 0;
+    table->count = table->size = table->is_indexed = table->width = 0;
 }
 
 /* Make an empty table an indexed one with the rows of `source`. retain_elements() explains `detach`. Return false if
@@ -410,20 +417,6 @@ static int index_rows(Table *table, const Table *source, int detach)
     return 1;
 }
 
-static int convert_to_indexed(Table *table)
-{
-    Table indexed = {.kind = table->kind};
-    if (!index_rows(&indexed, table, 0)) {
-        table_clear(&indexed);
-        return 0;
-    }
-    table_clear(table);
-    table->rows = indexed.rows;
-    table->count = indexed.count;
-    table->is_indexed = 1;
-    return 1;
-}
-
 /* Return the bytes that a table occupies. This takes constant time, unless it is packed and has long strings. */
 static inline size_t table_memory(const Table *table)
 {
@@ -446,19 +439,73 @@ static int splice_rows(Table *table, size_t offset, size_t removed, const uint8_
     return rows != NULL;
 }
 
+/* Append the rows of `source` to an empty table, as packed strings. They must fit. Return false if memory runs out. */
+static int pack_rows(Table *table, const Table *source)
+{
+    Walk walk;
+    table->had_references = source->had_references;
+    for (walk_from(&walk, source, BY_ORDER, 0); table->count < source->count; table->count++) {
+        const uint8_t *row = walk_next(&walk);
+        size_t size = row_size(table, row);
+        if (!splice_rows(table, table->size, 0, row, size))
+            return 0;
+        retain_elements(table->rows + table->size - size, size, 0);
+    }
+    return 1;
+}
+
+/* Give a table the indexed form, or that of packed strings. Return false if memory runs out. */
+static int convert_table(Table *table, int to_indexed)
+{
+    Table converted = {.kind = table->kind};
+    if (!(to_indexed ? index_rows(&converted, table, 0) : pack_rows(&converted, table))) {
+        table_clear(&converted);
+        return 0;
+    }
+    table_clear(table);
+    table->rows = converted.rows;
+    table->count = converted.count;
+    table->size = converted.size;
+    table->is_indexed = converted.is_indexed;
+    return 1;
+}
+
+static inline uint32_t packed_rows_max(const Table *table)
+{
+    return table->kind == HASH_TABLE ? PACKED_ROWS_MAX : table->kind == SET_TABLE ? PACKED_MEMBERS_MAX : PACKED_SCORES_MAX;
+}
+
+static inline int takes_integer(const Table *table)
+{
+    return table->width ? table->count < PACKED_ROWS_MAX : table->kind == SET_TABLE && !table->count && !table->is_indexed;
+}
+
+static int add_integer(Table *table, int64_t number)
+{
+    int width = Py_MAX(width_of(number), (int)table->width);
+    uint8_t *rows = append_integer(table->rows, table->count, table->width, width, number);
+    if (rows) {
+        table->rows = rows;
+        table->width = width;
+        table->had_references = 0;
+        table->size = (uint16_t)(++table->count * width);
+    }
+    return rows != NULL;
+}
+
 static int store_row(Table *table, Place *place, const uint8_t *row, size_t size)
 {
     if (!table->is_indexed) {
         size_t removed = place->row ? row_size(table, place->row) : 0;
         size_t offset = place->row ? (size_t)(place->row - table->rows) : table->size;
         uint32_t count = table->count + !place->row;
-        if (count <= (table->kind == SCORE_TABLE ? PACKED_SCORES_MAX : PACKED_ROWS_MAX) && table->size - removed + size <= PACKED_BYTES_MAX) {
+        if (count <= packed_rows_max(table) && table->size - removed + size <= PACKED_BYTES_MAX) {
             if (!splice_rows(table, offset, removed, row, size))
                 return 0;
             table->count = count;
             return 1;
         }
-        if (!convert_to_indexed(table))
+        if (!convert_table(table, 1))
             return 0;
         *place = table_find(table, decode_element(row));
     }
@@ -473,10 +520,13 @@ static int table_put_at(Table *table, Place place, Element name, Element value)
 {
     uint8_t row[ROW_BYTES_MAX];
     size_t size;
+    int64_t number;
     int is_new = !place.row;
     if (!is_new && (table->kind == SET_TABLE || (table->kind == SCORE_TABLE && !compare_elements(row_value(place.row), value))))
         return 0;
-    if (!(size = encode_row(table, row, is_new ? name : decode_element(place.row), value)))
+    if (takes_integer(table) && is_integer(&(Arg){name.at, name.size}, &number))
+        return add_integer(table, number) ? 1 : -1;
+    if ((table->width && !convert_table(table, 0)) || !(size = encode_row(table, row, is_new ? name : decode_element(place.row), value)))
         return -1;
     table->had_references |= name.size > INLINE_MAX || value.size > INLINE_MAX;
     if (store_row(table, &place, row, size))
@@ -513,16 +563,32 @@ static size_t swap_with_last(Table *table, uint8_t *row)
     return table->size - size;
 }
 
+/* If memory runs out, the table stays indexed. A pending exception stays as it is. */
+static void pack_if_small(Table *table)
+{
+    PyObject *type, *value, *traceback;
+    if (!table->is_indexed || table->count > REPACKED_ROWS_MAX || indexes_of(table)->entry_bytes > PACKED_BYTES_MAX / 2)
+        return;
+    PyErr_Fetch(&type, &value, &traceback);
+    (void)convert_table(table, 0);
+    PyErr_Restore(type, value, traceback);
+}
+
 /* Remove a row that exists. This cannot fail. */
 static void table_remove_at(Table *table, Place place)
 {
     if (table->is_indexed) {
         remove_entry(table, &place);
+    } else if (table->width) {
+        table->rows = remove_integer(table->rows, table->size, table->width, place.row);
+        table->size -= table->width;
+        table->width = table->size ? table->width : 0;
     } else {
         size_t size = row_size(table, place.row);
         (void)splice_rows(table, table->kind == SET_TABLE ? swap_with_last(table, place.row) : (size_t)(place.row - table->rows), size, NULL, 0);
     }
     table->count--;
+    pack_if_small(table);
 }
 
 /* Return whether the name had a row. */

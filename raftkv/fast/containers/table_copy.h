@@ -80,6 +80,7 @@ static int copy_rows(Table *copy, const Table *source, int detach)
     if (!splice_rows(copy, 0, 0, source->rows, source->size))
         return 0;
     copy->count = source->count;
+    copy->width = source->width;
     if (copy->had_references)
         retain_elements(copy->rows, copy->size, detach);
     return 1;

@@ -69,7 +69,8 @@ static PyObject *slice_rows(Table *self, PyObject *const *args, Py_ssize_t nargs
 static PyObject *object_at(Table *self, PyObject *position, int what)
 {
     Py_ssize_t rank = PyLong_AsSsize_t(position);
-    return check_index(rank, self->count) ? row_object(self, row_at(self, what & ROWS_SORTED ? BY_SCORE : BY_ORDER, rank), what) : NULL;
+    Walk walk;
+    return check_index(rank, self->count) ? row_object(self, row_at(&walk, self, what & ROWS_SORTED ? BY_SCORE : BY_ORDER, rank), what) : NULL;
 }
 
 /* Like a dict, a table does not have a name of another type. */
@@ -165,9 +166,10 @@ static PyObject *remove_returned(Table *self, PyObject *item)
 
 static PyObject *Table_popitem(Table *self, PyObject *Py_UNUSED(none))
 {
+    Walk walk;
     if (!self->count)
         return PyErr_Format(PyExc_KeyError, "the container is empty");
-    return remove_returned(self, row_object(self, row_at(self, BY_ORDER, self->count - 1), ROW_PAIRS));
+    return remove_returned(self, row_object(self, row_at(&walk, self, BY_ORDER, self->count - 1), ROW_PAIRS));
 }
 
 /* retain_elements() explains `detach`. */

@@ -9,7 +9,7 @@ import sys
 import threading
 import tracemalloc
 from contextlib import suppress
-from itertools import count
+from itertools import count, cycle
 from random import Random
 
 import pytest
@@ -124,7 +124,7 @@ def test_c_and_python_agree_while_growing_and_shrinking(kind, seeds):
 
 def grow_and_shrink(kind, calls):
     value, model = getattr(compiled, kind)(), getattr(MODELS[kind], kind)()
-    for target in (20, 0, 300, 100, 1500, 0, 70):
+    for target in (20, 0, 300, 100, 600, 40, 1500, 0, 70):
         grows = target > len(model)
         while len(model) < target if grows else len(model) > target:
             name, *args = calls.draw(kind, model, grows=grows)
@@ -221,7 +221,8 @@ def test_small_containers_take_little_more_than_their_elements():
     fields = compiled.HashValue((b"field%d" % number, b"value12345") for number in range(10))
     members = [b"%d" % number for number in range(100_000, 100_010)]
     assert fields.memory(0) == 224
-    assert compiled.IndexedSet(members).memory(0) == 112
+    assert compiled.IndexedSet(members).memory(0) == 80
+    assert compiled.IndexedSet(b"m" + member for member in members).memory(0) == 112
     assert compiled.ZSet((member, int(member)) for member in members).memory(0) <= 160
     assert compiled.ListValue(members).memory(0) == 128
     assert not gc.is_tracked(fields)
@@ -247,6 +248,93 @@ def test_the_order_survives_when_sequence_numbers_are_used_up():
         fields[name] = value.pop(name)
         value.update({name: fields[name]})
     assert list(value) == list(value.copy()) == list(fields)
+
+
+def integer(rng, bits):
+    """Return an integer that fits into ``bits``, often the lowest or highest of some width."""
+    limit = 1 << rng.choice([width for width in (16, 32, 64) if width <= bits]) - 1
+    return b"%d" % rng.choice((-limit, limit - 1, 0, *(rng.randrange(-limit, limit) for _ in range(9))))
+
+
+@pytest.mark.parametrize("size", [0, 1, 20, 255, 256, 257, 511, 512, 513])
+def test_a_set_of_integers_widens_and_takes_other_strings(size):
+    rng = Random(size)
+    strangers = [b"", b"-", b"-0", b"01", b"+1", b"1 ", b"%d" % 2**63, b"%d" % (-(2**63) - 1), b"1" * 300]
+    for bits, stranger in zip(cycle((16, 32, 64)), [b"32768", b"-2147483649", b"7", *strangers], strict=False):
+        value, model = compiled.IndexedSet(), sets.IndexedSet()
+        while len(model) < size:
+            member = integer(rng, bits)
+            assert value.add(member) == model.add(member)
+        assert (stranger in value) == (stranger in model)
+        assert contents(value.copy()) == contents(detached({b"k": value})[b"k"]) == contents(model)
+        assert value.add(stranger) == model.add(stranger)
+        assert contents(value) == contents(model)
+        while model:
+            at = rng.randrange(len(model))
+            assert value.pop_at(at) == model.pop_at(at)
+        assert (value.update([b"x", b"1"]), list(value)) == (2, [b"x", b"1"])
+
+
+@pytest.mark.parametrize(("first", "width"), [(-300, 2), (2**20, 4), (2**62, 8)])
+def test_a_set_of_512_integers_takes_their_width_each(first, width):
+    assert compiled.IndexedSet(b"%d" % (first + number) for number in range(512)).memory(0) <= 512 * width + 48
+
+
+@pytest.mark.parametrize("size", [5, 300, 512])
+@pytest.mark.parametrize("added", [b"%d" % 2**40, b"x", b"x" * 300], ids=len)
+def test_a_failed_allocation_leaves_a_set_of_integers_whole(size, added):
+    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+    members = [b"%d" % (-1 - number) for number in range(size)]  # their bytes look like references
+    for allowed in count():
+        value = compiled.IndexedSet(members)
+        add = value.add
+        with suppress(MemoryError):
+            hooks.set_nomemory(allowed, allowed + 1)
+            try:
+                add(added)
+            finally:
+                hooks.remove_mem_hooks()
+            break
+        assert list(value.copy()) == members
+    assert list(value) == [*members, added]
+
+
+@pytest.mark.parametrize(("kind", "most"), [("HashValue", 512), ("IndexedSet", 256), ("ZSet", 128)])
+def test_a_table_is_packed_up_to_a_size_and_again_once_it_has_shrunk(kind, most):
+    def table(size):
+        names = [b"m%d" % number for number in range(size)]
+        return getattr(compiled, kind)(
+            {"HashValue": dict.fromkeys(names, b""), "ZSet": dict.fromkeys(names, 0)}.get(kind, names)
+        )
+
+    value = table(most + 1)
+    assert table(most).memory(0) < 8 * most < value.memory(0)
+    remove = getattr(value, {"HashValue": "pop", "IndexedSet": "discard", "ZSet": "remove"}[kind])
+    for number in range(most, 63, -1):
+        assert value.memory(0) > 2000
+        remove(b"m%d" % number)
+    assert contents(value) == contents(table(64))
+    assert value.memory(0) == table(64).memory(0)
+
+
+def test_a_table_that_cannot_be_packed_again_for_lack_of_memory_still_loses_its_row():
+    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+    long = bytes(300)
+    names = [long, *(b"m%d" % number for number in range(300))]
+    references = sys.getrefcount(long)
+    for allowed in range(70):
+        value = compiled.IndexedSet(names)
+        for name in reversed(names[65:]):
+            value.discard(name)
+        discard, last = value.discard, names[64]
+        hooks.set_nomemory(allowed, allowed + 1)
+        try:
+            discard(last)
+        finally:
+            hooks.remove_mem_hooks()
+        assert list(value) == names[:64]
+    del value, discard
+    assert sys.getrefcount(long) == references
 
 
 def test_a_long_element_is_shared_instead_of_copied():
