@@ -29,6 +29,7 @@ OTHER_TESTS = [
     "tests/unit/store/test_key_filter.py",
     "tests/unit/store/test_keyspace.py",
     "tests/unit/store/test_lazy_free.py",
+    "tests/unit/store/test_sealed_blocks.py",
     "tests/unit/store/test_sharing.py",
     "tests/unit/store/test_spilling.py",
     "tests/unit/machine/test_cold_keys.py",

@@ -25,7 +25,8 @@
   looks for them in a slot;
 * :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
 * :func:`find_cold` finds the cold values that commands will read;
-* :func:`stream_node` encodes a block of a stream as a listpack for RDB files;
+* :func:`seal_entries` and :func:`unseal_entries` convert a block of a stream to its compact form and back, and
+  :func:`stream_node` encodes it as a listpack for RDB files;
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
 * :func:`read_frames` decodes the common messages between members;
@@ -96,10 +97,12 @@ try:
         run_sessions,
         scan,
         scan_groups,
+        seal_entries,
         set_lazy_queue,
         split_by_shard,
         split_replies,
         stream_node,
+        unseal_entries,
         use_slabs,
         weigh,
         weigh_key,
@@ -147,6 +150,7 @@ except ImportError:
     from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
     from raftkv.fast.plain_proxy import advance_replies, merge_replies, split_by_shard
     from raftkv.fast.plain_sketches import raise_sketch, register_of
+    from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
 
 FORM: Final = "python" if run is plain.run else "c"
 
@@ -194,10 +198,12 @@ __all__ = [
     "run_sessions",
     "scan",
     "scan_groups",
+    "seal_entries",
     "set_lazy_queue",
     "split_by_shard",
     "split_replies",
     "stream_node",
+    "unseal_entries",
     "use_slabs",
     "weigh",
     "weigh_key",

@@ -15,6 +15,7 @@
 #include "proxy.h"
 #include "replies.h"
 #include "run.h"
+#include "sealed_blocks.h"
 #include "sessions.h"
 #include "sketches.h"
 #include "sockets.h"
@@ -386,6 +387,8 @@ static PyMethodDef FUNCTIONS[] = {
     {"capture_strings", capture_strings, METH_VARARGS, NULL},
     {"apply_strings", apply_strings, METH_VARARGS, NULL},
     {"stream_node", stream_node, METH_O, NULL},
+    {"seal_entries", seal_entries, METH_VARARGS, NULL},
+    {"unseal_entries", unseal_entries, METH_VARARGS, NULL},
     {"read_sockets", read_sockets, METH_VARARGS, NULL},
     {"write_replies", write_replies, METH_VARARGS, NULL},
     {"read_frames", (PyCFunction)(void (*)(void))read_frames, METH_FASTCALL, NULL},

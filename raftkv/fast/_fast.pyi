@@ -47,6 +47,8 @@ from raftkv.fast.plain_proxy import merge_replies as merge_replies
 from raftkv.fast.plain_proxy import split_by_shard as split_by_shard
 from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of
+from raftkv.fast.sealed_blocks import seal_entries as seal_entries
+from raftkv.fast.sealed_blocks import unseal_entries as unseal_entries
 
 _Default = TypeVar("_Default")
 _Value = TypeVar("_Value")

@@ -14,6 +14,7 @@ enum {
     BLOCK_ENTRIES = 100,
     BLOCK_BYTES = 4096,
     BLOCK_PARTS = 4, /* first id, field names, rows, data */
+    SEALED_PARTS = 5, /* first id, field names, entries, size, sealed entries */
     TRIM_AT_ONCE = 10000,
 };
 #define OWN_FIELDS 0x80000000u /* set in an entry's end offset if its field names differ from the block's */
@@ -26,10 +27,9 @@ typedef struct {
 
 static inline uint64_t read64(const char *at)
 {
-    uint64_t number = 0;
-    for (int i = 0; i < 8; i++)
-        number = number << 8 | (uint8_t)at[i];
-    return number;
+    uint64_t number;
+    memcpy(&number, at, sizeof number);
+    return PY_BIG_ENDIAN ? number : __builtin_bswap64(number);
 }
 
 static inline uint32_t read32(const char *at)
@@ -45,8 +45,8 @@ static inline void write_big(char *at, uint64_t number, int bytes)
 
 static inline void write_id(char *at, Id id)
 {
-    write_big(at, id.ms, 8);
-    write_big(at + 8, id.sequence, 8);
+    const uint64_t big[] = {PY_BIG_ENDIAN ? id.ms : __builtin_bswap64(id.ms), PY_BIG_ENDIAN ? id.sequence : __builtin_bswap64(id.sequence)};
+    memcpy(at, big, ID_BYTES);
 }
 
 /* ---------------------------------------------------------------- listpack sizes (raftkv/store/listpack.py) */
@@ -144,14 +144,6 @@ static PyObject *make_block(PyObject *like, PyObject *first, PyObject *fields, P
 
 static PyObject *bytearray_of(const char *from, Py_ssize_t size) { return PyByteArray_FromStringAndSize(from, size); }
 
-/* Return a copy of a full block without its spare capacity. */
-static PyObject *closed(PyObject *found, const Block *block)
-{
-    return make_block(found, Py_NewRef(block->first), Py_NewRef(block->fields),
-                      bytearray_of(PyByteArray_AS_STRING(block->rows), PyByteArray_GET_SIZE(block->rows)),
-                      bytearray_of(PyByteArray_AS_STRING(block->data), PyByteArray_GET_SIZE(block->data)));
-}
-
 static PyObject *own_fields(const Entry *entry)
 {
     PyObject *fields = PyTuple_New(entry->count / 2);
@@ -179,12 +171,12 @@ static PyObject *begin_block(PyObject *last, const Block *before, const Entry *e
                       bytearray_of(NULL, 0));
 }
 
-/* Close the last block and start a new one. */
+/* Seal the last block and start a new one. */
 static Outcome next_block(PyObject *blocks, Block *block, Entry *entry, Id id)
 {
     Py_ssize_t place = PyList_GET_SIZE(blocks) - 1;
     PyObject *last = PyList_GET_ITEM(blocks, place);
-    PyObject *created = begin_block(last, block, entry, id), *before = created ? closed(last, block) : NULL;
+    PyObject *created = begin_block(last, block, entry, id), *before = created ? PyObject_CallMethod(last, "sealed", NULL) : NULL;
     Outcome outcome = before && !PyList_Append(blocks, created) ? DONE : FAILED;
     if (outcome == DONE) {
         open_block(created, block);
@@ -260,15 +252,23 @@ static int star_of(const Call *call, long long *most, int *about)
     return argv[at].size == 1 && *argv[at].at == '*' ? at : 0;
 }
 
+/* Return the number of entries of an open or a sealed block, or -1 for anything else. */
+static long long entries_in(PyObject *found)
+{
+    Block block;
+    if (open_block(found, &block))
+        return (PyByteArray_GET_SIZE(block.rows) - HEAD_BYTES) / ROW_BYTES;
+    return PyTuple_Check(found) && PyTuple_GET_SIZE(found) == SEALED_PARTS ? PyLong_AsLongLong(PyTuple_GET_ITEM(found, 2)) : -1;
+}
+
 /* Remove whole blocks from the front as long as at least `most` entries remain. */
 static Outcome trim(PyObject *blocks, char *numbers, long long most)
 {
     long long length = (long long)read64(numbers + ID_BYTES), left = length;
     Py_ssize_t gone = 0;
-    Block block;
-    while (gone < PyList_GET_SIZE(blocks) && left > most && open_block(PyList_GET_ITEM(blocks, gone), &block)) {
-        long long live = (PyByteArray_GET_SIZE(block.rows) - HEAD_BYTES) / ROW_BYTES;
-        if (left - live < most || length - left + live > TRIM_AT_ONCE)
+    while (gone < PyList_GET_SIZE(blocks) && left > most) {
+        long long live = entries_in(PyList_GET_ITEM(blocks, gone));
+        if (live < 0 || left - live < most || length - left + live > TRIM_AT_ONCE)
             break;
         left -= live;
         gone++;

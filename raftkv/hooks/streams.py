@@ -37,8 +37,12 @@ class Arrivals:
         unchanged, doubtful = {block.first: block for block in old.blocks}, []
         removed_up_to = max(old.first_entry_id, old.deleted_id) if old else old.last_id
         has_removed = old.added > len(old)
-        for block in new.blocks:
-            if block == unchanged.get(block.first):
+        for stored in new.blocks:
+            before = unchanged.get(stored.first)
+            if stored == before:
+                continue
+            block = stored.opened()
+            if before is not None and block == before.opened():  # the cost must not depend on which blocks are sealed
                 continue
             self._budget.admit(_ENTRY_STEPS * block.live)
             for entry_id, pairs in block.entries(0, block.live):

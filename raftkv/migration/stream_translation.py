@@ -75,7 +75,7 @@ def _trim_commands(xtrim: Argv, stream: Stream, *, acked_only: bool) -> Iterator
 
 
 def _ids(stream: Stream) -> Iterator[Id]:
-    return (block.id_at(slot) for block in stream.blocks for slot in range(block.live))
+    return (block.id_at(slot) for block in stream.open_blocks() for slot in range(block.live))
 
 
 def _is_acked_by_all(stream: Stream, entry_id: Id) -> bool:

@@ -4,7 +4,9 @@ An ID is 16 bytes (milliseconds and sequence number, big-endian), so IDs compare
 
 Entries are stored in blocks. Each entry has a row in ``rows`` (its ID and end offset) and its fields and values in
 ``data``, encoded as a RESP command so that :func:`raftkv.fast.parse` can decode many at once. Field names are stored
-only if they differ from those of the block's first entry. An entry thus costs 20 bytes plus its content.
+only if they differ from those of the block's first entry. That is the form of snapshots and digests, and of the blocks
+that are being changed. The others are *sealed*: their entries take about four bytes each plus their strings, and are
+decoded when they are read. Which blocks are sealed is not part of the value.
 
 * append: add to the last block;
 * lookup: binary search over the blocks, then over the rows of one block;
@@ -20,13 +22,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from operator import itemgetter
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_128_digest
 
-from raftkv.fast import count_rows_below, parse
+from raftkv.fast import count_rows_below, parse, seal_entries, unseal_entries
 from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
@@ -43,6 +46,8 @@ BLOCK_ENTRIES: Final = 100
 """The maximum entries per block, equal to the default ``stream-node-max-entries`` of Redis."""
 BLOCK_BYTES: Final = 4096
 """The maximum size of a block, equal to the default ``stream-node-max-bytes`` of Redis."""
+SEALED_BYTES_MAX: Final = 32 * 1024
+"""A block with more data holds one large entry, and sealing it would only add a copy to each read."""
 
 _ID: Final = Struct(">QQ")
 _COUNTS: Final = Struct(">16sQQ")
@@ -102,6 +107,30 @@ class Block(NamedTuple):
 
     def copy(self) -> Block:
         return Block(self.first, self.fields, self.rows.copy(), self.data.copy())
+
+    def sealed(self) -> Block | SealedBlock:
+        """Return the compact form of the block, or the block itself if it has none."""
+        entries = seal_entries(self.rows, self.data) if self.live and len(self.data) <= SEALED_BYTES_MAX else None
+        return self if entries is None else SealedBlock(self.first, self.fields, self.live, self.size, entries)
+
+    def opened(self) -> Block:
+        return self
+
+    def readable(self) -> Block:
+        return self
+
+    def objects(self) -> tuple[object, ...]:
+        """Return the Python objects that make up the block, except for its field names."""
+        return self, self.first, self.rows, self.data
+
+    @property
+    def size(self) -> int:
+        return len(self.rows) + len(self.data)
+
+    @property
+    def oldest(self) -> Id:
+        """The ID of the oldest entry, which must exist."""
+        return self.id_at(0)
 
     @property
     def live(self) -> int:
@@ -234,6 +263,43 @@ class Block(NamedTuple):
                 stop = at
 
 
+class SealedBlock(NamedTuple):
+    """The compact, immutable form of a :class:`Block` that has entries. Members of the same name mean the same."""
+
+    first: Id
+    fields: tuple[bytes, ...]
+    live: int
+    size: int
+    entries: bytes
+
+    def copy(self) -> SealedBlock:
+        return self
+
+    def opened(self) -> Block:
+        """Return the block in the form that can be read and changed."""
+        rows_bytes = _HEAD.size + self.live * _ROW.size
+        return Block(self.first, self.fields, *unseal_entries(self.entries, rows_bytes, self.size - rows_bytes))
+
+    def readable(self) -> Block:
+        """Like :meth:`opened`, but the result is shared and must not be changed."""
+        return _last_opened(self)
+
+    def objects(self) -> tuple[object, ...]:
+        return self, self.first, self.size, self.entries
+
+    @property
+    def oldest(self) -> Id:
+        return self.entries[_HEAD.size : _HEAD.size + 16]
+
+    @property
+    def last(self) -> Id:
+        return self.entries[:16]
+
+
+_last_opened: Final = lru_cache(maxsize=1)(SealedBlock.opened)
+"""Consumers and lookups by ID read one block many times in a row."""
+
+
 def _signed(number: int) -> int:
     """Wrap a number to a signed 64-bit integer."""
     return (number + (1 << 63)) % (1 << 64) - (1 << 63)
@@ -247,7 +313,7 @@ class Stream:
     __slots__ = ("_counts", "blocks", "deleted_id", "groups")
 
     def __init__(self) -> None:
-        self.blocks: list[Block] = []
+        self.blocks: list[Block | SealedBlock] = []
         self._counts = bytearray(_COUNTS.size)
         self.deleted_id = ID_MIN
         """The highest ID removed by XDEL. Trimming does not affect it."""
@@ -267,7 +333,11 @@ class Stream:
 
     def __iter__(self) -> Iterator[Entry]:
         for block in self.blocks:
-            yield from block.entries(0, block.live)
+            yield from block.opened().entries(0, block.live)
+
+    def open_blocks(self) -> Iterator[Block]:
+        """Yield each block for reading, without keeping it open."""
+        return (block.opened() for block in self.blocks)
 
     def containers(self) -> list[object]:
         """Return the top-level Python objects that hold the stream's data, such as its list of blocks, for memory
@@ -277,7 +347,7 @@ class Stream:
 
     def memory(self) -> int:
         """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""
-        blocks = sum([len(block.rows) + len(block.data) for block in self.blocks])
+        blocks = sum([block.size for block in self.blocks])
         groups = sum([group.memory() for group in self.groups.values()])
         return _STREAM_BYTES + _BLOCK_OVERHEAD_BYTES * len(self.blocks) + blocks + groups
 
@@ -296,7 +366,7 @@ class Stream:
         """
         parts: list[bytes | bytearray] = [bytes(self._counts) + self.deleted_id, _BLOCKS.pack(len(self.blocks))]
         fields: tuple[bytes, ...] = ()
-        for block in self.blocks:
+        for block in self.open_blocks():
             parts += (block.first, b"" if block.fields == fields else pack_parts(block.fields), block.rows, block.data)
             fields = block.fields
         for name, group in self.groups.items():
@@ -313,12 +383,15 @@ class Stream:
         stream._counts[:], stream.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]
         end = 4 * _BLOCKS.unpack(count)[0]
         fields: tuple[bytes, ...] = ()
+        length = 0
         for first, names, rows, data in zip(*(rest[at:end:4] for at in range(4)), strict=True):
             fields = tuple(unpack_parts(names)[0]) if names else fields
-            stream.blocks.append(Block(first, fields, bytearray(rows), bytearray(data)))
+            block = Block(first, fields, bytearray(rows), bytearray(data))
+            length += block.validate()
+            stream.blocks.append(block.sealed() if 4 * (len(stream.blocks) + 1) < end else block)
         for name, group in zip(rest[end::2], rest[end + 1 :: 2], strict=True):
             stream.groups[name] = Group.unpack(group)
-        if len(head) != _COUNTS.size + len(ID_MIN) or sum(block.validate() for block in stream.blocks) != len(stream):
+        if len(head) != _COUNTS.size + len(ID_MIN) or length != len(stream):
             raise corrupt_snapshot("a stream's entries do not match its declared length")
         return stream
 
@@ -327,7 +400,7 @@ class Stream:
         be gigabytes.
         """
         yield bytes(self._counts) + self.deleted_id
-        for block in self.blocks:
+        for block in self.open_blocks():
             yield block.first + xxh3_128_digest(block.rows) + xxh3_128_digest(block.data)
             yield from block.fields
         for name in sorted(self.groups):
@@ -364,7 +437,7 @@ class Stream:
         """The ID of the oldest entry, or ID_MIN if the stream is empty."""
         for block in self.blocks:
             if block.live:
-                return block.id_at(0)
+                return block.oldest
         return ID_MIN
 
     @property
@@ -372,7 +445,7 @@ class Stream:
         """The ID of the newest entry, or ID_MIN if the stream is empty."""
         for block in reversed(self.blocks):
             if block.live:
-                return block.id_at(block.live - 1)
+                return block.readable().id_at(block.live - 1)
         return ID_MIN
 
     def has_deleted_from(self, entry_id: Id, *, legacy: bool = False) -> bool:
@@ -426,11 +499,13 @@ class Stream:
         """
         blocks, fields = self.blocks, tuple(pairs[::2])
         if not blocks:
-            blocks.append(Block.begin(entry_id, fields))
-        elif blocks[-1].full_for(pairs):
-            before = blocks[-1] = blocks[-1].copy()  # copying drops the spare capacity
-            blocks.append(Block.begin(entry_id, before.fields if fields == before.fields else fields))
-        blocks[-1].append(entry_id, pairs, legacy=legacy)
+            blocks.append(block := Block.begin(entry_id, fields))
+        elif (block := blocks[-1].opened()).full_for(pairs):
+            blocks[-1] = block.sealed()
+            blocks.append(block := Block.begin(entry_id, block.fields if fields == block.fields else fields))
+        else:
+            blocks[-1] = block
+        block.append(entry_id, pairs, legacy=legacy)
         _, length, added = _COUNTS.unpack_from(self._counts)
         _COUNTS.pack_into(self._counts, 0, entry_id, length + 1, added + 1)
 
@@ -440,13 +515,23 @@ class Stream:
         if found is None:
             return False
         number, position = found
-        block = self.blocks[number]
+        block = self._editable(number)
         block.remove(position, position + 1)
+        self._put_back(number, block, 1)
         if not block.live:
             del self.blocks[number]
-        self._grow(-1)
         self.deleted_id = max(self.deleted_id, entry_id)
         return True
+
+    def _editable(self, number: int) -> Block:
+        """Like ``opened``, for a block that was just read: a copy costs less than decoding it again."""
+        block = self.blocks[number]
+        return block if isinstance(block, Block) else block.readable().copy()
+
+    def _put_back(self, number: int, block: Block, removed: int) -> None:
+        """Store a block that has lost entries. The first and the last stay open, because that is where queues change."""
+        self.blocks[number] = block.sealed() if 0 < number < len(self.blocks) - 1 else block
+        self._grow(-removed)
 
     def trim_to_length(self, max_length: int, limit: int | None = None) -> int:
         """Remove the oldest entries until ``max_length`` remain. Return the number removed.
@@ -473,7 +558,7 @@ class Stream:
             removed += block.live
             gone += 1
         exact = limit is None and gone < len(self.blocks)
-        return self._trim(gone, self.blocks[gone].count_below(entry_id) if exact else 0)
+        return self._trim(gone, self.blocks[gone].readable().count_below(entry_id) if exact else 0)
 
     def trim_with_groups(self, max_length: int, below: Id | None, limit: int, *, acked: bool) -> tuple[int, int]:
         """Trim the entries that every group has acknowledged, or without ``acked`` all entries and their references.
@@ -486,7 +571,7 @@ class Stream:
         last = self.read_by_all if acked else ID_MAX
         removed = examined = number = 0
         while number < len(self.blocks) and (excess := len(self) - max_length) > 0:
-            block = self.blocks[number]
+            block = self.blocks[number].readable()
             if block.first > last or (limit and removed + block.live > limit):
                 break
             is_whole = block.live <= excess and (below is None or block.last < below)
@@ -497,8 +582,10 @@ class Stream:
             else:
                 for group in self.groups.values():
                     group.acknowledge_all(ids[:excess])
-            block.remove_all(taken)
-            self._grow(-len(taken))
+            if taken:
+                block = self._editable(number)
+                block.remove_all(taken)
+                self._put_back(number, block, len(taken))
             removed += len(taken)
             examined += taken[-1] + 1 if len(taken) == excess else len(ids)
             if not is_whole:
@@ -527,7 +614,8 @@ class Stream:
         removed = sum([block.live for block in self.blocks[:blocks]]) + entries
         del self.blocks[:blocks]
         if entries:
-            self.blocks[0].cut_front(entries)
+            block = self.blocks[0] = self.blocks[0].opened()
+            block.cut_front(entries)
         self._grow(-removed)
         return removed
 
@@ -541,14 +629,14 @@ class Stream:
         if not self.blocks:
             return None
         number = self._block_index(entry_id)
-        block = self.blocks[number]
+        block = self.blocks[number].readable()
         position = block.count_below(entry_id)
         return (number, position) if block.rows.startswith(entry_id, _HEAD.size + position * _ROW.size) else None
 
     def get(self, entry_id: Id) -> list[bytes] | None:
         """Return the fields and values of an entry, or None if it does not exist."""
         found = self._find(entry_id)
-        return None if found is None else self.blocks[found[0]].entries(found[1], found[1] + 1)[0][1]
+        return None if found is None else self.blocks[found[0]].readable().entries(found[1], found[1] + 1)[0][1]
 
     def __contains__(self, entry_id: Id) -> bool:
         return self._find(entry_id) is not None
@@ -563,9 +651,9 @@ class Stream:
         left = len(self) if count is None else count
         number, step = (self._block_index(high), -1) if reverse else (self._block_index(low), 1)
         while 0 <= number < len(blocks) and left > 0:
-            block = blocks[number]
-            if block.last < low if reverse else block.first > high:
+            if blocks[number].last < low if reverse else blocks[number].first > high:
                 break
+            block = blocks[number].readable()
             start, stop = block.count_below(low), block.count_up_to(high)
             part = (
                 block.entries(max(start, stop - left), stop)[::-1]

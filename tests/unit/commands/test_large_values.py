@@ -100,6 +100,7 @@ def test_the_radix_tree_and_memory_of_a_long_stream_are_extrapolated():
 def trim_one_by_one(stream, max_length, below, limit, acked):
     """The model of ``Stream.trim_with_groups``."""
     last, removed, examined = stream.read_by_all if acked else ID_MAX, 0, 0
+    stream.blocks[:] = stream.open_blocks()
     for block in stream.blocks.copy():
         if len(stream) <= max_length or block.first > last or (limit and removed + block.live > limit):
             break

@@ -139,7 +139,7 @@ def test_c_and_python_write_the_same_nodes():
             [part for name in names for part in (name, word)],
         )
     assert len(stream.blocks) > 20
-    assert [stream_node(block) for block in stream.blocks] == [node(block) for block in stream.blocks]
+    assert list(map(stream_node, stream.open_blocks())) == list(map(node, stream.open_blocks()))
 
 
 # ------------------------------------------------------------------ groups

@@ -89,7 +89,7 @@ class StreamType(ValueType[Stream]):
             value.blocks[:: len(value.blocks) // min(samples, _SAMPLED_BLOCKS_MAX) + 1] if samples else value.blocks
         )
         fields = {id(block.fields): block.fields for block in blocks}.values()  # neighbours may share them
-        parts = [part for block in blocks for part in (block, block.first, block.rows, block.data)]
+        parts = [part for block in blocks for part in block.objects()]
         groups = sum([group.memory() for group in value.groups.values()])
         sampled = measure_objects((*parts, *fields)) + sum(map(weigh, fields))
         return measure_objects(value.containers()) + sampled * len(value.blocks) // max(len(blocks), 1) + groups

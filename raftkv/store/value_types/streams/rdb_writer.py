@@ -32,7 +32,7 @@ def parts(stream: Stream) -> list[bytes]:
 
     blocks = [block for block in stream.blocks if block.live]
     found = [length(len(blocks))]
-    for block in blocks:
+    for block in (stored.opened() for stored in blocks):
         packed = stream_node(block) or node(block)
         found += (length(len(block.first)), block.first, length(len(packed)), packed)
     found += (length(len(stream)), *numbers(stream.last_id, stream.first_entry_id, stream.deleted_id))

@@ -1,0 +1,130 @@
+"""Sealing the blocks of a stream saves memory, and changes nothing that can be observed."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import count
+from random import Random
+
+import pytest
+
+from raftkv.fast import FORM, seal_entries, sealed_blocks, unseal_entries
+from raftkv.hooks.streams import Arrivals
+from raftkv.store import stream as streams
+from raftkv.store.stream import ID_MAX, ID_MIN, Block, SealedBlock, Stream, id_of
+from raftkv.store.value_types.streams import STREAM
+from tests.repetition import in_soak, scaled
+
+needs_c = pytest.mark.skipif(FORM != "c", reason="only the C version encodes blocks")
+U64 = 2**64
+
+
+def stream_of(size):
+    stream = Stream()
+    for number in range(size):
+        pairs = [b"sensor", b"%d" % (number % 100), b"value", b"reading%d" % number]
+        stream.append(id_of(1_800_000_000_000 + number // 9, number % 9), pairs)
+    return stream
+
+
+def history(seed):
+    """Change a stream at random. Yield every result, and now and then all that can be seen of the stream."""
+    rng, stream, ids, ms, sequence = Random(seed), Stream(), [ID_MIN], 0, 0
+    for step in range(60):
+        for _ in range(rng.choice((0, 1, 3, 90))):
+            if rng.random() < 0.3:
+                ms, sequence = ms + rng.choice((1, 127, 128, 2**50)), rng.choice((0, 128, U64 - 9999))
+            ids.append(id_of(ms, sequence := sequence + 1))
+            size = rng.choices((0, 1, 9, 10, 127, 128, 3000, 32_750, 32_760), (99, 99, 99, 99, 9, 9, 2, 1, 1))[0]
+            stream.append(ids[-1], [b"f", rng.randbytes(size)] * rng.choices((1, 2, 40), (40, 5, size < 99))[0])
+        one, other = sorted(rng.choices(ids, k=2))
+        most = max(len(stream) - rng.randrange(30), 0)
+        yield stream.delete(one), stream.get(other), stream.between(one, other, 120, reverse=step % 2 == 0)
+        match rng.randrange(8):
+            case 0:
+                yield [stream.delete(entry_id) for entry_id in ids[-rng.randrange(1, 110) :]]
+            case 1:
+                yield stream.trim_to_length(most, rng.choice((None, 0)))
+            case 2:
+                yield stream.trim_below(min(rng.choices(ids, k=5)), rng.choice((None, 0)))
+            case 3:
+                yield stream.trim_with_groups(most, None, 0, acked=True)
+            case 4:
+                stream, before = stream.copy(), stream
+                before.delete(other)
+            case 5:
+                stream = Stream.unpack(stream.pack())
+        yield stream.first_entry_id, stream.last_entry_id, stream.memory(), stream.pack()
+    yield list(stream), stream.between(ID_MIN, ID_MAX), list(stream.digest_parts()), STREAM.write_rdb(stream)
+
+
+@pytest.mark.parametrize("seeds", [range(3), in_soak(range(3, 3 + scaled(100)))], ids=str)
+def test_a_stream_behaves_as_if_no_block_were_sealed(seeds, monkeypatch):
+    for seed in seeds:
+        seen = list(history(seed))
+        with monkeypatch.context() as patch:
+            patch.setattr(streams, "SEALED_BYTES_MAX", -1)
+            assert seen == list(history(seed)), f"seed {seed}"
+
+
+def test_only_the_blocks_at_the_ends_stay_open():
+    stream = stream_of(450)
+    for block in stream.blocks.copy():
+        stream.delete(block.last)
+    assert [type(block) for block in stream.blocks] == [Block, SealedBlock, SealedBlock, SealedBlock, Block]
+    assert [type(block) for block in Stream.unpack(stream.pack()).blocks] == [SealedBlock] * 4 + [Block]
+
+
+@needs_c
+def test_an_entry_takes_little_more_than_its_values():
+    assert STREAM.measure_memory(stream_of(3000), 0) < 24 * 3000
+
+
+def test_hooks_pay_nothing_for_a_block_that_is_only_sealed_on_one_side():
+    old, new = stream_of(250), stream_of(250)
+    old.blocks[:] = old.open_blocks()
+    for pair in (old, new), (new, old):
+        assert not list(Arrivals(None).as_commands(b"k", *pair))
+
+
+@pytest.mark.parametrize(
+    "pair", [(seal_entries, unseal_entries), (sealed_blocks.seal_entries, sealed_blocks.unseal_entries)]
+)
+def test_a_damaged_block_is_not_sealed_or_comes_back_as_it_was(pair):
+    seal, unseal = pair
+    block = stream_of(4).blocks[0]
+    for part in block.rows, block.data:
+        for at in range(len(part)):
+            for flipped in 1, 0x10, 0x80:
+                part[at] ^= flipped
+                if (sealed := seal(block.rows, block.data)) is not None:
+                    assert unseal(sealed, len(block.rows), len(block.data)) == (block.rows, block.data)
+                part[at] ^= flipped
+
+
+@needs_c
+def test_unsealing_checks_its_arguments():
+    block = stream_of(4).blocks[0]
+    sealed, rows, data = seal_entries(block.rows, block.data), len(block.rows), len(block.data)
+    wrong = [(sealed[:size], rows, data) for size in range(len(sealed))]
+    wrong += [(sealed, size, data) for size in range(-1, rows + 50) if size != rows]
+    wrong += [(sealed, rows, size) for size in range(-1, data + 50) if size != data]
+    for args in [*wrong, (sealed[:44] + b"\xff" * 99, rows, data)]:
+        with pytest.raises(ValueError, match="block"):
+            unseal_entries(*args)
+
+
+@needs_c
+def test_sealing_and_unsealing_survive_a_failed_allocation():
+    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+    _, _, rows, data = stream_of(4).blocks[0]
+    for allowed in count():
+        with suppress(MemoryError):
+            hooks.set_nomemory(allowed, allowed + 1)
+            try:
+                result = unseal_entries(seal_entries(rows, data), len(rows), len(data))
+            finally:
+                hooks.remove_mem_hooks()
+            break
+    assert allowed > 3
+    assert result == (rows, data)
