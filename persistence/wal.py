@@ -48,6 +48,8 @@ from persistence.writer import Entry, LogItem, LogWriter
 
 ENTRY_OVERHEAD_BYTES = 128
 """The memory used by a cached entry in addition to its payload."""
+CACHE_STEPS = 16
+"""The cache is trimmed whenever it has grown by this fraction of its limit. So much stays even if nobody needs it."""
 WARM_STEP_BYTES = 128 << 10
 """The stored bytes read per step when warming the cache. Small, because a payload may decompress a hundredfold."""
 ENTRIES_MIN = 2
@@ -65,7 +67,7 @@ class LogOptions:
 
     segment_bytes: int = 64 << 20
     cache_bytes: int = 4 << 20
-    """The size of the cache of recent entries. Unwritten entries are always kept, even beyond this size."""
+    """The most that the cache of recent entries holds. Unwritten entries are always kept, even beyond this size."""
     preallocate: bool = True
     """Zero-fill segments before use. This makes syncs a third faster and detects a full disk before a write."""
     fsync: Literal["always", "everysec", "no"] = "always"
@@ -126,7 +128,9 @@ class Log:
         self._cache: list[Entry] = []
         self._cache_first = self.last_index + 1
         self._cached_bytes = 0
-        self._evict_above = options.cache_bytes
+        self._evict_above = options.cache_bytes // CACHE_STEPS
+        self.first_unread: Callable[[], int] = lambda: 0
+        """Returns the first index that a reader is expected to ask for. Earlier entries leave the cache sooner."""
         self._round = threading.Lock()
         self._in_flight = False
         self._closed = False
@@ -425,19 +429,22 @@ class Log:
         self._cached_bytes = sum(len(payload) + ENTRY_OVERHEAD_BYTES for payload, _, _ in newest_first)
 
     def _evict(self) -> None:
-        """Evict the oldest entries that are already on disk until the cache is at three quarters of its limit."""
-        target = self.options.cache_bytes * 3 // 4
+        """Evict the oldest entries that are already on disk, if they have been read or the cache is nearly full."""
+        step = self.options.cache_bytes // CACHE_STEPS
+        read = self.first_unread() - self._cache_first
         with self._positions.lock:
             # Until the last truncation is written, the position table may still list the entries that it replaces.
             settled = self._positions.sequence >= self._rewind_sequence
             evictable = self._positions.last - self._cache_first + 1 if settled else 0
         dropped = 0
-        while dropped < evictable and self._cached_bytes > target:
+        while dropped < evictable and self._cached_bytes > (
+            step if dropped < read else self.options.cache_bytes - step
+        ):
             self._cached_bytes -= len(self._cache[dropped][0]) + ENTRY_OVERHEAD_BYTES
             dropped += 1
         del self._cache[:dropped]
         self._cache_first += dropped
-        self._evict_above = max(self.options.cache_bytes, self._cached_bytes + self.options.cache_bytes // 8)
+        self._evict_above = self._cached_bytes + step
 
     # -- rounds: taken by one thread at a time ------------------------------------------------------------------
 

@@ -43,6 +43,8 @@ class HardState(Protocol):
 class WriteAheadLog(Protocol):
     """The part of :class:`persistence.wal.Log` that consensus uses. The simulated log implements it too."""
 
+    first_unread: Callable[[], int]
+
     @property
     def first_index(self) -> int: ...
     @property

@@ -204,6 +204,7 @@ class Replica:
         journal.on_truncated = self._on_truncated
         journal.committed = lambda: core.committed
         journal.first_kept = self.retention.first_kept
+        core.log.first_unread = self.retention.first_unread
         self.state_repair.on_repaired.append(self._fail_covered)
         membership.propose = self.propose
         membership.transfer_leadership = lambda: self.transfer.start("", _ignore_error)

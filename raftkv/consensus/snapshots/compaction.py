@@ -121,6 +121,11 @@ class Retention:
         """
         return self._first_kept(PRECAUTIONARY_HOLDS)
 
+    def first_unread(self) -> int:
+        """Return the first log index that this node, a live follower or another reader of the log has yet to read."""
+        readers = [needed() for name, (needed, _) in self._holds.items() if name not in PRECAUTIONARY_HOLDS]
+        return min(self._core.applied, *readers)
+
     def _first_kept(self, excluded: frozenset[str]) -> int:
         log = self._core.log
         reasons = (reason for name, reason in self._holds.items() if name not in excluded)

@@ -412,6 +412,17 @@ def test_os_files_write_more_buffers_than_one_call_takes(tmp_path):
     file.close()
 
 
+@pytest.mark.parametrize(("lag", "least", "most"), [(1, 5, 20), (60, 60, 70), (1000, 135, 150)])
+def test_the_cache_grows_only_while_a_reader_lags(tmp_path, lag, least, most):
+    with Log.open(str(tmp_path / "log"), LogOptions(1 << 20, cache_bytes=150 * 1128, fsync="no")) as log:
+        log.first_unread = lambda: log.last_index + 1 - lag
+        for index in range(1, 401):
+            log.append(index, 1, bytes(1000))
+            log.sync()
+            assert index < 200 or least <= len(log._cache) <= most
+        assert log.entry(1) == (bytes(1000), 1, 1)
+
+
 @pytest.mark.parametrize("payload_bytes", [20, 5_000, 50_000])
 def test_the_warmed_cache_is_bounded_by_uncompressed_size(tmp_path, payload_bytes):
     """Otherwise compressible entries would exceed the limit many times over, by 100 MiB in one restarted node."""
