@@ -29,7 +29,7 @@ typedef struct {
 
 static inline size_t chunk_bytes(size_t size) { return offsetof(Chunk, elements) + size; }
 
-static inline uint32_t chunk_grains(size_t size) { return (uint32_t)(allocated_bytes(chunk_bytes(size)) / GRAIN); }
+static inline uint32_t chunk_grains(size_t size) { return (uint32_t)whole_grains(block_bytes(chunk_bytes(size))); }
 
 static inline uint32_t referenced_grains(const uint8_t *run, size_t size) { return (uint32_t)(referenced_bytes(run, size) / GRAIN); }
 

@@ -49,13 +49,12 @@ static inline int compare_elements(Element one, Element other)
 }
 
 /* ---------------------------------------------------------------- sizes */
-static inline size_t allocated_bytes(size_t asked) { return (asked + (asked > POOLED_MAX ? 8 : 0) + GRAIN - 1) / GRAIN * GRAIN; }
+static inline size_t whole_grains(size_t bytes) { return (bytes + GRAIN - 1) / GRAIN; }
+
+static inline size_t allocated_bytes(size_t asked) { return whole_grains(asked + (asked > POOLED_MAX ? 8 : 0)) * GRAIN; }
 
 /* Return the memory of a block from data_malloc(), as in a node. */
-static inline size_t block_bytes(size_t asked)
-{
-    return asked > SLAB_BLOCK_MAX ? allocated_bytes(asked) : (asked + SLAB_GRAIN - 1) / SLAB_GRAIN * SLAB_GRAIN;
-}
+static inline size_t block_bytes(size_t asked) { return asked > SLAB_BLOCK_MAX ? allocated_bytes(asked) : block_size(asked); }
 
 /* Python shares the strings of up to one byte. */
 static inline long long sized_string_bytes(Py_ssize_t size)

@@ -15,8 +15,9 @@
 
 enum {
     SLAB_BYTES = 16384,
-    SLAB_BLOCK_MAX = 512,
+    SLAB_BLOCK_MAX = 2040, /* an eighth of a slab */
     SLAB_GRAIN = 8,
+    FINE_BLOCK_MAX = 512, /* up to here, every multiple of SLAB_GRAIN is a block size */
     SLABS_IDLE_MAX = 64, /* empty slabs that keep their memory, so that a steady load makes no system calls */
     REGION_BITS = 20,    /* slabs are cut from aligned regions, which are never unmapped */
     REGION_BYTES = 1 << REGION_BITS,
@@ -122,13 +123,19 @@ static void retire_slab(Slab *slab)
 }
 
 /* ---------------------------------------------------------------- blocks, which are aligned to SLAB_GRAIN */
+/* Return the size of the block that holds up to SLAB_BLOCK_MAX bytes. A large one is the largest of which as many fit. */
+static inline size_t block_size(size_t size)
+{
+    const unsigned room = SLAB_BYTES - sizeof(Slab), rounded = (unsigned)(size + SLAB_GRAIN - 1) / SLAB_GRAIN * SLAB_GRAIN;
+    return rounded <= FINE_BLOCK_MAX ? rounded : room / (room / rounded) / SLAB_GRAIN * SLAB_GRAIN;
+}
+
 static inline void *data_malloc(size_t size)
 {
-    size_t grains = (size + SLAB_GRAIN - 1) / SLAB_GRAIN;
+    size_t rounded = size <= SLAB_BLOCK_MAX ? block_size(size) : 0;
     Slab *slab;
     void *block;
-    if (!slabs->is_on || !size || size > SLAB_BLOCK_MAX ||
-        !((slab = slabs->open[grains]) || (slab = new_slab(grains * SLAB_GRAIN))))
+    if (!slabs->is_on || !rounded || !((slab = slabs->open[rounded / SLAB_GRAIN]) || (slab = new_slab(rounded))))
         return PyObject_Malloc(size);
     if ((block = slab->freed)) {
         slab->freed = *(void **)block;

@@ -423,9 +423,10 @@ static inline size_t table_memory(const Table *table)
     const Indexes *indexes = indexes_of(table);
     size_t size = allocated_bytes(Py_TYPE(table)->tp_basicsize);
     if (!table->is_indexed)
-        return size + allocated_bytes(table->size) + (table->had_references ? referenced_bytes(table->rows, table->size) : 0);
-    return size + allocated_bytes(sizeof *indexes) + indexes->entry_bytes + indexes->by_name.bytes + indexes->by_order.bytes +
-           indexes->by_score.bytes;
+        size += block_bytes(table->size) + (table->had_references ? referenced_bytes(table->rows, table->size) : 0);
+    else
+        size += sizeof *indexes + indexes->entry_bytes + indexes->by_name.bytes + indexes->by_order.bytes + indexes->by_score.bytes;
+    return whole_grains(size) * GRAIN;
 }
 
 /* ---------------------------------------------------------------- change */

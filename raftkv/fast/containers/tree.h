@@ -75,7 +75,7 @@ static inline void set_slot(Node *node, int at, uint64_t key, TreeEntry *entry)
  * They come from malloc, not from Python's pools, whose free space large strings cannot use and nothing returns. */
 static inline size_t node_bytes(const Node *node) { return node->is_inner ? sizeof(Inner) : sizeof(Node) + FANOUT * node->key_bytes; }
 
-static inline size_t node_memory(const Node *node) { return (node_bytes(node) + sizeof(size_t) + GRAIN - 1) / GRAIN * GRAIN; }
+static inline size_t node_memory(const Node *node) { return grains_of(node_bytes(node) + 8) * GRAIN; } /* with malloc's header */
 
 static Node *new_node(Tree *tree, int is_inner)
 {

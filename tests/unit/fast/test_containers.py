@@ -277,7 +277,7 @@ def test_a_set_of_integers_widens_and_takes_other_strings(size):
 
 @pytest.mark.parametrize(("first", "width"), [(-300, 2), (2**20, 4), (2**62, 8)])
 def test_a_set_of_512_integers_takes_their_width_each(first, width):
-    assert compiled.IndexedSet(b"%d" % (first + number) for number in range(512)).memory(0) <= 512 * width + 48
+    assert compiled.IndexedSet(b"%d" % (first + number) for number in range(512)).memory(0) <= 512 * width + 96
 
 
 @pytest.mark.parametrize("size", [5, 300, 512])

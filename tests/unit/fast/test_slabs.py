@@ -45,14 +45,26 @@ def test_values_survive_while_slabs_are_returned_and_reused_and_the_allocator_ch
         lists = {number: pair for number, pair in lists.items() if number % 3000 < 300 * step}
 
 
+def test_blocks_of_every_size_keep_their_contents():
+    sets = [compiled.IndexedSet(b"%d" % -number for number in range(size)) for size in range(0, 512, 3)]
+    for value in sets[::2]:
+        value.add(b"%d" % 2**20)
+        value.discard(b"%d" % 2**20)
+    assert all(list(value) == [b"%d" % -number for number in range(3 * at)] for at, value in enumerate(sets))
+
+
+@pytest.mark.parametrize(("elements", "keys"), [(1, 30), (7, 5)])
 @pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer keeps freed memory")
-def test_memory_returns_although_other_objects_were_allocated_in_between():
+def test_memory_returns_although_other_objects_were_allocated_in_between(elements, keys):
     before, tables, others = resident_bytes(), [], []
     for slot in range(4000):
         tables.append(table := compiled.KeyTable())
-        for number in range(30):
-            table.put(b"%d" % number, compiled.ListValue([bytes(200)]) if number % 2 else bytes(200))
-        others.append(bytes(slot % 200))
+        for number in range(keys):
+            table.put(
+                b"%d" % number,
+                compiled.ListValue([bytes(200)] * elements) if number % 2 or elements > 1 else bytes(200),
+            )
+        others.append(bytes(slot % 200 * elements))
     added = resident_bytes() - before
     tables.clear()
     assert added > 20 << 20
