@@ -3,7 +3,8 @@
 For each shape, one fresh node and one fresh Redis without persistence receive the same commands, in pipelines. The
 figure is the growth of the process's resident memory per command, so it includes the key, and buffers that stay in use.
 
-Then each is flushed with a million small collections, while another client sends a GET every 2 ms.
+Then each holds a million small collections. It writes a snapshot while it is idle, and is flushed while another client
+sends a GET every 2 ms.
 """
 
 from __future__ import annotations
@@ -11,12 +12,15 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from benchmarks import tools
+from benchmarks.processor import children
 from benchmarks.run import FULL, Run
-from benchmarks.systems import FILL_WITHIN_S, LoadedSystem, RaftKV, Redis8, resident_mib
+from benchmarks.systems import FILL_WITHIN_S, LoadedSystem, RaftKV, Redis8, resident_mib, wait_until
 from benchmarks.tools import BenchError
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import LOOPBACK
@@ -40,6 +44,7 @@ SHAPES: Final[dict[str, tuple[int, Callable[[int], str]]]] = {
 """The number of commands of each shape, and the n-th command."""
 FLUSHED: Final = ("hash of 10 fields", "list of 5", "set of 10 integers", "sorted set of 10")
 FLUSH_WATCHED_S: Final = 5.0
+SNAPSHOT_POLL_S: Final = 0.02
 
 
 class _OneNode(RaftKV):
@@ -70,8 +75,33 @@ def _bytes_each(system: LoadedSystem, count: int, command: Callable[[int], str])
         return (resident_mib(pid) - before) * 2**20 / count
 
 
-def _flush(system: LoadedSystem, keys: int, watched_s: float) -> tuple[float, float]:
-    """Return the longest wait of another client in ms, and the percentage of the added memory that stays resident."""
+def _private_dirty_mib(pid: int) -> float:
+    """Return 0 for a process that is exiting."""
+    with suppress(OSError):
+        for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
+            if line.startswith("Private_Dirty:"):
+                return int(line.split()[1]) / 1024
+    return 0.0
+
+
+def _snapshot_mib(connection: Connection, pid: int) -> tuple[float, float]:
+    """Return the peak of the private dirty pages of the server's child, and of both processes together.
+
+    A page that either process writes to becomes private in both, so the sum also counts the original of each copy.
+    """
+    connection.request("BGSAVE")
+    wait_until(lambda: children([pid]), "the snapshot begins", FILL_WITHIN_S)
+    most = (0.0, 0.0)
+    while forked := children([pid]):
+        parent = _private_dirty_mib(pid)  # first, because all its pages become private when the child exits
+        if child := sum(map(_private_dirty_mib, forked)):
+            most = max(most[0], child), max(most[1], parent + child)
+        time.sleep(SNAPSHOT_POLL_S)
+    return most
+
+
+def _snapshot_and_flush(system: LoadedSystem, keys: int, watched_s: float) -> dict[str, float]:
+    """Return figures by name. The percentages are of the resident memory that the data has added."""
     with (
         system,
         Connection(LOOPBACK, system.port, timeout_s=FILL_WITHIN_S) as connection,
@@ -83,13 +113,20 @@ def _flush(system: LoadedSystem, keys: int, watched_s: float) -> tuple[float, fl
             _fill(connection, keys // len(FLUSHED), SHAPES[shape][1])
         system.wait_quiet()
         added, longest_s = resident_mib(pid) - empty, 0.0
+        child_mib, both_mib = _snapshot_mib(connection, pid)
+        system.wait_quiet()
         connection.send(encode_commands([[b"FLUSHALL", b"ASYNC"]]))
         end = time.monotonic() + watched_s
         while (began := time.monotonic()) < end:
             _fill(other, 1, lambda _: "GET other")
             longest_s = max(longest_s, time.monotonic() - began)
             time.sleep(0.002)
-        return 1000 * longest_s, 100 * (resident_mib(pid) - empty) / added
+        return {
+            "extra memory of an idle snapshot, %": 100 * child_mib / added,
+            "private pages of both processes in an idle snapshot, %": 100 * both_mib / added,
+            "longest wait during a flush, ms": 1000 * longest_s,
+            "memory kept after a flush, %": 100 * (resident_mib(pid) - empty) / added,
+        }
 
 
 def _compare(run: Run) -> None:
@@ -105,11 +142,11 @@ def _compare(run: Run) -> None:
     run.figures_of_keys("values/memory : Redis 8.8, worst", [max(ratios)])
     keys = run.extent.memory_keys
     for name, kind in ("raftkv", _OneNode), ("redis8", Redis8):
-        wait_ms, kept = _flush(kind(run.directory), keys, FLUSH_WATCHED_S * keys / FULL.memory_keys)
-        run.figures_of_keys(f"values/{name} longest wait during a flush, ms", [wait_ms])
-        run.figures_of_keys(f"values/{name} memory kept after a flush, %", [kept])
+        figures = _snapshot_and_flush(kind(run.directory), keys, FLUSH_WATCHED_S * keys / FULL.memory_keys)
+        for figure, value in figures.items():
+            run.figures_of_keys(f"values/{name} {figure}", [value])
 
 
 def measure(run: Run) -> None:
-    """Record the bytes per key or element of every shape, and the effects of a flush."""
+    """Record the bytes per key or element of every shape, and the effects of a snapshot and a flush."""
     run.attempt("memory of values", partial(_compare, run))
