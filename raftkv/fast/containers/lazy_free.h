@@ -38,7 +38,7 @@ static size_t prune_subtree(Node **place, const Table *owner, size_t budget)
             budget--;
         }
     if (!node->count) {
-        PyMem_RawFree(node);
+        data_free(node);
         *place = NULL;
     }
     return budget;

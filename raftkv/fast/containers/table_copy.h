@@ -29,7 +29,7 @@ static size_t copy_entries(const Table *source, TreeEntry **copies)
 /* Return NULL on an exception. The depth of this recursion is at most HEIGHT_MAX. */
 static Node *copy_subtree(Node *node, TreeEntry *const *copies)
 {
-    Node *copy = PyMem_RawMalloc(node_bytes(node));
+    Node *copy = data_malloc(node_bytes(node));
     if (!copy)
         return (Node *)PyErr_NoMemory();
     memcpy(copy, node, node_bytes(node));

@@ -9,7 +9,7 @@
 #include "elements.h"
 
 enum {
-    FANOUT = 31,     /* the largest leaf takes 512 bytes with malloc's header */
+    FANOUT = 31,     /* leaves take 256, 384 or 504 bytes */
     SHARED_MIN = 4,  /* a full leaf passes slots to a neighbour with this much room, instead of splitting */
     MERGED_MAX = 20, /* neighbours merge if together they have at most this many slots */
     HEIGHT_MAX = 24, /* 2^32 entries need about ten levels */
@@ -71,16 +71,15 @@ static inline void set_slot(Node *node, int at, uint64_t key, TreeEntry *entry)
     node->entries[at] = entry;
 }
 
-/* ---------------------------------------------------------------- nodes
- * They come from malloc, not from Python's pools, whose free space large strings cannot use and nothing returns. */
+/* ---------------------------------------------------------------- nodes */
 static inline size_t node_bytes(const Node *node) { return node->is_inner ? sizeof(Inner) : sizeof(Node) + FANOUT * node->key_bytes; }
 
-static inline size_t node_memory(const Node *node) { return grains_of(node_bytes(node) + 8) * GRAIN; } /* with malloc's header */
+static inline size_t node_memory(const Node *node) { return block_bytes(node_bytes(node)); }
 
 static Node *new_node(Tree *tree, int is_inner)
 {
     const Node empty = {.is_inner = (uint8_t)is_inner, .key_bytes = (uint8_t)(is_inner ? Py_MAX(tree->key_bytes, 4) : tree->key_bytes)};
-    Node *node = PyMem_RawMalloc(node_bytes(&empty));
+    Node *node = data_malloc(node_bytes(&empty));
     if (!node)
         return (Node *)PyErr_NoMemory();
     *node = empty;
@@ -91,7 +90,7 @@ static Node *new_node(Tree *tree, int is_inner)
 static void free_node(Tree *tree, Node *node)
 {
     tree->bytes -= node_memory(node);
-    PyMem_RawFree(node);
+    data_free(node);
 }
 
 /* Copy slots within a node, or between nodes of one level. */
@@ -389,7 +388,7 @@ static void free_subtree(Node *node)
 {
     for (int i = 0; node && node->is_inner && i < node->count; i++)
         free_subtree(inner(node)->children[i]);
-    PyMem_RawFree(node);
+    data_free(node);
 }
 
 #endif

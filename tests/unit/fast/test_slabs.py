@@ -11,6 +11,11 @@ from tests.unit.fast import test_containers, test_key_table
 compiled = pytest.importorskip("raftkv.fast._fast", reason="no compiler was there when this was installed")
 
 
+needs_returned_memory = pytest.mark.skipif(
+    "asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer keeps freed memory"
+)
+
+
 @pytest.fixture(autouse=True)
 def slabs():
     compiled.use_slabs(True)
@@ -53,8 +58,19 @@ def test_blocks_of_every_size_keep_their_contents():
     assert all(list(value) == [b"%d" % -number for number in range(3 * at)] for at, value in enumerate(sets))
 
 
+@needs_returned_memory
+def test_tables_that_shrink_return_the_memory_of_their_trees():
+    before, members = resident_bytes(), [(b"member:%d" % number, number) for number in range(1000)]
+    first = compiled.ZSet(members)
+    pairs = [(first.copy(), bytes(600)) for _ in range(200)]
+    added = resident_bytes() - before
+    for value, _ in pairs:
+        value.pop_span(1, 1000)
+    assert resident_bytes() - before < added / 3
+
+
+@needs_returned_memory
 @pytest.mark.parametrize(("elements", "keys"), [(1, 30), (7, 5)])
-@pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer keeps freed memory")
 def test_memory_returns_although_other_objects_were_allocated_in_between(elements, keys):
     before, tables, others = resident_bytes(), [], []
     for slot in range(4000):
