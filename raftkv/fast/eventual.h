@@ -131,7 +131,7 @@ static int set_mark(Store *store, const Key *key, Element value, const Mark *mar
         return -1;
     ((uint64_t *)store->digests.buf)[key->slot / SLOTS_PER_SHARD] ^= change;
     if (stats)
-        set_size(store->ledger, stats, accounted_bytes(key->name.object, value) + key_memory(key->name, element_of_bytes(stamp)));
+        set_size(store->ledger, stats, accounted_bytes(key->name, value) + key_memory(key->name, element_of_bytes(stamp)));
     return 0;
 }
 

@@ -4,6 +4,7 @@
 
 #include "containers/module.h"
 #include "key_table.h"
+#include "ledger.h"
 #include <structmember.h>
 
 static inline int read_key(PyObject *given, Key *key)
@@ -417,7 +418,7 @@ static PyObject *weigh_key(PyObject *Py_UNUSED(module), PyObject *const *args, P
     Key key;
     if (!has_arguments(nargs, 3, 3) || !read_key(args[0], &key))
         return NULL;
-    return PyLong_FromLongLong(key_memory(key.name, value_of_object(args[1])) + (args[2] == Py_True ? string_bytes(args[0]) : 0));
+    return PyLong_FromLongLong((args[2] == Py_True ? accounted_bytes : key_memory)(key.name, value_of_object(args[1])));
 }
 
 /* Return false on an exception. */

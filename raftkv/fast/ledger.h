@@ -28,7 +28,7 @@ enum {
 };
 
 typedef struct {
-    PyObject *key; /* NULL: the bucket is free */
+    uint8_t *name; /* an encoded element, which the index of spillable values borrows; NULL: the bucket is free */
     uint32_t hash, grains;
     union {
         struct {
@@ -63,10 +63,13 @@ static int is_string(PyObject *string)
     return PyBytes_CheckExact(string);
 }
 
-/* Return the size of a key, including its value if that is a string. Its row refers to a name of its own. */
-static inline long long accounted_bytes(PyObject *key, Element value) { return key_memory(element_of_bytes(key), value) + string_bytes(key); }
+/* Return the size of a key, including its value if that is a string, and its row's copy of the name. */
+static inline long long accounted_bytes(Element name, Element value)
+{
+    return key_memory(name, value) + allocated_bytes(size_once_encoded(name.size)) + (name.size > INLINE_MAX ? sized_string_bytes(name.size) : 0);
+}
 
-static inline long long name_bytes(PyObject *key) { return accounted_bytes(key, ANY_OBJECT); }
+static inline long long name_bytes(Element name) { return accounted_bytes(name, ANY_OBJECT); }
 
 static PyObject *weigh(PyObject *Py_UNUSED(module), PyObject *strings)
 {
@@ -99,26 +102,25 @@ static inline void ledger_prefetch(Ledger *ledger, uint32_t hash)
         __builtin_prefetch(&table->rows[home_bucket(table, hash)]);
 }
 
-static inline KeyStats *row_in(StatsTable *tables, PyObject *key, uint32_t hash)
+static inline KeyStats *row_in(StatsTable *tables, Element name, uint32_t hash)
 {
     StatsTable *table = &tables[hash % TABLES];
     if (!table->buckets)
         return NULL;
-    for (size_t at = home_bucket(table, hash); table->rows[at].key; at = next_bucket(table, at)) {
+    for (size_t at = home_bucket(table, hash); table->rows[at].name; at = next_bucket(table, at)) {
         KeyStats *row = &table->rows[at];
-        if (row->hash == hash && PyBytes_GET_SIZE(row->key) == PyBytes_GET_SIZE(key) &&
-            !memcmp(PyBytes_AS_STRING(row->key), PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)))
+        if (row->hash == hash && !compare_elements(decode_element(row->name), name))
             return row;
     }
     return NULL;
 }
 
-static inline KeyStats *stats_of(Ledger *ledger, PyObject *key) { return row_in(ledger->tables, key, hash_of(key)); }
+static inline KeyStats *stats_of(Ledger *ledger, PyObject *key) { return row_in(ledger->tables, element_of_bytes(key), hash_of(key)); }
 
 static inline KeyStats *free_bucket(const StatsTable *table, uint32_t hash)
 {
     size_t at = home_bucket(table, hash);
-    while (table->rows[at].key)
+    while (table->rows[at].name)
         at = next_bucket(table, at);
     return &table->rows[at];
 }
@@ -130,30 +132,43 @@ static int rebuild(StatsTable *table, size_t buckets)
     if (!created.rows)
         return 0;
     for (size_t at = 0; at < table->buckets; at++)
-        if (table->rows[at].key)
+        if (table->rows[at].name)
             *free_bucket(&created, table->rows[at].hash) = table->rows[at];
     PyMem_Free(table->rows);
     *table = created;
     return 1;
 }
 
-static inline KeyStats *add_row(StatsTable *tables, PyObject *key, uint32_t hash)
+static inline KeyStats *add_row(StatsTable *tables, uint8_t *name, uint32_t hash)
 {
     StatsTable *table = &tables[hash % TABLES];
     KeyStats *row;
     if (4 * table->taken >= 3 * table->buckets && !rebuild(table, Py_MAX(2 * table->buckets, BUCKETS_MIN)))
         return (KeyStats *)PyErr_NoMemory();
     row = free_bucket(table, hash);
-    *row = (KeyStats){.key = Py_NewRef(key), .hash = hash, .stub = NULL};
+    *row = (KeyStats){.name = name, .hash = hash, .stub = NULL};
     table->taken++;
     return row;
 }
 
+static inline void free_name(uint8_t *name)
+{
+    if (name)
+        release_elements(name, 1);
+    data_free(name);
+}
+
 static KeyStats *add_stats(Ledger *ledger, PyObject *key)
 {
-    KeyStats *row = add_row(ledger->tables, key, hash_of(key));
-    if (!row)
+    uint8_t *name = data_malloc(size_once_encoded(PyBytes_GET_SIZE(key)));
+    KeyStats *row;
+    if (!name)
+        return (KeyStats *)PyErr_NoMemory();
+    (void)encode_element(name, element_of_bytes(key)); /* this allocates nothing, as the key is an object */
+    if (!(row = add_row(ledger->tables, name, hash_of(key)))) {
+        free_name(name);
         return NULL;
+    }
     row->used_ms = ledger->now_ms;
     row->count = COUNT_FIRST;
     ledger->keys++;
@@ -170,23 +185,22 @@ static void remove_row(StatsTable *tables, KeyStats *row)
 {
     StatsTable *table = &tables[row->hash % TABLES];
     size_t hole = row - table->rows, mask = table->buckets - 1;
-    Py_DECREF(row->key);
-    for (size_t at = next_bucket(table, hole); table->rows[at].key; at = next_bucket(table, at))
+    for (size_t at = next_bucket(table, hole); table->rows[at].name; at = next_bucket(table, at))
         if (((at - home_bucket(table, table->rows[at].hash)) & mask) >= ((at - hole) & mask)) {
             table->rows[hole] = table->rows[at];
             hole = at;
         }
-    table->rows[hole].key = NULL;
+    table->rows[hole].name = NULL;
     if (4 * --table->taken < table->buckets && table->buckets > BUCKETS_MIN)
         (void)rebuild(table, table->buckets / 2);
 }
 
 /* ---------------------------------------------------------------- the index of spillable values */
-static inline long long value_bytes(const KeyStats *row) { return (long long)row->grains * GRAIN - name_bytes(row->key); }
+static inline long long value_bytes(const KeyStats *row) { return (long long)row->grains * GRAIN - name_bytes(decode_element(row->name)); }
 
 static inline KeyStats *index_entry(Ledger *ledger, const KeyStats *row)
 {
-    return row && row->spillable ? row_in(ledger->spillable, row->key, row->hash) : NULL;
+    return row && row->spillable ? row_in(ledger->spillable, decode_element(row->name), row->hash) : NULL;
 }
 
 static void set_stub(Ledger *ledger, KeyStats *entry, PyObject *stub, long long size)
@@ -214,7 +228,7 @@ static void reindex(Ledger *ledger, KeyStats *row, uint32_t grains)
 {
     unindex(ledger, row);
     row->grains = grains;
-    if (value_bytes(row) >= (row->container ? 1 : ledger->spill_bytes_min) && add_row(ledger->spillable, row->key, row->hash)) {
+    if (value_bytes(row) >= (row->container ? 1 : ledger->spill_bytes_min) && add_row(ledger->spillable, row->name, row->hash)) {
         row->spillable = 1;
         ledger->spillable_keys++;
         ledger->spillable_bytes += value_bytes(row);
@@ -281,7 +295,7 @@ static inline void ledger_use(Ledger *ledger, PyObject *key, int local)
         return;
     count_use(ledger, row, key);
     if (local && !row->unreported && PyList_GET_SIZE(ledger->reads) < READS_MAX && PyBytes_GET_SIZE(key) <= READ_KEY_BYTES_MAX)
-        row->unreported = !PyList_Append(ledger->reads, row->key);
+        row->unreported = !PyList_Append(ledger->reads, key);
 }
 
 /* Record a write. For a container, the caller must report the change afterwards so that it is measured. */
@@ -296,7 +310,7 @@ static inline void ledger_stored(Ledger *ledger, PyObject *key, Element value)
     if (row->container)
         (void)PySet_Add(ledger->changed, key);
     row->container = container;
-    set_size(ledger, row, container ? 0 : accounted_bytes(key, value));
+    set_size(ledger, row, container ? 0 : accounted_bytes(element_of_bytes(key), value));
 }
 
 /* Measure a small container now, as raftkv/store/usage.py would do later. */
@@ -304,7 +318,7 @@ static void ledger_changed(Ledger *ledger, PyObject *key, PyObject *value)
 {
     KeyStats *row = value ? stats_of(ledger, key) : NULL;
     if (row && is_container(value) && PyObject_Size(value) <= AT_ONCE_MAX)
-        set_size(ledger, row, name_bytes(key) + container_memory(value));
+        set_size(ledger, row, name_bytes(element_of_bytes(key)) + container_memory(value));
     else
         (void)PySet_Add(ledger->changed, key);
 }
@@ -321,6 +335,7 @@ static inline void ledger_forget(Ledger *ledger, PyObject *key)
         model_removed(ledger->model, row->hash, row->hit_class, idle_ms(ledger, row), ledger->keys);
     ledger->total -= (long long)row->grains * GRAIN;
     ledger->keys--;
+    free_name(row->name);
     remove_row(ledger->tables, row);
 }
 
@@ -357,7 +372,7 @@ static void sample_rows(Ledger *ledger, const StatsTable *tables, int all, Sampl
         const StatsTable *table = &tables[all ? (uint32_t)next : draw(ledger) % TABLES];
         size_t left = all ? table->taken : Py_MIN(table->taken, NEIGHBOURS);
         for (size_t at = home_bucket(table, draw(ledger)); left && count; at = next_bucket(table, at))
-            if (table->rows[at].key) {
+            if (table->rows[at].name) {
                 samples[--count].row = &table->rows[at];
                 left--;
             }
@@ -394,7 +409,7 @@ static PyObject *Ledger_coldest(Ledger *self, PyObject *args)
     else
         sample_rows(self, spillable ? self->spillable : self->tables, count == keys, samples, count);
     for (Sample *one = samples; spillable && one < samples + count; one++)
-        one->row = row_in(self->tables, one->row->key, one->row->hash);
+        one->row = row_in(self->tables, decode_element(one->row->name), one->row->hash);
     for (Sample *one = samples; one < samples + count; one++)
         one->cold = coldness(self, one->row);
     for (Sample *one = samples; spillable && one < samples + count; one++)
@@ -404,15 +419,19 @@ static PyObject *Ledger_coldest(Ledger *self, PyObject *args)
     found = PyErr_Occurred() ? NULL : PyList_New(0);
     while (found && count && PyList_GET_SIZE(found) < most) {
         Sample one = samples[0];
+        PyObject *key = bytes_of_element(decode_element(one.row->name));
         samples[0] = samples[--count];
         sift_down(samples, count, 0);
-        __builtin_prefetch(samples[0].row->key);
-        if (!PySet_Contains(spared, one.row->key)) {
-            PyObject *created = Py_BuildValue("(LLO)", (long long)one.cold, (long long)one.row->grains * GRAIN, one.row->key);
+        __builtin_prefetch(samples[0].row->name);
+        if (!key) {
+            Py_CLEAR(found);
+        } else if (!PySet_Contains(spared, key)) {
+            PyObject *created = Py_BuildValue("(LLO)", (long long)one.cold, (long long)one.row->grains * GRAIN, key);
             if (!created || PyList_Append(found, created))
                 Py_CLEAR(found);
             Py_XDECREF(created);
         }
+        Py_XDECREF(key);
     }
     PyMem_Free(samples);
     return found;
@@ -475,14 +494,14 @@ static PyObject *Ledger_keep_stub(Ledger *self, PyObject *args)
     KeyStats *entry;
     if (!PyArg_ParseTuple(args, "OOI", &key, &stub, &size) || !is_string(key))
         return NULL;
-    if ((entry = row_in(self->spillable, key, hash_of(key))))
+    if ((entry = row_in(self->spillable, element_of_bytes(key), hash_of(key))))
         set_stub(self, entry, stub, size);
     return nothing();
 }
 
 static PyObject *Ledger_stub_of(Ledger *self, PyObject *key)
 {
-    KeyStats *entry = is_string(key) ? row_in(self->spillable, key, hash_of(key)) : NULL;
+    KeyStats *entry = is_string(key) ? row_in(self->spillable, element_of_bytes(key), hash_of(key)) : NULL;
     return entry && entry->stub && !PySet_Contains(self->changed, key) ? Py_NewRef(entry->stub) : nothing();
 }
 
@@ -556,10 +575,11 @@ static PyObject *Ledger_release(Ledger *self, PyObject *given)
         StatsTable *table = number < TABLES ? &self->tables[number] : &self->spillable[number - TABLES];
         while (table->buckets && released < limit) {
             KeyStats *row = &table->rows[--table->buckets];
-            if (row->key && number >= TABLES)
+            released += row->name != NULL;
+            if (number < TABLES)
+                free_name(row->name);
+            else if (row->name)
                 Py_XDECREF(row->stub);
-            released += row->key != NULL;
-            Py_XDECREF(row->key);
         }
     }
     return PyErr_Occurred() ? NULL : PyLong_FromSsize_t(released);
@@ -569,15 +589,13 @@ static void Ledger_dealloc(Ledger *self)
 {
     for (StatsTable *table = self->tables; table < self->tables + TABLES; table++) {
         for (size_t at = 0; at < table->buckets; at++)
-            Py_XDECREF(table->rows[at].key);
+            free_name(table->rows[at].name);
         PyMem_Free(table->rows);
     }
     for (StatsTable *table = self->spillable; table < self->spillable + TABLES; table++) {
         for (KeyStats *entry = table->rows; table->taken && entry < table->rows + table->buckets; entry++)
-            if (entry->key) {
-                Py_DECREF(entry->key);
+            if (entry->name)
                 Py_XDECREF(entry->stub);
-            }
         PyMem_Free(table->rows);
     }
     model_free(self->model);

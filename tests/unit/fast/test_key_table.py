@@ -182,6 +182,24 @@ def test_weighed_memory_is_what_was_allocated_and_all_is_freed(key_size, value_s
         tracemalloc.stop()
     assert freed <= weighed <= 1.05 * freed + 16 * 500  # tracemalloc does not see the rounding
     assert compiled.weigh_key(b"user:123456", bytes(64), False) == 80
+    assert compiled.weigh_key(b"user:123456", bytes(64), True) == 96
+
+
+@pytest.mark.parametrize("size", [11, 254, 255])
+@pytest.mark.parametrize("ending", ["forget", "release", "drop"])
+def test_the_ledger_copies_a_short_name_and_releases_a_long_one(size, ending):
+    key, ledger = bytes(size), compiled.MemoryAccounting(1)
+    ledger.spill_bytes_min, references = 1, sys.getrefcount(key)
+    ledger.stored(key, bytes(500))
+    ledger.stored(b"last", b"")
+    assert (ledger.spillable_keys, sys.getrefcount(key) - references) == (1, size > 254)
+    assert [name for _, _, name in ledger.coldest(5, 5, set(), True)] == [key]
+    if ending == "forget":
+        ledger.forget(key)
+    elif ending == "release":
+        ledger.release(10)
+    del ledger
+    assert sys.getrefcount(key) == references
 
 
 def failing(hooks, function, *args):

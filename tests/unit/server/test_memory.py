@@ -247,7 +247,7 @@ def test_each_policy_keeps_the_right_keys(policy):
     node.lead(sets("hot", 100, "EX 9000"), sets("lasting", 100))
     for step in range(60):
         node.read("MGET " + " ".join(f"hot{n}" for n in range(100)))
-        node.lead(sets(f"cold{step}:", 50, "EX 100"))
+        node.lead(sets(f"cold{step}:", 60, "EX 100"))
     node.lead()
     assert 0 <= node.budget.limit - node.budget.used < 1000
     assert node.holds("hot") == 100
@@ -256,7 +256,7 @@ def test_each_policy_keeps_the_right_keys(policy):
 
 def test_small_entries_share_an_eviction_and_little_memory_stays_unused():
     node, evictions = Node(maxmemory="1mb", maxmemory_policy="allkeys-lru"), set()
-    node.lead(sets("old", 5000))
+    node.lead(sets("old", 6000))
     for step in range(100):
         node.lead(sets(f"new{step}:", 1))
         evictions.add(node.machine.memory.evicted_keys)
