@@ -83,21 +83,18 @@ def _chunks(keyspace: Keyspace) -> Iterator[bytes]:
     pending: list[bytes] = []
     size = 0
     for body in _bodies(keyspace):
-        pending += [FRAME.pack(len(body), xxh3_64_intdigest(body)), body]
+        pending.append(FRAME.pack(len(body), xxh3_64_intdigest(body)))
         size += FRAME.size + len(body)
-        if size >= CHUNK_BYTES:
-            yield from _pieces(b"".join(pending))
-            pending, size = [], 0
-    yield from _pieces(b"".join(pending))
-
-
-def _pieces(data: bytes) -> Iterator[bytes]:
-    if len(data) <= 2 * CHUNK_BYTES:
-        yield data
-        return
-    view = memoryview(data)
-    for start in range(0, len(data), CHUNK_BYTES):
-        yield bytes(view[start : start + CHUNK_BYTES])
+        if size > 2 * CHUNK_BYTES:  # joining a large body to the rest would copy it once more
+            yield b"".join(pending)
+            yield from (body[start : start + CHUNK_BYTES] for start in range(0, len(body), CHUNK_BYTES))
+        else:
+            pending.append(body)
+            if size < CHUNK_BYTES:
+                continue
+            yield b"".join(pending)
+        pending, size = [], 0
+    yield b"".join(pending)
 
 
 def _bodies(keyspace: Keyspace) -> Iterator[bytes]:

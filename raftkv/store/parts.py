@@ -18,7 +18,7 @@ def corrupt_snapshot(what: str) -> InvariantError:
 
 def pack_parts(parts: Sequence[bytes | bytearray]) -> bytes:
     """Serialize a list of byte strings."""
-    return struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)) + b"".join(parts)
+    return b"".join([struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)), *parts])
 
 
 def hash_parts(parts: list[bytes]) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from contextlib import suppress
 from itertools import count
 from random import Random
@@ -11,6 +12,8 @@ import pytest
 from raftkv.fast import FORM, seal_entries, sealed_blocks, unseal_entries
 from raftkv.hooks.streams import Arrivals
 from raftkv.store import stream as streams
+from raftkv.store.dump import dump
+from raftkv.store.keyspace import Keyspace
 from raftkv.store.stream import ID_MAX, ID_MIN, Block, SealedBlock, Stream, id_of
 from raftkv.store.value_types.streams import STREAM
 from tests.repetition import in_soak, scaled
@@ -35,7 +38,7 @@ def history(seed):
             if rng.random() < 0.3:
                 ms, sequence = ms + rng.choice((1, 127, 128, 2**50)), rng.choice((0, 128, U64 - 9999))
             ids.append(id_of(ms, sequence := sequence + 1))
-            size = rng.choices((0, 1, 9, 10, 127, 128, 3000, 32_750, 32_760), (99, 99, 99, 99, 9, 9, 2, 1, 1))[0]
+            size = rng.choices((0, 99, 9, 10, 100, 128, 3000, 32_750, 32_760), (99, 99, 99, 99, 9, 9, 2, 1, 1))[0]
             stream.append(ids[-1], [b"f", rng.randbytes(size)] * rng.choices((1, 2, 40), (40, 5, size < 99))[0])
         one, other = sorted(rng.choices(ids, k=2))
         most = max(len(stream) - rng.randrange(30), 0)
@@ -78,6 +81,18 @@ def test_only_the_blocks_at_the_ends_stay_open():
 @needs_c
 def test_an_entry_takes_little_more_than_its_values():
     assert STREAM.measure_memory(stream_of(3000), 0) < 24 * 3000
+
+
+def test_a_snapshot_holds_two_copies_of_a_long_stream_at_most():
+    keyspace, stream = Keyspace(), Stream()
+    for number in range(1, 1000):
+        stream.append(id_of(number, 0), [b"f", bytes(4000)])
+    keyspace[0].set(b"k", stream)
+    tracemalloc.start()
+    try:
+        assert sum(map(len, dump(keyspace))) * 2.5 > tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
 
 
 def test_hooks_pay_nothing_for_a_block_that_is_only_sealed_on_one_side():
