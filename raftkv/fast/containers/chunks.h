@@ -8,11 +8,16 @@
 
 enum { CHUNK_MAX = 64 };
 
-typedef struct Chunk {
-    struct Chunk *previous, *next;
-    uint16_t count, size;
+typedef struct {
+    uint8_t count, is_linked;
+    uint16_t size;
     uint8_t elements[];
 } Chunk;
+
+/* These precede a chunk in its allocation, except in a list that has never needed a second chunk. */
+typedef struct {
+    Chunk *previous, *next;
+} Links;
 
 typedef struct {
     PyObject_HEAD
@@ -27,9 +32,20 @@ typedef struct {
     size_t offset;
 } Spot;
 
-static inline size_t chunk_bytes(size_t size) { return offsetof(Chunk, elements) + size; }
+static inline Links *links_of(const Chunk *chunk) { return (Links *)chunk - 1; }
 
-static inline uint32_t chunk_grains(size_t size) { return (uint32_t)whole_grains(block_bytes(chunk_bytes(size))); }
+static inline Chunk *next_chunk(Chunk *chunk) { return chunk->is_linked ? links_of(chunk)->next : chunk; }
+
+static inline Chunk *previous_chunk(Chunk *chunk) { return chunk->is_linked ? links_of(chunk)->previous : chunk; }
+
+static inline size_t links_bytes(int is_linked) { return is_linked ? sizeof(Links) : 0; }
+
+static inline char *chunk_block(Chunk *chunk) { return (char *)chunk - links_bytes(chunk->is_linked); }
+
+/* Return the bytes of a chunk's allocation up to an offset in its elements. */
+static inline size_t chunk_bytes(const Chunk *chunk, size_t offset) { return links_bytes(chunk->is_linked) + sizeof(Chunk) + offset; }
+
+static inline uint32_t chunk_grains(const Chunk *chunk) { return (uint32_t)whole_grains(block_bytes(chunk_bytes(chunk, chunk->size))); }
 
 static inline uint32_t referenced_grains(const uint8_t *run, size_t size) { return (uint32_t)(referenced_bytes(run, size) / GRAIN); }
 
@@ -50,12 +66,12 @@ static inline Chunk *chunk_of(const List *list, size_t *index)
     Chunk *chunk = list->head;
     size_t first = list->count;
     if (*index < list->count / 2) {
-        for (; *index >= chunk->count; chunk = chunk->next)
+        for (; *index >= chunk->count; chunk = next_chunk(chunk))
             *index -= chunk->count;
         return chunk;
     }
     while (first > *index) {
-        chunk = chunk->previous;
+        chunk = previous_chunk(chunk);
         first -= chunk->count;
     }
     *index -= first;
@@ -75,57 +91,84 @@ static inline Element list_next(Spot *spot)
 {
     const uint8_t *at = spot_bytes(*spot);
     if ((spot->offset += encoded_size(at)) == spot->chunk->size)
-        *spot = (Spot){spot->chunk->next, 0};
+        *spot = (Spot){next_chunk(spot->chunk), 0};
     return decode_element(at);
 }
 
 /* ---------------------------------------------------------------- chunks */
-/* Link a bytewise copy of a run as a new chunk after `previous`, which is NULL in an empty list. The caller counts its
- * elements and their references. Return NULL if memory runs out. */
-static Chunk *add_chunk(List *list, Chunk *previous, const uint8_t *run, size_t size, size_t count)
+/* Make the neighbours of a chunk that is new or has moved point to it. */
+static inline void update_neighbours(Chunk *chunk, int is_alone)
 {
-    Chunk *chunk = data_malloc(Py_MAX(chunk_bytes(size), sizeof(Chunk)));
-    if (!chunk)
+    if (!chunk->is_linked)
+        return;
+    if (is_alone)
+        *links_of(chunk) = (Links){chunk, chunk};
+    links_of(links_of(chunk)->previous)->next = chunk;
+    links_of(links_of(chunk)->next)->previous = chunk;
+}
+
+/* Add a bytewise copy of a run as a new chunk after `previous`, which is NULL in an empty list. Otherwise both have
+ * links. The caller counts its elements and their references. Return NULL if memory runs out. */
+static Chunk *add_chunk(List *list, Chunk *previous, int is_linked, const uint8_t *run, size_t size, size_t count)
+{
+    char *block = data_malloc(links_bytes(is_linked) + sizeof(Chunk) + size);
+    Chunk *chunk;
+    if (!block)
         return (Chunk *)PyErr_NoMemory();
-    chunk->count = (uint16_t)count;
-    chunk->size = (uint16_t)size;
+    chunk = (Chunk *)(block + links_bytes(is_linked));
+    *chunk = (Chunk){(uint8_t)count, (uint8_t)is_linked, (uint16_t)size};
     memcpy(chunk->elements, run, size);
-    chunk->previous = previous ? previous : chunk;
-    chunk->next = previous ? previous->next : chunk;
-    chunk->previous->next = chunk->next->previous = chunk;
-    list->head = previous ? list->head : chunk;
-    list->grains += chunk_grains(size);
+    if (previous)
+        *links_of(chunk) = (Links){previous, next_chunk(previous)};
+    else
+        list->head = chunk;
+    update_neighbours(chunk, !previous);
+    list->grains += chunk_grains(chunk);
     return chunk;
+}
+
+/* Replace a list's only chunk by one with links. Return false if memory runs out. */
+static int add_links(List *list)
+{
+    Chunk *bare = list->head;
+    if (!add_chunk(list, NULL, 1, bare->elements, bare->size, bare->count))
+        return 0;
+    list->grains -= chunk_grains(bare);
+    data_free(bare);
+    return 1;
 }
 
 static void remove_chunk(List *list, Chunk *chunk)
 {
-    chunk->previous->next = chunk->next;
-    chunk->next->previous = chunk->previous;
+    Chunk *previous = previous_chunk(chunk), *next = next_chunk(chunk);
+    if (next != chunk) {
+        links_of(previous)->next = next;
+        links_of(next)->previous = previous;
+    }
     if (list->head == chunk)
-        list->head = chunk->next == chunk ? NULL : chunk->next;
+        list->head = next == chunk ? NULL : next;
     list->count -= chunk->count;
-    list->grains -= chunk_grains(chunk->size) + referenced_grains(chunk->elements, chunk->size);
+    list->grains -= chunk_grains(chunk) + referenced_grains(chunk->elements, chunk->size);
     release_elements(chunk->elements, chunk->size);
-    data_free(chunk);
+    data_free(chunk_block(chunk));
 }
 
 /* Like splice_elements(), at a spot, where the number of elements changes by `more`. Some element must remain. */
 static inline int splice_chunk(List *list, Spot spot, size_t removed, const uint8_t *with, size_t added, int more)
 {
     Chunk *chunk = spot.chunk;
-    int is_head = list->head == chunk, is_alone = chunk->next == chunk;
-    uint32_t before = chunk_grains(chunk->size) + referenced_grains(spot_bytes(spot), removed);
-    if (!(chunk = splice_elements(chunk, chunk_bytes(chunk->size), chunk_bytes(spot.offset), removed, with, added)))
+    int is_head = list->head == chunk, is_alone = next_chunk(chunk) == chunk, is_linked = chunk->is_linked;
+    uint32_t before = chunk_grains(chunk) + referenced_grains(spot_bytes(spot), removed);
+    char *block = splice_elements(chunk_block(chunk), chunk_bytes(chunk, chunk->size), chunk_bytes(chunk, spot.offset), removed, with, added);
+    if (!block)
         return 0;
-    if (is_alone)
-        chunk->previous = chunk->next = chunk;
-    chunk->previous->next = chunk->next->previous = chunk;
+    chunk = (Chunk *)(block + links_bytes(is_linked));
+    update_neighbours(chunk, is_alone);
     list->head = is_head ? chunk : list->head;
     chunk->size = (uint16_t)(chunk->size - removed + added);
-    chunk->count = (uint16_t)(chunk->count + more);
+    chunk->count = (uint8_t)(chunk->count + more);
     list->count += more;
-    list->grains += chunk_grains(chunk->size) + referenced_grains(with, added) - before;
+    list->grains += chunk_grains(chunk) + referenced_grains(with, added) - before;
     return 1;
 }
 
@@ -134,7 +177,7 @@ static int split_chunk(List *list, Chunk *chunk)
 {
     Spot half = spot_in(chunk, CHUNK_MAX / 2);
     size_t size = chunk->size - half.offset;
-    Chunk *added = add_chunk(list, chunk, spot_bytes(half), size, CHUNK_MAX / 2);
+    Chunk *added = add_chunk(list, chunk, 1, spot_bytes(half), size, CHUNK_MAX / 2);
     if (!added)
         return 0;
     retain_elements(added->elements, size, 0);
@@ -146,7 +189,11 @@ static int split_chunk(List *list, Chunk *chunk)
 /* ---------------------------------------------------------------- change */
 static inline int insert_encoded(List *list, size_t index, const uint8_t *encoded, size_t size)
 {
-    Chunk *chunk = list->head, *tail = chunk ? chunk->previous : NULL;
+    Chunk *chunk, *tail;
+    if (list->count == CHUNK_MAX && !list->head->is_linked && !add_links(list))
+        return 0;
+    chunk = list->head;
+    tail = chunk ? previous_chunk(chunk) : NULL;
     if (index && index < list->count) {
         size_t within = index;
         chunk = chunk_of(list, &within);
@@ -155,7 +202,7 @@ static inline int insert_encoded(List *list, size_t index, const uint8_t *encode
     chunk = index ? tail : chunk;
     if (chunk && chunk->count < CHUNK_MAX)
         return splice_chunk(list, (Spot){chunk, index ? chunk->size : 0}, 0, encoded, size, 1);
-    if (!(chunk = add_chunk(list, tail, encoded, size, 1)))
+    if (!(chunk = add_chunk(list, tail, tail != NULL, encoded, size, 1)))
         return 0;
     list->head = index ? list->head : chunk;
     list->count++;

@@ -55,8 +55,8 @@ static PyObject *copy_list(const List *source, int detach)
 {
     List *copy = (List *)data_object(list_type, 0);
     Chunk *last = NULL;
-    for (const Chunk *chunk = source->head; copy && copy->count < source->count; chunk = chunk->next) {
-        if (!(last = add_chunk(copy, last, chunk->elements, chunk->size, chunk->count))) {
+    for (Chunk *chunk = source->head; copy && copy->count < source->count; chunk = next_chunk(chunk)) {
+        if (!(last = add_chunk(copy, last, chunk->is_linked, chunk->elements, chunk->size, chunk->count))) {
             Py_DECREF(copy);
             return NULL;
         }

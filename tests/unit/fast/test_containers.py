@@ -224,7 +224,7 @@ def test_small_containers_take_little_more_than_their_elements():
     assert compiled.IndexedSet(members).memory(0) == 80
     assert compiled.IndexedSet(b"m" + member for member in members).memory(0) == 112
     assert compiled.ZSet((member, int(member)) for member in members).memory(0) <= 160
-    assert compiled.ListValue(members).memory(0) == 128
+    assert compiled.ListValue(members).memory(0) == 112
     assert not gc.is_tracked(fields)
 
 
@@ -335,6 +335,20 @@ def test_a_table_that_cannot_be_packed_again_for_lack_of_memory_still_loses_its_
         assert list(value) == names[:64]
     del value, discard
     assert sys.getrefcount(long) == references
+
+
+@pytest.mark.parametrize("size", [63, 64, 65])
+@pytest.mark.parametrize("at", [0, 30, 63])
+def test_a_list_gets_and_loses_its_second_chunk(size, at):
+    model = [b"%d" % number * (number + 100) for number in range(size)]
+    value = compiled.ListValue(model).copy()
+    for index in at, len(model) + 1:
+        value.insert(index, b"new")
+        model.insert(index, b"new")
+    while model:
+        assert list(value.copy()) == model
+        assert value.popleft() == model.pop(0)
+    assert value.memory(0) == compiled.ListValue().memory(0)
 
 
 def test_a_long_element_is_shared_instead_of_copied():
