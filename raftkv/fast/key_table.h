@@ -15,7 +15,6 @@
 enum {
     SLOTS = 16384,
     HOLDERS_MAX = (1 << 15) - 1,
-    NARROW_ROWS_MAX = UINT16_MAX, /* the largest table with a 16-bit index */
     KEY_ROWS_MAX = 1 << 30,
 };
 
@@ -201,7 +200,7 @@ static inline Record *record_share(Record *record)
 
 /* ---------------------------------------------------------------- the index
  * A bucket holds the position of a row plus 1, or 0 if it is free. */
-static inline size_t bucket_bytes(uint32_t capacity) { return capacity > NARROW_ROWS_MAX ? sizeof(uint32_t) : sizeof(uint16_t); }
+static inline size_t bucket_bytes(uint32_t capacity) { return capacity <= UINT8_MAX ? 1 : capacity <= UINT16_MAX ? 2 : 4; }
 
 static inline size_t keys_bytes(const KeyTable *table)
 {
@@ -217,7 +216,8 @@ static inline void *keys_bucket(const KeyTable *table, uint32_t number)
 static inline KeyRow *bucket_row(const KeyTable *table, uint32_t number)
 {
     const void *bucket = keys_bucket(table, number);
-    uint32_t position = table->capacity > NARROW_ROWS_MAX ? *(const uint32_t *)bucket : *(const uint16_t *)bucket;
+    size_t bytes = bucket_bytes(table->capacity);
+    uint32_t position = bytes == 1 ? *(const uint8_t *)bucket : bytes == 2 ? *(const uint16_t *)bucket : *(const uint32_t *)bucket;
     return position ? &table->rows[position - 1] : NULL;
 }
 
@@ -229,10 +229,12 @@ static inline void append_row(KeyTable *table, KeyRow row)
     for (const KeyRow *other; (other = bucket_row(table, number)) && other->record;)
         number++;
     table->rows[table->used++] = row;
-    if (table->capacity > NARROW_ROWS_MAX)
-        *(uint32_t *)keys_bucket(table, number) = table->used;
-    else
+    if (bucket_bytes(table->capacity) == 1)
+        *(uint8_t *)keys_bucket(table, number) = (uint8_t)table->used;
+    else if (bucket_bytes(table->capacity) == 2)
         *(uint16_t *)keys_bucket(table, number) = (uint16_t)table->used;
+    else
+        *(uint32_t *)keys_bucket(table, number) = table->used;
 }
 
 /* Drop the holes, and leave room for a quarter more keys. Return false, changing nothing, if memory runs out. */

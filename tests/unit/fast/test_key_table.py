@@ -185,6 +185,14 @@ def test_weighed_memory_is_what_was_allocated_and_all_is_freed(key_size, value_s
     assert compiled.weigh_key(b"user:123456", bytes(64), True) == 96
 
 
+def test_a_small_table_has_an_index_of_single_bytes():
+    table = compiled.KeyTable()
+    for number in range(1000):
+        table.put(b"%d" % number, b"")
+        assert len(table) != 19 or sys.getsizeof(table) - sys.getsizeof(compiled.KeyTable()) == 19 * 12 + 32
+        assert all(b"%d" % other in table for other in range(max(number - 300, 0), number + 1, 7))
+
+
 @pytest.mark.parametrize("size", [11, 254, 255])
 @pytest.mark.parametrize("ending", ["forget", "release", "drop"])
 def test_the_ledger_copies_a_short_name_and_releases_a_long_one(size, ending):
