@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from raftkv.util.chunking import CHUNK_SIZE, join_in_chunks
+from raftkv.util.chunking import JOINED_MAX, join_in_chunks
 
 _CACHED: Final = 1024
 _NEXT_BULK: Final = tuple(b"\r\n$%d\r\n" % size for size in range(_CACHED))
@@ -35,4 +35,4 @@ def encode_commands(commands: Iterable[Sequence[bytes]]) -> bytes:
         return b""
     parts[0] = parts[0][2:]
     parts.append(b"\r\n")
-    return b"".join(parts) if len(parts) <= CHUNK_SIZE else join_in_chunks(parts)
+    return b"".join(parts) if len(parts) <= JOINED_MAX else join_in_chunks(parts)

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 CHUNK_SIZE: Final = 1 << 16
 """Number of elements handled per call, which takes about ten milliseconds."""
+JOINED_MAX: Final = 1 << 12
+"""Number of byte strings joined per call. A join takes 80 bytes of scratch memory per part, which malloc then keeps."""
 
 _Item = TypeVar("_Item")
 _Key = TypeVar("_Key", bound=Hashable)
@@ -31,8 +33,8 @@ def in_chunks(items: Iterable[_Item]) -> Iterator[list[_Item]]:
 
 
 def join_in_chunks(parts: list[bytes]) -> bytes:
-    """Concatenate ``parts``. Besides holding the GIL, a single join would take 80 bytes of scratch memory per part."""
-    return b"".join([b"".join(chunk) for chunk in in_chunks(parts)])
+    """Concatenate ``parts``, :data:`JOINED_MAX` at a time."""
+    return b"".join([b"".join(parts[at : at + JOINED_MAX]) for at in range(0, len(parts), JOINED_MAX)])
 
 
 def unique(items: Iterable[_Key]) -> dict[_Key, None]:

@@ -15,16 +15,17 @@ from raftkv.util.chunking import CHUNK_SIZE
 COMMANDS = [[b"SET", b"%d" % number, b"v"] for number in range(10)]
 
 
-def test_many_commands_are_not_joined_in_one_call():
+@pytest.mark.parametrize("copies", [400, CHUNK_SIZE // 10])
+def test_many_commands_are_not_joined_in_one_call(copies):
     """The scratch memory of a join, 80 bytes per part, shows how many parts it was given."""
-    commands = COMMANDS * (CHUNK_SIZE // 10)
+    commands = COMMANDS * copies
     tracemalloc.start()
     try:
         data = encode_commands(commands)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert data == b"".join(map(encode_command, COMMANDS)) * (CHUNK_SIZE // 10)
+    assert data == b"".join(map(encode_command, COMMANDS)) * copies
     assert peak < 10 * len(data)
 
 
