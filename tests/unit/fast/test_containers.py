@@ -282,18 +282,17 @@ def test_a_set_of_512_integers_takes_their_width_each(first, width):
 
 @pytest.mark.parametrize("size", [5, 300, 512])
 @pytest.mark.parametrize("added", [b"%d" % 2**40, b"x", b"x" * 300], ids=len)
-def test_a_failed_allocation_leaves_a_set_of_integers_whole(size, added):
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+def test_a_failed_allocation_leaves_a_set_of_integers_whole(size, added, allocation_hooks):
     members = [b"%d" % (-1 - number) for number in range(size)]  # their bytes look like references
     for allowed in count():
         value = compiled.IndexedSet(members)
         add = value.add
         with suppress(MemoryError):
-            hooks.set_nomemory(allowed, allowed + 1)
+            allocation_hooks.set_nomemory(allowed, allowed + 1)
             try:
                 add(added)
             finally:
-                hooks.remove_mem_hooks()
+                allocation_hooks.remove_mem_hooks()
             break
         assert list(value.copy()) == members
     assert list(value) == [*members, added]
@@ -317,8 +316,7 @@ def test_a_table_is_packed_up_to_a_size_and_again_once_it_has_shrunk(kind, most)
     assert value.memory(0) == table(64).memory(0)
 
 
-def test_a_table_that_cannot_be_packed_again_for_lack_of_memory_still_loses_its_row():
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+def test_a_table_that_cannot_be_packed_again_for_lack_of_memory_still_loses_its_row(allocation_hooks):
     long = bytes(300)
     names = [long, *(b"m%d" % number for number in range(300))]
     references = sys.getrefcount(long)
@@ -327,11 +325,11 @@ def test_a_table_that_cannot_be_packed_again_for_lack_of_memory_still_loses_its_
         for name in reversed(names[65:]):
             value.discard(name)
         discard, last = value.discard, names[64]
-        hooks.set_nomemory(allowed, allowed + 1)
+        allocation_hooks.set_nomemory(allowed, allowed + 1)
         try:
             discard(last)
         finally:
-            hooks.remove_mem_hooks()
+            allocation_hooks.remove_mem_hooks()
         assert list(value) == names[:64]
     del value, discard
     assert sys.getrefcount(long) == references

@@ -130,16 +130,15 @@ def test_unsealing_checks_its_arguments():
 
 
 @needs_c
-def test_sealing_and_unsealing_survive_a_failed_allocation():
-    hooks = pytest.importorskip("_testcapi", reason="this Python comes without its test modules")
+def test_sealing_and_unsealing_survive_a_failed_allocation(allocation_hooks):
     _, _, rows, data = stream_of(4).blocks[0]
     for allowed in count():
         with suppress(MemoryError):
-            hooks.set_nomemory(allowed, allowed + 1)
+            allocation_hooks.set_nomemory(allowed, allowed + 1)
             try:
                 result = unseal_entries(seal_entries(rows, data), len(rows), len(data))
             finally:
-                hooks.remove_mem_hooks()
+                allocation_hooks.remove_mem_hooks()
             break
     assert allowed > 3
     assert result == (rows, data)
