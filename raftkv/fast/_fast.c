@@ -432,7 +432,7 @@ PyMODINIT_FUNC PyInit__fast(void)
     if (!PyModule_AddType(module, &ClientSocketType) && !PyModule_AddType(module, &LedgerType) &&
         !PyModule_AddType(module, &ExpiryIndexType) && !PyModule_AddType(module, &ColdTotalsType) &&
         !PyModule_AddType(module, &ColdValueType) && add_container_types(module) && add_key_table_type(module) &&
-        !PyType_Ready(&RemainsType) && add_slabs(module))
+        !PyType_Ready(&GarbageType) && add_slabs(module))
         return module;
     Py_DECREF(module);
     return NULL;

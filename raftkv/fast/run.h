@@ -155,7 +155,7 @@ static inline Outcome run_command(Run *run, const Command *command, Call *call)
     return outcome;
 }
 
-static PyObject *attribute_of(const char *module, const char *name)
+static inline PyObject *attribute_of(const char *module, const char *name)
 {
     PyObject *imported = PyImport_ImportModule(module);
     PyObject *found = imported ? PyObject_GetAttrString(imported, name) : NULL;

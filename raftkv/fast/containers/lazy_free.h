@@ -16,7 +16,7 @@ typedef struct {
     Table table; /* neither is an object */
     List list;
     size_t bytes;
-} Remains;
+} Garbage;
 
 static PyObject *lazy_queue_add; /* NULL if nothing would take the steps */
 static size_t lazy_bytes;
@@ -45,7 +45,7 @@ static size_t prune_subtree(Node **place, const Table *owner, size_t budget)
 }
 
 /* Return whether more is left. */
-static int free_remains(Remains *self, size_t budget)
+static int free_garbage(Garbage *self, size_t budget)
 {
     Indexes *indexes = indexes_of(&self->table);
     if (indexes) {
@@ -60,23 +60,23 @@ static int free_remains(Remains *self, size_t budget)
     return self->list.head != NULL;
 }
 
-static PyObject *Remains_next(Remains *self) { return free_remains(self, LAZY_STEP_ELEMENTS) ? Py_NewRef(Py_None) : NULL; }
+static PyObject *Garbage_next(Garbage *self) { return free_garbage(self, LAZY_STEP_ELEMENTS) ? Py_NewRef(Py_None) : NULL; }
 
-static void Remains_dealloc(Remains *self)
+static void Garbage_dealloc(Garbage *self)
 {
-    (void)free_remains(self, SIZE_MAX);
+    (void)free_garbage(self, SIZE_MAX);
     data_free(self->table.rows);
     lazy_bytes -= self->bytes;
     Py_TYPE(self)->tp_free(self);
 }
 
-static PyTypeObject RemainsType = {
-    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast.Remains",
-    .tp_basicsize = sizeof(Remains),
+static PyTypeObject GarbageType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast.Garbage",
+    .tp_basicsize = sizeof(Garbage),
     .tp_flags = Py_TPFLAGS_DEFAULT,
-    .tp_dealloc = (destructor)Remains_dealloc,
+    .tp_dealloc = (destructor)Garbage_dealloc,
     .tp_iter = PyObject_SelfIter,
-    .tp_iternext = (iternextfunc)Remains_next,
+    .tp_iternext = (iternextfunc)Garbage_next,
 };
 
 /* Called by the destructors, with either an indexed table or a list. The container ends up empty or unchanged, and a
@@ -84,22 +84,22 @@ static PyTypeObject RemainsType = {
 static void free_later_if_large(Table *table, List *list)
 {
     PyObject *type, *value, *traceback;
-    Remains *remains;
+    Garbage *garbage;
     if ((table ? table->count : list->count) < LAZY_ELEMENTS_MIN || !lazy_queue_add || lazy_bytes >= LAZY_BYTES_MAX)
         return;
     PyErr_Fetch(&type, &value, &traceback);
-    if ((remains = (Remains *)PyType_GenericAlloc(&RemainsType, 0))) {
-        lazy_bytes += remains->bytes = table ? table_memory(table) : list_memory(list);
+    if ((garbage = (Garbage *)PyType_GenericAlloc(&GarbageType, 0))) {
+        lazy_bytes += garbage->bytes = table ? table_memory(table) : list_memory(list);
         if (table) {
-            remains->table = *table;
+            garbage->table = *table;
             table->rows = NULL;
             table->count = table->size = table->is_indexed = table->had_references = 0;
         } else {
-            remains->list = *list;
+            garbage->list = *list;
             list->head = NULL;
         }
-        Py_XDECREF(PyObject_CallOneArg(lazy_queue_add, (PyObject *)remains));
-        Py_DECREF(remains);
+        Py_XDECREF(PyObject_CallOneArg(lazy_queue_add, (PyObject *)garbage));
+        Py_DECREF(garbage);
     }
     PyErr_Restore(type, value, traceback);
 }
