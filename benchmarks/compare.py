@@ -1,7 +1,7 @@
 """``python -m benchmarks.compare`` (= ``make bench``): the same load on raftkv, etcd and Redis, in turn, in one run.
 
-Everything runs on loopback and on one disk. By default it measures the main table and how the cost of a write
-scales with the number of keys.
+Everything runs on loopback and on one disk. By default it measures the main table, how the cost of a write scales
+with the number of keys, the memory of values, and the CPU time of commands and queues.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ from benchmarks import (
 )
 from benchmarks.lineup import EXTRA, Lineup, prepare
 from benchmarks.run import FULL, QUICK, Extent, Run
-from benchmarks.systems import Etcd, Eventual, LoadedSystem, OtherRaftKV, RaftKV, RedisStandalone
+from benchmarks.systems import Etcd, Eventual, LoadedSystem, OtherRaftKV, RaftKV, RedisStandalone, resident_mib
 from benchmarks.tools import BenchError
+from benchmarks.workloads import fill
 from raftkv.vectors.indexing import ELEMENTS_MIN
 
 SYSTEM_NAMES: Final = (*rounds.SYSTEMS, *(kind.name for kind in EXTRA))
@@ -61,7 +62,11 @@ def memory(run: Run) -> None:
 
 def _memory(run: Run, kind: type[LoadedSystem]) -> None:
     with kind(run.directory) as system:
-        run.figures_of_keys(f"{system.name}/memory MiB", table.filled_mib(system, run.extent.memory_keys))
+        fill(system, run.extent.memory_keys)
+        if isinstance(system, RaftKV):
+            system.settle()
+        system.wait_quiet()
+        run.figures_of_keys(f"{system.name}/memory MiB", [resident_mib(pid) for pid in system.pids()])
 
 
 # ------------------------------------------------------------------- failover
@@ -132,12 +137,12 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "vectors": vectors.measure,
 }
 """Parts that are measured once, after the rounds."""
-DEFAULT_PARTS: Final = ("table", "scaling")
-PARTS: Final = (*DEFAULT_PARTS, *rounds.CASES, *SINGLE)
+DEFAULT_PARTS: Final = ("table", "scaling", "values", "commands", "queues")
+PARTS: Final = ("table", "scaling", *rounds.CASES, *SINGLE)
 
 
 def run_all(run: Run, parts: list[str], rows: list[str], lineup: Lineup) -> None:
-    """Run the default parts, the rounds, and then the parts that are measured once."""
+    """Run the parts whose systems take turns, the rounds, and then the parts that are measured once."""
     if "table" in parts:
         table.measure(run, rows, lineup)
     if "scaling" in parts:
@@ -184,11 +189,11 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     )
     parser.add_argument("--extra-peers", action="store_true", help="add Valkey and etcd from conda-forge to the table")
     parser.add_argument("--other", type=Path, metavar="DIR", help="also measure this checkout, with its own .venv")
-    parser.add_argument("--rounds", type=int, help=f"default {FULL.turns} in the default parts, else {FULL.rounds}")
+    parser.add_argument("--rounds", type=int, help=f"default {FULL.turns} in the parts with turns, else {FULL.rounds}")
     parser.add_argument(
         "--seconds",
         type=float,
-        help=f"duration of each case in a round; default {FULL.turn_s:g} in the default parts, else {FULL.seconds:g}",
+        help=f"duration of each case in a round; default {FULL.turn_s:g} in table and scaling, else {FULL.seconds:g}",
     )
     parser.add_argument(
         "--key-counts",

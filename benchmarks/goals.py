@@ -38,7 +38,6 @@ PIPELINED_SET_TO_REDIS: Final = Target(0.5)
 TOKEN_BUCKET_TO_REDIS: Final = Target(0.25)
 CJSON_TO_REDIS: Final = Target(0.3)
 CLIENT_TO_REDIS_PY: Final = Target(1.0)
-MEMORY_TO_REDIS: Final = Target(1.3, at_most=True)
 IDLE_TO_ONE_CORE: Final = Target(0.01, at_most=True)
 
 
@@ -184,14 +183,14 @@ GOALS: Final = (
         "memory of a node, 1 M keys : Redis",
         "raftkv/memory MiB",
         ("redis/memory MiB",),
-        MEMORY_TO_REDIS.wanted,
+        1.3,
         at_most=True,
     ),
     Goal(
         "the same after a restart : Redis",
         "raftkv/memory after snapshot load MiB",
         ("redis/memory after RDB load MiB",),
-        MEMORY_TO_REDIS.wanted,
+        1.3,
         at_most=True,
     ),
     Goal("leader killed: first ack again, seconds", "raftkv/failover s", (), 1.0, at_most=True),

@@ -19,7 +19,7 @@ from benchmarks.goals import Target
 from benchmarks.lineup import Lineup
 from benchmarks.processor import exact_cpu_s
 from benchmarks.ratios import Ratio, Series
-from benchmarks.run import MEMORY_KEYS, Run
+from benchmarks.run import Run
 from benchmarks.systems import (
     Etcd,
     ExtraEtcd,
@@ -29,7 +29,6 @@ from benchmarks.systems import (
     RedisStandalone,
     ValkeyReplicated,
     ValkeyStandalone,
-    resident_mib,
 )
 from benchmarks.tools import Sample
 from benchmarks.turns import alternate, verified
@@ -120,30 +119,6 @@ def _compare_clients(run: Run, system: RaftKV, setters: Mapping[str, clients.Set
     run.ratio(Ratio(f"{load} through raftkv.client : redis-py", ours, theirs, goals.CLIENT_TO_REDIS_PY))
 
 
-def filled_mib(system: LoadedSystem, keys: int) -> list[float]:
-    """Write ``keys`` keys, and return the resident memory of each process."""
-    fill(system, keys)
-    if isinstance(system, RaftKV):
-        system.settle()
-    system.wait_quiet()
-    return [resident_mib(pid) for pid in system.pids()]
-
-
-def _memory(run: Run, lineup: Lineup) -> None:
-    """Compare each node with the peer, so that the range is over the nodes."""
-    keys, peers = run.extent.memory_keys, _plain(goals.MEMORY_TO_REDIS)
-    systems, found = _contenders(run, lineup, peers), []
-    for system in systems:
-        with system:
-            run.results.versions[system.name] = system.describe()
-            found.append(sorted(filled_mib(system, keys)))
-    ours = Series(found[0], "{:,.0f} MiB")
-    for system, values in zip(systems[1:], found[1:], strict=True):
-        theirs = Series(values * (len(ours.values) // len(values)), ours.template)
-        target = peers.get(type(system)) if keys == MEMORY_KEYS else None
-        run.ratio(Ratio(f"memory for {keys:,} keys : {system.title}", ours, theirs, target))
-
-
 def _idle(run: Run, lineup: Lineup) -> None:
     """Measure the CPU time of nodes that hold keys but have no clients."""
     systems = lineup.checkouts(run.directory)
@@ -190,7 +165,6 @@ ROWS: Final[dict[str, Callable[[Run, Lineup], None]]] = {
     ),
     "cjson": partial(_throughput, "EVALSHA cjson 50x1", CJSON, _plain(goals.CJSON_TO_REDIS)),
     "client": _python_clients,
-    "memory": _memory,
     "idle": _idle,
 }
 """The measurements by their name in ``--rows``. Each adds a row to the table for every peer."""

@@ -84,7 +84,7 @@ def test_the_document_has_its_documented_size():
 @pytest.mark.parametrize(
     ("words", "parts", "rows"),
     [
-        ("", {"table", "scaling"}, set(table.ROWS)),
+        ("", {"table", "scaling", "values", "commands", "queues"}, set(table.ROWS)),
         ("--all", set(compare.PARTS), set(table.ROWS)),
         ("--only failover,memory", {"failover", "memory"}, set(table.ROWS)),
         ("--rows cjson,idle", {"table"}, {"cjson", "idle"}),
