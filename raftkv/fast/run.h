@@ -181,6 +181,7 @@ static int constants_init(void)
 {
     const Name methods[] = {
         {&name_append, "append"}, {&name_counts, "_counts"}, {&name_blocks, "blocks"}, {&name_tail, "tail"},
+        {&name_sealed, "sealed"},
     };
     hashing_init();
     crc32_init();

@@ -19,7 +19,7 @@ enum {
 };
 #define OWN_FIELDS 0x80000000u /* set in an entry's end offset if its field names differ from the block's */
 
-static PyObject *stream_type, *name_counts, *name_blocks;
+static PyObject *stream_type, *name_sealed, *name_counts, *name_blocks;
 
 typedef struct {
     uint64_t ms, sequence;
@@ -176,7 +176,7 @@ static Outcome next_block(PyObject *blocks, Block *block, Entry *entry, Id id)
 {
     Py_ssize_t place = PyList_GET_SIZE(blocks) - 1;
     PyObject *last = PyList_GET_ITEM(blocks, place);
-    PyObject *created = begin_block(last, block, entry, id), *before = created ? PyObject_CallMethod(last, "sealed", NULL) : NULL;
+    PyObject *created = begin_block(last, block, entry, id), *before = created ? PyObject_CallMethodNoArgs(last, name_sealed) : NULL;
     Outcome outcome = before && !PyList_Append(blocks, created) ? DONE : FAILED;
     if (outcome == DONE) {
         open_block(created, block);

@@ -41,7 +41,8 @@ static int add_container_types(PyObject *module)
     list_type = &ListValueType;
     set_type = &IndexedSetType;
     zset_type = &ZSetType;
-    return iteration_init() && !PyModule_AddType(module, hash_type) && !PyModule_AddType(module, list_type) &&
+    name_items = PyUnicode_InternFromString("items");
+    return name_items && iteration_init() && !PyModule_AddType(module, hash_type) && !PyModule_AddType(module, list_type) &&
            !PyModule_AddType(module, set_type) && !PyModule_AddType(module, zset_type) && !PyModule_AddType(module, &ScoresType) &&
            !PyModule_AddFunctions(module, CONTAINER_FUNCTIONS);
 }

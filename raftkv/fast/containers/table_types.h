@@ -95,14 +95,16 @@ static void Table_dealloc(Table *self)
     Py_TYPE(self)->tp_free(self);
 }
 
+static PyObject *name_items;
+
 static int add_item(PyObject *self, PyObject *item);
 
 /* Add the items of a mapping or an iterable. Return the number of new rows, or -1. */
 static Py_ssize_t update_table(PyObject *self, PyObject *given)
 {
     int is_mapping = ((Table *)self)->kind != SET_TABLE && !PyList_CheckExact(given) && !PyIter_Check(given) &&
-                     (PyDict_Check(given) || PyObject_HasAttrString(given, "items"));
-    PyObject *items = is_mapping ? PyObject_CallMethod(given, "items", NULL) : Py_NewRef(given);
+                     (PyDict_Check(given) || PyObject_HasAttr(given, name_items));
+    PyObject *items = is_mapping ? PyObject_CallMethodNoArgs(given, name_items) : Py_NewRef(given);
     Py_ssize_t added = items ? add_all(self, items, add_item) : -1;
     Py_XDECREF(items);
     return added;

@@ -22,11 +22,11 @@ enum { COMMAND_STEPS = 370, ARG_STEPS = 80, ITEM_STEPS = 45, BYTES_PER_STEP = 8,
 enum { ARGUMENT_OVERHEAD_BYTES = 48 }; /* as in raftkv/machine/growth.py */
 enum { OPENED_DATABASE, OPENED_PARTS, OPENED_PERMIT, OPENED_METER, OPENED_ITEMS }; /* OpenedDatabase in program.py */
 
-static PyObject *name_grown, *name_charges;
+static PyObject *name_grown, *name_charges, *name_after;
 
 static int calls_init(void)
 {
-    const Name wanted[] = {{&name_grown, "grown"}, {&name_charges, "charges"}};
+    const Name wanted[] = {{&name_grown, "grown"}, {&name_charges, "charges"}, {&name_after, "_after_fast_path"}};
     return intern_names(wanted, sizeof wanted / sizeof wanted[0]);
 }
 
@@ -98,8 +98,10 @@ static int detach(Calls *calls)
     calls->opened = NULL;
     replies_free(&run->replies);
     if (!PyErr_Occurred() && (run->size_change || (run->changed_keys && PyList_GET_SIZE(run->changed_keys)))) {
-        result = PyObject_CallMethod(PyTuple_GET_ITEM(opened, OPENED_DATABASE), "_after_fast_path", "nO", run->size_change,
-                                     parts_of(opened)[PART_CHANGED_KEYS]);
+        PyObject *change = PyLong_FromSsize_t(run->size_change);
+        result = change ? PyObject_CallMethodObjArgs(PyTuple_GET_ITEM(opened, OPENED_DATABASE), name_after, change,
+                                                     parts_of(opened)[PART_CHANGED_KEYS], NULL) : NULL;
+        Py_XDECREF(change);
         Py_XDECREF(result);
     }
     if (!PyErr_Occurred() && calls->grown && !add_to_meter(PyTuple_GET_ITEM(opened, OPENED_METER), calls->grown))
