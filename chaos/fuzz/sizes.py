@@ -7,13 +7,17 @@ from typing import Final
 
 from raftkv.commands.registry import Argv
 
-LENGTH_THRESHOLDS: Final = (64, 100, 128, 256)
-"""The elements of a list chunk, a stream block, a packed sorted set, and a packed hash or set."""
+LENGTH_THRESHOLDS: Final = (64, 100, 128, 256, 512)
+"""The elements of a list chunk or a table that is packed again, a stream block, a packed sorted set, a packed set, and
+a packed hash or set of integers.
+"""
 ELEMENT_BYTES_MAX: Final = 254
 """A longer string or element is an object of its own. 65 elements of this size exceed the bytes of a packed value."""
 KEYS: Final = (b"string", b"list", b"set", b"hash", b"zset", b"stream")
-_LENGTHS: Final = (1, 3, *(threshold + offset for threshold in LENGTH_THRESHOLDS for offset in (-1, 0, 1)), 300)
+_LENGTHS: Final = (1, 3, *(threshold + offset for threshold in LENGTH_THRESHOLDS for offset in (-1, 0, 1)), 600)
 _WIDTHS: Final = (0, 0, 0, 8, ELEMENT_BYTES_MAX, ELEMENT_BYTES_MAX + 1)
+_STEPS: Final = (1, -300, 1 << 24)
+"""Integers that are this far apart outgrow 2 and 4 bytes while a set is filled."""
 _FILL_STREAM: Final = b"for at = 1, #ARGV do redis.call('XADD', KEYS[1], '*', 'f', ARGV[at]) end"
 _ADD: Final = {b"set": b"SADD", b"hash": b"HSET", b"zset": b"ZADD", b"list": b"RPUSH"}
 _REMOVE: Final = {b"set": b"SREM", b"hash": b"HDEL", b"zset": b"ZREM"}
@@ -25,7 +29,8 @@ def resizes(rng: Random) -> list[list[Argv]]:
     first, last = rng.choice(_LENGTHS), rng.choice(_LENGTHS)
     if key == b"string":
         return [[[b"SET", key, bytes(first)]], [[b"APPEND", key, bytes(last)]], [[b"SET", key, b"1", b"KEEPTTL"]]]
-    elements = [(b"%d" % number).ljust(width, b".") for number in range(max(first, last) + 2)]
+    step = rng.choice(_STEPS)
+    elements = [(b"%d" % (step * number)).ljust(width, b".") for number in range(max(first, last) + 2)]
     return [
         [[b"DEL", key], _add(key, elements[:first])],
         [_add(key, elements[first:])],
