@@ -26,7 +26,6 @@ def export_rdb(
     later.
     """
     machine.keyspace.now_ms = machine.stamp_ms
-    found = others or {}
-    databases = [found.get(number, database) for number, database in enumerate(machine.keyspace.databases)]
+    databases = machine.keyspace.with_views(others or {})
     libraries = machine.keyspace.library.functions.values() if functions else ()
     yield from writer.dump([] if empty else databases, facts, libraries, modules=modules, field_ttls=field_ttls)

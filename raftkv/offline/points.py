@@ -8,7 +8,7 @@ to a temporary tier (:mod:`raftkv.offline.tier`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -101,10 +101,9 @@ class RestoredState:
         return self.machine.eventual if self.eventual is None else ()
 
     @property
-    def databases(self) -> list[Database]:
+    def databases(self) -> Sequence[Database]:
         """All databases, including the eventual ones."""
-        views = {} if self.eventual is None else self.eventual.views
-        return [views.get(number, database) for number, database in enumerate(self.machine.keyspace.databases)]
+        return self.machine.keyspace.with_views({} if self.eventual is None else self.eventual.views)
 
 
 def parse_time(text: str) -> int:

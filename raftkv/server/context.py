@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -186,12 +187,18 @@ class ServerContext:
         return database if number is None else b"%d" % number
 
 
-def databases_of(node: Node) -> list[Database]:
+def has_database(node: Node, number: int) -> bool:
+    """Return whether a database exists. An eventual one does as soon as it is loaded, without a leader."""
+    return 0 <= number < node.machine.database_count or (
+        node.eventual is not None and number in node.eventual.store.views
+    )
+
+
+def databases_of(node: Node) -> Sequence[Database]:
     """Return the node's databases. For an eventually consistent database, the list holds a view of its CRDT
     data in place of the Raft-replicated database.
     """
-    views = {} if node.eventual is None else node.eventual.store.views
-    return [views.get(number, database) for number, database in enumerate(node.machine.keyspace.databases)]
+    return node.machine.keyspace.with_views({} if node.eventual is None else node.eventual.store.views)
 
 
 def hot_keys(node: Node) -> int:

@@ -29,6 +29,7 @@ from raftkv.server.connections import (
     Routing,
     SocketReader,
 )
+from raftkv.server.context import has_database
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
 from raftkv.server.memory import LazyFreeing, YoungGenerationLimit, with_tiered_output_limit
@@ -174,7 +175,7 @@ class ServerNode:
         await self._components.start()
         await http.use(make_app(self))
         listener.clients_max = lambda: self.clients_max
-        listener.open(lambda known: Connection(self, known), self.machine.database_count)
+        listener.open(lambda known: Connection(self, known), partial(has_database, self))
         self.tunnels.serve = self._serve_tunnel
         self._housekeeper.start()
         self.log.info(

@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -27,6 +28,7 @@ from raftkv.fast import use_slabs
 from raftkv.server.access import AccessControl, load_bootstrap_users
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ClientListener
+from raftkv.server.context import has_database
 from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, exit_if_exhausted, is_disk_error, open_disk
 from raftkv.server.memory import GC_GENERATIONS, use_one_arena
 from raftkv.server.monitoring import HttpServer, make_starting_app
@@ -226,7 +228,7 @@ async def _run_node(
     try:
         await node.start(listener, http)
         proxy_listener.clients_max = listener.clients_max
-        proxy_listener.open(node.proxy.accept, node.machine.database_count)
+        proxy_listener.open(node.proxy.accept, partial(has_database, node))
         for api in apis:
             api.node = node
         gc.collect()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 
@@ -38,6 +38,7 @@ class Keyspace(KeyspaceContext):
 
     __slots__ = (
         "_claims",
+        "_stand_ins",
         "cluster_version",
         "databases",
         "extensions",
@@ -71,6 +72,8 @@ class Keyspace(KeyspaceContext):
         """
         self.on_grown: Callable[[], None] = lambda: None
         """Called after :meth:`grow` has added databases, which have no callbacks or key filters yet."""
+        self._stand_ins: list[Database] = []
+        """Empty databases for :meth:`with_views`, which must be the same objects at each call."""
         self._claims: list[dict[object, Claim]] = [{} for _ in range(DATABASES)]
 
     def __getitem__(self, index: int) -> Database:
@@ -86,6 +89,20 @@ class Keyspace(KeyspaceContext):
             self._claims += [{} for _ in added]
             self.track_use()
             self.on_grown()
+
+    def with_views(self, views: Mapping[int, Database]) -> Sequence[Database]:
+        """Return the databases, with the eventual ones in ``views`` in their places.
+
+        Those are stored apart from the log, so they can exist before the entry that adds their number is applied.
+        """
+        if not views:
+            return self.databases
+        missing = max(max(views) + 1 - len(self.databases), 0)
+        self._stand_ins += [Database(self) for _ in range(len(self._stand_ins), missing)]
+        found = self.databases + self._stand_ins[:missing]
+        for number, view in views.items():
+            found[number] = view
+        return found
 
     def set_cluster_version(self, version: int) -> None:
         """Follow the state machine to a new cluster version."""

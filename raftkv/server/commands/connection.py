@@ -22,7 +22,7 @@ from raftkv.server.client_state import LINEARIZABLE, Client, completed, parse_co
 from raftkv.server.commands.common import printable
 from raftkv.server.commands.modules import module_descriptions
 from raftkv.server.commands.topology import is_cluster_node
-from raftkv.server.context import ServerContext
+from raftkv.server.context import ServerContext, has_database
 from raftkv.versions import V9, V10, redis_version
 
 _BRANCH_PREFIX: Final = b"branch:"
@@ -101,7 +101,7 @@ def select(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     index = parse_int(context.resolve_database(argv[1]))
     if not -_INT32_MAX - 1 <= index <= _INT32_MAX:
         raise CommandError(f"value is out of range, value must between {-_INT32_MAX - 1} and {_INT32_MAX}")
-    if not 0 <= index < context.node.machine.database_count:
+    if not has_database(context.node, index):
         if context.may_block and 0 <= index < context.node.settings.database_count:
             return _select_when_added(context, index)
         raise CommandError("DB index is out of range")

@@ -62,8 +62,8 @@ class ClientListener:
         log needs.
         """
         self._server: asyncio.Server | None = None
-        self.database_count = 0
-        """The number of databases after recovery."""
+        self.has_database: Callable[[int], bool] = lambda _number: False
+        """Whether a database exists after recovery."""
         self._serve: Callable[[Client | None], asyncio.Protocol] | None = None
         self.loading_clients: set[LoadingConnection] = set()
         """The connections that currently get ``-LOADING``."""
@@ -75,13 +75,13 @@ class ClientListener:
             self._accept, listening_hosts(host), port, backlog=self.settings.tcp_backlog, reuse_address=True
         )
 
-    def open(self, serve: Callable[[Client | None], asyncio.Protocol], database_count: int) -> None:
-        """Start serving, once recovery has finished with that many databases.
+    def open(self, serve: Callable[[Client | None], asyncio.Protocol], has_database: Callable[[int], bool]) -> None:
+        """Start serving, once recovery has finished.
 
         ``serve`` creates the protocol object of each connection. If the client connected during recovery, ``serve`` is
         given the state that the client has set up so far, for example with HELLO, AUTH or SELECT.
         """
-        self._serve, self.database_count = serve, database_count
+        self._serve, self.has_database = serve, has_database
         waiting, self.loading_clients = self.loading_clients, set()
         for connection in waiting:
             connection.hand_over(serve)

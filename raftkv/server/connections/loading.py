@@ -27,6 +27,7 @@ from raftkv.server.connections.reply_writer import address_of
 from raftkv.server.context import Node, ServerContext
 from raftkv.server.telemetry import Metrics, Progress, internal_errors
 from raftkv.server.tls import certified_user
+from raftkv.store.keyspace import DATABASES_MAX
 from raftkv.versions import V1, redis_version
 
 HANDSHAKE_COMMANDS: Final = frozenset(
@@ -56,6 +57,7 @@ class StartingNode:
         self.metrics = metrics
         self.progress = progress
         self.replicator = self.machine = self
+        self.eventual = None
         self.cluster_version = V1
         """The lowest version, because the real one is not known yet."""
         self.database_count = settings.database_count
@@ -101,7 +103,7 @@ class LoadingListener(Protocol):
     """The interface that a :class:`LoadingConnection` needs from :class:`raftkv.server.connections.listener.ClientListener`."""
 
     node: StartingNode
-    database_count: int
+    has_database: Callable[[int], bool]
 
     def register(self, client: LoadingConnection) -> None:
         """Register a new connection."""
@@ -204,7 +206,7 @@ class LoadingConnection(asyncio.Protocol):
             node.access.check(self.client, command, argv)
             if command.name == "INFO":
                 return node.info()
-            if command.full_name in HANDSHAKE_COMMANDS and not selects_branch(command, argv):
+            if command.full_name in HANDSHAKE_COMMANDS and not _selects_unknown(node, command, argv):
                 reply: Reply = command.function(ServerContext(cast("Node", node), self.client), argv)
                 return reply
         except RaftKVError as error:  # the same error that the running node would give
@@ -226,13 +228,20 @@ class LoadingConnection(asyncio.Protocol):
         if self._login is not None:
             self._serve = serve
             return
-        lacks_database = self.client.db >= self._listener.database_count
+        lacks_database = not self._listener.has_database(self.client.db)
         if self._parser.buffered or self._state_rejected or lacks_database or self.transport.is_closing():
             self.transport.close()
             return
         protocol = serve(self.client)
         self.transport.set_protocol(protocol)
         protocol.connection_made(self.transport)
+
+
+def _selects_unknown(node: StartingNode, command: Command, argv: Argv) -> bool:
+    """Return whether a call is a SELECT of a branch or database that only the recovered state can know."""
+    if command.name == "SELECT" and len(argv[1]) <= 3 and argv[1].isdigit():
+        return node.database_count <= int(argv[1]) < DATABASES_MAX
+    return selects_branch(command, argv)
 
 
 def _sets_state(command: Command) -> bool:

@@ -37,6 +37,21 @@ def test_every_node_serves_the_databases_also_after_a_restart_without_the_settin
             assert b"db200:keys=1" in client.request("INFO", "keyspace")
 
 
+def test_an_added_eventual_database_serves_after_a_restart_without_a_leader(make_cluster):
+    cluster = make_cluster(databases=64, eventual=50, maxmemory="64mb")
+    with cluster.connect(0) as client:
+        client.request("SELECT", 50)
+        client.request("SET", "k", "v")
+    cluster.stop(0)
+    cluster.kill(1, 2)
+    cluster.start(0)
+    wait_until(lambda: cluster.status(0), "the node has recovered")
+    with cluster.connect(0) as client:
+        client.request("SELECT", 50)
+        assert (client.request("APPEND", "k", "w"), client.request("GET", "k")) == (2, b"vw")
+        assert b"db50:keys=1" in client.request("INFO", "keyspace")
+
+
 def test_a_failed_select_of_an_added_database_leaves_none_selected(make_cluster):
     cluster = make_cluster(nodes=1, databases=32, max_cluster_version=9)
     with cluster.connect(0) as client:

@@ -122,7 +122,7 @@ def test_early_client_is_handed_over_without_reconnecting():
             await reader.readline()
         half[1].write(b"*2\r\n$3\r\nGET\r\n")
         await asyncio.sleep(0.05)
-        listener.open(Serving, 16)
+        listener.open(Serving, range(16).__contains__)
         late = await connect()
         for reader, writer in (early, late):
             writer.write(b"x")
@@ -139,7 +139,7 @@ def test_client_accepted_just_as_the_node_starts_serving_is_served(monkeypatch):
     class Overtaken(listener_module.LoadingConnection):
         def __init__(self, listener, *rest):
             super().__init__(listener, *rest)
-            asyncio.get_running_loop().call_soon(listener.open, Serving, 16)
+            asyncio.get_running_loop().call_soon(listener.open, Serving, range(16).__contains__)
 
     monkeypatch.setattr(listener_module, "LoadingConnection", Overtaken)
 
@@ -162,7 +162,7 @@ def test_connection_with_a_rejected_stateful_command_is_not_handed_over(command)
         writer.write(b"GET k\r\n" + command + b"\r\n")
         for _ in range(2):
             assert (await reader.readline()).startswith(b"-LOADING")
-        listener.open(Serving, 16)
+        listener.open(Serving, range(16).__contains__)
         writer.write(b"SET k v\r\n")
         with suppress(ConnectionResetError):  # the SET reached a closed socket
             assert await reader.readline() == b""
@@ -189,7 +189,7 @@ def test_handshake_commands_work_and_their_state_carries_over():
         assert b"\r\nloading:1\r\n" in output
         assert b"\r\nloading_loaded_perc:50.00\r\n" in output
         served = []
-        listener.open(lambda known: served.append(known) or Serving(known), 16)
+        listener.open(lambda known: served.append(known) or Serving(known), range(16).__contains__)
         writer.write(b"x")
         assert await reader.readexactly(8) == b"served x"
         [known] = served
@@ -203,14 +203,26 @@ def test_handshake_commands_work_and_their_state_carries_over():
 def test_a_connection_is_closed_if_the_log_has_yet_to_add_its_database(recovered, reply):
     async def scenario(listener, connect):
         reader, writer = await connect()
-        writer.write(b"SELECT 64\r\nSELECT 63\r\n")
+        writer.write(b"SELECT 256\r\nSELECT 63\r\n")
         assert await reader.readuntil(b"+OK\r\n") == b"-ERR DB index is out of range\r\n+OK\r\n"
-        listener.open(Serving, recovered)
+        listener.open(Serving, range(recovered).__contains__)
         writer.write(b"x" if reply else b"")
         assert await reader.read(8) == reply
         writer.close()
 
     run(scenario, databases=64)
+
+
+def test_a_database_beyond_the_settings_may_still_be_in_the_log():
+    async def scenario(listener, connect):
+        reader, writer = await connect()
+        writer.write(b"SELECT 40\r\n")
+        assert (await reader.readline()).startswith(b"-LOADING")
+        listener.open(Serving, range(64).__contains__)
+        assert await reader.read(8) == b"", "later writes would go to database 0"
+        writer.close()
+
+    run(scenario)
 
 
 def test_invalid_resp_gets_an_error_and_is_closed():
