@@ -266,3 +266,16 @@ def test_both_kinds_of_database_share_the_limit(policy, orders, share, cache_fir
             caches.wait(0.02)
     caches.assert_full()
     assert (budget.used - budget.eventual_used) / LIMIT == pytest.approx(share, abs=0.03)
+
+
+@pytest.mark.parametrize("is_evicting", [False, True])
+def test_a_burst_in_a_linearizable_database_does_not_refuse_the_first_eventual_writes(is_evicting):
+    caches, leader = Caches("allkeys-lru", nodes=1), Node(quick=False)
+    caches.attach("n1", leader.machine)
+    leader.budget = budget = caches.budgets["n1"]
+    leader.apply(commands(*([b"SET", b"%d" % n, VALUE] for n in range(LIMIT * 9 // 8 // len(VALUE)))))
+    budget.refresh(leader.now)
+    if is_evicting:
+        assert budget.directives(leader.now, 0)
+    assert budget.used > LIMIT * 17 // 16
+    assert budget.eventual_headroom == LIMIT // 16

@@ -209,9 +209,7 @@ class MemoryBudget:
             self._is_indexed = tiers
             usage.stop()
         if self.accounting_enabled:
-            databases = self._machine.keyspace.databases
-            if views := self._views():
-                databases = [views.get(number, plain) for number, plain in enumerate(databases)]
+            databases = self._machine.keyspace.with_views(self._views())
             learns = self.settings.maxmemory_policy == LEARNED_POLICY
             usage.refresh(databases, now_ms, effort, spills=tiers, learns=learns)
         self.usages, self.complete = usage.databases, usage.complete
@@ -308,7 +306,10 @@ class MemoryBudget:
         if self.tiers:
             return -self._above
         grace = self.limit // 16 if self.evicts and not self._machine.memory.full else 0
-        return self.limit + grace - self.used
+        room = self.limit + grace - self.used
+        if grace and self._above <= self._evictable(eventual=False):  # a burst there may use more than the allowance
+            return max(room, grace - self.eventual_used)
+        return room
 
     @property
     def excess(self) -> int:
