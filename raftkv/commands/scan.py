@@ -9,17 +9,17 @@ https://redis.io/docs/latest/commands/scan/
 from __future__ import annotations
 
 from bisect import bisect_right
-from itertools import accumulate, islice
+from itertools import accumulate, compress, islice, repeat, tee
 from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
-from raftkv.commands.glob import Matcher, compile_glob, is_literal
+from raftkv.commands.glob import Matcher, compile_glob, is_literal, literal_prefix
 from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
 from raftkv.commands.traits import ExecutedCommand
-from raftkv.fast import KeyTable
+from raftkv.fast import KeyTable, has_prefix
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import type_name
 from raftkv.store.slots import SLOTS
@@ -50,7 +50,11 @@ def keys(ctx: Context, argv: Argv) -> Reply:
         return list(ctx.db.keys())
     if is_literal(pattern):
         return [pattern] if pattern in ctx.db else []
-    return list(filter(compile_glob(pattern), ctx.db.keys()))
+    matches, names = compile_glob(pattern), ctx.db.keys()
+    if prefix := literal_prefix(pattern):  # this test runs in C, and usually leaves few keys
+        names, tested = tee(names)
+        names = compress(names, map(has_prefix, tested, repeat((prefix,))))
+    return list(filter(matches, names))
 
 
 def _parse_options(args: list[bytes]) -> tuple[int, Matcher | None, str | None]:
