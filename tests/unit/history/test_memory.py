@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from statistics import mean
+
 import pytest
 
 from raftkv.errors import OutOfMemoryError
@@ -21,13 +23,18 @@ def recording_node(policy):
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random", "volatile-ttl"])
 def test_old_versions_make_room_so_that_eviction_does_not_empty_the_database(policy):
     node, follower = recording_node(policy), recording_node(policy)
-    for batch in range(60):
-        assert node.lead(sets(f"h:{batch}:", 50, "EX 1000"), followers=[follower]) == [[OK] * 50]
+    samples = []
+    for batch in range(80):
+        writes = commands(*(f"SET h:{batch}:{n} {'v' * 200} EX 1000" for n in range(50)))
+        assert node.lead(writes, followers=[follower]) == [[OK] * 50]
+        samples.append((node.budget.used, node.holds("h:"), History.find(node.machine.keyspace).reclaimable_bytes))
         if batch == 40:
             follower.machine.load(node.machine.dump())
-    assert node.budget.used < 1.1 * LIMIT
-    assert node.holds("h:") > 800
-    assert LIMIT // 5 < History.find(node.machine.keyspace).reclaimable_bytes < LIMIT // 3
+    # Versions are freed a whole log entry at a time, so the sizes swing around their limits.
+    used, keys, reclaimable = zip(*samples[40:], strict=True)
+    assert mean(used) < 1.1 * LIMIT
+    assert min(keys) > 800
+    assert LIMIT // 5 < mean(reclaimable) < LIMIT // 3
     assert follower.machine.digest() == node.machine.digest()
     assert (
         History.find(follower.machine.keyspace).reclaimable_bytes

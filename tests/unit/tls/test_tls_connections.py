@@ -165,7 +165,7 @@ async def test_client_that_waited_for_recovery_keeps_its_tls_connection(tls, aut
     async with client_listener(tls) as (door, connect):
         reader, writer = await connect(GET, client_context(authority))
         assert (await reader.readline()).startswith(b"-LOADING")
-        door.open(lambda _: Greeter())
+        door.open(lambda _: Greeter(), range(16).__contains__)
         writer.write(b"echo")
         assert await reader.readexactly(13) == b"+served\r\necho"
 
@@ -187,7 +187,7 @@ async def test_stalled_handshakes_are_closed_and_logged_once(authority, monkeypa
 async def test_a_silent_client_stays_where_tls_is_optional(authority, monkeypatch):
     monkeypatch.setattr("raftkv.tls.port.HANDSHAKE_S", 0.01)
     async with client_listener(node_tls(authority, tls_clients="optional")) as (door, connect):
-        door.open(lambda _: Greeter())
+        door.open(lambda _: Greeter(), range(16).__contains__)
         reader, _ = await connect()
         assert await reader.readline() == b"+served\r\n"
 
