@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Protocol
@@ -91,6 +91,8 @@ class Core:
     """Whether the event loop must be notified when the durable index advances. The log's sync thread reads this flag
     after each sync, so code that sets it must then request a sync or re-check the durable index.
     """
+    round_trips: Mapping[str, float] = field(default_factory=dict)
+    """The network's round-trip time to each peer for which it is known, in seconds. It only guides scheduling."""
     counters: dict[str, int] = field(default_factory=dict)
     """Counts of consensus events by name, such as a workaround for a pysyncobj defect taking effect. Used for metrics
     and simulation coverage.
@@ -143,6 +145,13 @@ class Core:
     def is_sole_voter(self) -> bool:
         """Whether this node is the only voter, in which case locally durable entries are committed."""
         return self.is_voter and not self.peers
+
+    @property
+    def quorum_round_trip_s(self) -> float:
+        """The network's round-trip time to the nearest majority, or 0 if that is not known."""
+        known = sorted([self.round_trips[peer] for peer in self.peers if peer in self.round_trips])
+        needed = (len(self.peers) + 1) // 2
+        return known[needed - 1] if 0 < needed <= len(known) else 0.0
 
     def is_majority(self, others: int) -> bool:
         """Return whether this node plus ``others`` other voters form a majority of the voters."""

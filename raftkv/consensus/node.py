@@ -103,7 +103,7 @@ class RaftNode:
         self._clock = clock
         self._report = report
         self._timing = timing
-        self.links = Links(me, known, secret, SystemRandom(), report)
+        self.links = Links(me, known, secret, SystemRandom(), report, clock.monotonic)
         self.replica = Replica(
             me.node_id,
             first,
@@ -145,6 +145,7 @@ class RaftNode:
     def _connect(self) -> None:
         """Connect the callbacks of the links, the replica and this node."""
         self.links.admission = membership = self.replica.membership
+        self.replica.core.round_trips = self.links.round_trips.seconds
         self.links.on_message = self.replica.receive
         self.links.on_read = self.advance
         self.links.on_link = self._on_link

@@ -38,14 +38,15 @@ from raftkv.consensus.transport.handshake import (
     versions_of,
 )
 from raftkv.consensus.transport.lanes import Outbound
-from raftkv.consensus.transport.messages import Application, FrameReader, Message
+from raftkv.consensus.transport.latency import RoundTrips
+from raftkv.consensus.transport.messages import Application, FrameReader, Message, Ping, Pong
 from raftkv.consensus.transport.tunnels import TUNNEL_MAGIC, Tunnels, TunnelTarget
 from raftkv.errors import ProtocolError
 from raftkv.replicator import Report
 from raftkv.tls.errors import explain, is_tls_failure
 from raftkv.tls.port import HANDSHAKE_BYTE
 from raftkv.util.setting_types import listening_hosts, split_address
-from raftkv.versions import LATEST, V1
+from raftkv.versions import LATEST, V1, V10
 
 MAGIC: Final = b"RAFTKV1\n"
 PROTOCOL_VERSION: Final = 3
@@ -127,6 +128,10 @@ class _InboundProtocol(asyncio.Protocol):
                 if type(message) is Application:
                     links.on_bytes(peer)
                     links.on_application(peer, message.data)
+                elif type(message) is Ping:  # pings are no sign of life, because a halted node sends them too
+                    links.send(peer, Pong(message.sent_us))
+                elif type(message) is Pong:
+                    links.round_trips.on_pong(peer, message)
                 else:
                     links.on_message(peer, message)
         except ProtocolError as error:
@@ -149,6 +154,7 @@ class Links:
         secret: bytes,
         rng: Random,
         report: Report,
+        monotonic: Callable[[], float],
     ) -> None:
         """``known`` maps node ids to fallback addresses, in addition to those in the cluster configuration."""
         self.me = me
@@ -171,6 +177,7 @@ class Links:
         self._rng = rng
         self.report = report
         self.info: dict[str, PeerInfo] = {}
+        self.round_trips = RoundTrips(monotonic)
         self._out: dict[str, Outbound] = {}
         self._inbound: dict[str, tuple[str, _InboundProtocol, asyncio.StreamWriter]] = {}
         self._refusals: dict[str, int] = {}
@@ -352,11 +359,20 @@ class Links:
             self._refusals.pop(peer, None)
             self.on_link(peer, True)
             try:
-                await link.closed
+                await self._ping_until_closed(peer, link)
             finally:
                 self._out.pop(peer, None)
+                self.round_trips.forget(peer)
                 link.close()
                 self.on_link(peer, False)
+
+    async def _ping_until_closed(self, peer: str, link: Outbound) -> None:
+        sent = 0
+        while self.info[peer].version >= V10 and not link.closed.done():
+            link.send(self.round_trips.ping())
+            sent += 1
+            await asyncio.wait([link.closed], timeout=self.round_trips.interval_s(sent))
+        await link.closed
 
     def _on_dial_failed(self, peer: str, error: Exception, last: str) -> str:
         """Record and log a failed dial, unless its error text equals ``last``. Return the error text."""

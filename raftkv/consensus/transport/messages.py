@@ -251,6 +251,19 @@ class DigestReport(Struct, frozen=True):
     """
 
 
+class Ping(Struct, frozen=True):
+    """Any node to a peer that supports cluster version 10: asks for a :class:`Pong`, to measure the round-trip time."""
+
+    sent_us: int
+    """The sender's monotonic time."""
+
+
+class Pong(Struct, frozen=True):
+    """The reply to the :class:`Ping` with the same ``sent_us``."""
+
+    sent_us: int
+
+
 class Application(Struct, frozen=True):
     """Opaque bytes from the server layer (forwarded commands and their replies)."""
 
@@ -281,6 +294,8 @@ Message: TypeAlias = (
     | DigestRequest
     | DigestReport
     | ApplyStatus
+    | Ping
+    | Pong
 )
 
 _LENGTH: Final = struct.Struct("!I")
@@ -315,6 +330,8 @@ _FIXED_KINDS: Final[dict[int, tuple[Callable[..., Message], str]]] = {
     25: (DigestRequest, "QQQ"),
     26: (DigestReport, "QQQQ?"),
     27: (ApplyStatus, "Q??QQqq?"),
+    28: (Ping, "Q"),
+    29: (Pong, "Q"),
 }
 """The messages of a fixed size by kind, with the layout of their fields in the order of their declaration."""
 _FIXED: Final = {kind: (made, struct.Struct("!" + layout)) for kind, (made, layout) in _FIXED_KINDS.items()}

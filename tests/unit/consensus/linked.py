@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import contextlib
 import hmac
 import json
@@ -82,7 +83,7 @@ class Member:
             cluster, node_id, boot or f"boot-{node_id}", f"client-{node_id}", f"http-{node_id}", disk=f"disk-{node_id}"
         )
         self.gate = FakeAdmission()
-        self.links = Links(me, {}, secret, Random(node_id), self)
+        self.links = Links(me, {}, secret, Random(node_id), self, time.monotonic)
         self.links.admission = self.gate
         self.links.set_members(addresses)
         self.links.on_message = lambda *item: self._noted(self.messages, item)
