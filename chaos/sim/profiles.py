@@ -42,6 +42,8 @@ class Profile:
     latency_s: float = 0.0008
     jitter_s: float = 0.0012
     """Mean of the exponential part of the latency."""
+    round_trip_s: float = 0.0
+    """The round-trip time that nodes believe their links to have, which sets the depth of their pipelines."""
     loss: float = 0.0
     duplicates: float = 0.0
     reorder: float = 0.0
@@ -548,6 +550,21 @@ _ALL: Final = (
         pipelines=5,
         clients=1,
         think_s=0.05,
+        request_s=2.0,
+    ),
+    Profile(
+        "pipelining",
+        "distant members with many entries in flight, leader changes and broken links",
+        {"kill_leader": 3, "isolate_leader": 2, "transfer": 4, "break": 4, "one_way": 1, "partition": 1, "power": 1},
+        0.8,
+        latency_s=0.02,
+        round_trip_s=0.04,
+        snapshot_entries=200,
+        pipelines=4,
+        waiting=1,
+        pop_batches=True,
+        clients=2,
+        think_s=0.04,
         request_s=2.0,
     ),
     Profile(

@@ -47,6 +47,8 @@ class Forwarding:
             this,
             this,
             soon,
+            call_later=member.later,
+            round_trip_s=lambda: self.replica.core.quorum_round_trip_s,
             entry_bytes_max=ENTRY_BYTES_MAX,
             pending_bytes_max=PENDING_BYTES_MAX,
             refused=self._refused,

@@ -303,6 +303,8 @@ class SimMember:
         )
         self.replica.replication.on_flush_due = lambda delay_s: self.later(delay_s, self.replica.flush)
         self.replica.membership.on_peer_rejected = self._on_peer_rejected
+        if profile.round_trip_s:
+            self.replica.core.round_trips = dict.fromkeys(world.members, profile.round_trip_s)
         known = self.replica.membership.latest.ids
         # A node that lost its member list with its log dials every node that it knows of.
         self._linked_for = known if known or not directory.repairs else tuple(world.members)

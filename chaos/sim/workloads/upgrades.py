@@ -62,6 +62,8 @@ class MixedMember(SimMember):
             self.serving.time,
             node,
             partial(self.later, 0.0),
+            call_later=self.later,
+            round_trip_s=lambda: self.replica.core.quorum_round_trip_s,
             entry_bytes_max=BYTES_MAX,
             pending_bytes_max=BYTES_MAX,
             refused=_not_leading,

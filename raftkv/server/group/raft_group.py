@@ -203,6 +203,8 @@ class RaftGroup(Component):
             self._time,
             process.metrics,
             call_soon,
+            call_later=asyncio.get_running_loop().call_later,
+            round_trip_s=lambda: raft.replica.core.quorum_round_trip_s,
             entry_bytes_max=settings.max_batch_bytes,
             pending_bytes_max=settings.max_pending_bytes,
             refused=lambda requests: self.forwarder.take_back(requests),  # noqa: PLW0108 -- it is created next

@@ -105,6 +105,13 @@ class ClusterVersion:
         term, stamped = self._stamped
         return max(self._machine.cluster_version, stamped if term == self._term else V1)
 
+    @property
+    def would_rise(self) -> bool:
+        """Whether the next entry would raise the cluster version. Such an entry waits until those in flight are
+        applied, because the remedy for one that fails may be a rollback (:attr:`is_settled`).
+        """
+        return self.current > self._reached
+
     def stamp(self) -> int:
         """Return the cluster version for a log entry that is about to be proposed, and remember that version.
 
@@ -134,7 +141,7 @@ class ClusterVersion:
         core = self._raft.replica.core
         if self._machine.cluster_version == LATEST or not core.is_leader:
             return True
-        if core.apply_paused and self.current > self._reached:
+        if core.apply_paused and self.would_rise:
             return False
         return core.log.term_at(core.applied) == core.term
 

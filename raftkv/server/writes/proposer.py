@@ -1,17 +1,21 @@
 """Batches the writes of all senders into log entries, on the leader.
 
-All requests that arrive while an entry is in flight form the next entry: one log record, one fsync, one message to each
-follower, one apply. This group commit is the source of the write throughput.
+The requests that have arrived since the last entry form the next: one log record, one fsync, one message to each
+follower, one apply. This group commit is the source of the write throughput. On a fast network, the next entry waits
+until the last is applied. On a slower one, entries are pipelined (:mod:`raftkv.consensus.pacing`).
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import compress
 from typing import Any, Final, Protocol, TypeAlias
 
+from raftkv.consensus.pacing import pause_s
+from raftkv.consensus.replication import TIMER_SLACK_S
 from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.batch import ALARM, DIGEST, RUN, TICK, Group, header
@@ -25,12 +29,8 @@ from raftkv.server.writes.screening import screen, unscreened
 from raftkv.util.clock import Clock
 from raftkv.versions import LATEST, V1
 
-ENTRIES_IN_FLIGHT: Final = 1
-"""Maximum entries proposed but not applied. Later requests form the next entry; a higher value gives smaller
-entries.
-"""
 FULL_ENTRIES_IN_FLIGHT: Final = 16
-"""Full entries gain nothing by waiting, so this many may be in flight, within ``max_pending_bytes``."""
+"""Full entries gain nothing by waiting, so this many may be in flight on any network."""
 ENTRY_COMMANDS_MAX: Final = 1024
 """The approximate maximum of commands per entry. A follower acknowledges nothing while it applies one (1 to 2 ms)."""
 
@@ -73,18 +73,25 @@ class Proposer:
         metrics: Metrics,
         call_soon: Callable[[Callable[[], None]], object],
         *,
+        call_later: Callable[[float, Callable[[], None]], object],
+        round_trip_s: Callable[[], float],
         entry_bytes_max: int,
         pending_bytes_max: int,
         refused: Callable[[list[PendingRequest]], None],
         account: Accounting,
         versions: ClusterVersion | None = None,
     ) -> None:
-        """``refused`` receives the requests that were definitely not proposed because this node is not the leader."""
+        """``refused`` receives the requests that were definitely not proposed because this node is not the leader.
+        ``round_trip_s`` returns the network's round-trip time to a majority. ``pending_bytes_max`` limits the bytes that
+        wait, and also those in flight.
+        """
         self._replicator = replicator
         self._machine = machine
         self._clock = clock
         self._metrics = metrics
         self._call_soon = call_soon
+        self._call_later = call_later
+        self._round_trip_s = round_trip_s
         self._entry_bytes_max = entry_bytes_max
         self._pending_bytes_max = pending_bytes_max
         self._refused = refused
@@ -92,7 +99,8 @@ class Proposer:
         self._waiting: deque[PendingRequest] = deque()
         self._waiting_bytes = self._waiting_commands = 0
         self._in_flight = self._in_flight_bytes = 0
-        self._scheduled = False
+        self._proposed_at = 0.0
+        self._scheduled = self._has_timer = False
         self._gathering: list[Callable[[], None]] = []
         """The callbacks of :meth:`before_entry`."""
         self.governor: Governor | None = None
@@ -121,7 +129,7 @@ class Proposer:
         self._waiting.append(request)
         self._waiting_bytes += size
         self._waiting_commands += request.count
-        if not self._scheduled and self._in_flight < FULL_ENTRIES_IN_FLIGHT:
+        if not self._scheduled:
             self._scheduled = True
             self._call_soon(self._flush)
 
@@ -146,7 +154,7 @@ class Proposer:
         )
 
     def _flush(self) -> None:
-        if self._gathering and (self._in_flight < ENTRIES_IN_FLIGHT or self._may_overlap()):
+        if self._gathering and (not self._in_flight or self._may_overlap()):
             self._end_gathering()
         if self.versions is not None:
             if self._machine.cluster_version == LATEST:
@@ -155,7 +163,7 @@ class Proposer:
                 self.versions.settle(self._settled)
                 return
         self._scheduled = False
-        while self._waiting and (self._in_flight < ENTRIES_IN_FLIGHT or self._may_overlap()):
+        while self._waiting and (not self._in_flight or self._may_overlap()):
             requests, commands, size = self._take()
             if self.versions is not None:
                 requests = self._allowed(requests, self.versions)
@@ -164,13 +172,31 @@ class Proposer:
                 self._propose(requests, commands, None if self.governor is None else self.governor.preface(size))
 
     def _may_overlap(self) -> bool:
-        """Return whether the waiting requests fill an entry that may be proposed while others are in flight."""
+        """Return whether the next entry may be proposed while others are in flight. If only time has to pass, start a
+        timer. Otherwise the outcome of an entry leads to the next attempt.
+        """
+        is_full = self._waiting_commands >= ENTRY_COMMANDS_MAX or self._waiting_bytes >= self._entry_bytes_max
+        if not (is_full and self._in_flight < FULL_ENTRIES_IN_FLIGHT):
+            pause = pause_s(self._in_flight, self._round_trip_s(), self._account.monotonic() - self._proposed_at)
+            if pause:
+                if pause < math.inf and not self._has_timer:
+                    self._has_timer = True
+                    self._call_later(max(pause, TIMER_SLACK_S), self._on_timer)
+                return False
         return (
-            (self._waiting_commands >= ENTRY_COMMANDS_MAX or self._waiting_bytes >= self._entry_bytes_max)
-            and self._in_flight < FULL_ENTRIES_IN_FLIGHT
-            and self._in_flight_bytes < self._pending_bytes_max
+            self._in_flight_bytes < self._pending_bytes_max
             and (self.governor is None or self.governor.allows(self._in_flight_bytes))
+            and (self.versions is None or not self.versions.would_rise)
         )
+
+    def _on_timer(self) -> None:
+        self._has_timer = False
+        self._schedule_rest()
+
+    def _schedule_rest(self) -> None:
+        if (self._waiting or self._gathering) and not self._scheduled:
+            self._scheduled = True
+            self._call_soon(self._flush)
 
     def _settled(self, error: RaftKVError | None) -> None:
         if error is not None and error.code == "CLUSTERDOWN":
@@ -232,7 +258,8 @@ class Proposer:
         self._machine.prepare(entry, owners)
         self._in_flight += 1
         self._in_flight_bytes += len(entry)
-        self._replicator.propose(entry, partial(self.applied, owners, entry, self._account.monotonic()))
+        self._proposed_at = now = self._account.monotonic()
+        self._replicator.propose(entry, partial(self.applied, owners, entry, now))
         self._metrics.observe_batch(commands, len(entry))
 
     def applied(
@@ -261,9 +288,7 @@ class Proposer:
             else:
                 for request in requests:
                     request.fail(error)
-        if (self._waiting or self._gathering) and not self._scheduled:
-            self._scheduled = True
-            self._call_soon(self._flush)
+        self._schedule_rest()
 
     def take_back(self) -> list[PendingRequest]:
         """Remove and return all requests not yet proposed, because this node is no longer the leader."""

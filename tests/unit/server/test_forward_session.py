@@ -81,6 +81,8 @@ class Node:
             self,
             self,
             soon,
+            call_later=None,
+            round_trip_s=lambda: 0.0,
             entry_bytes_max=1 << 16,
             pending_bytes_max=pending_bytes_max,
             refused=lambda requests: self.forwarder.take_back(requests),  # noqa: PLW0108 -- the forwarder is created next

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import gc
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.consensus.pacing import DEPTH_MAX
 from raftkv.errors import BusyError, NoLeaderError, UnknownOutcomeError
 from raftkv.machine.batch import ALARM, DIGEST, OPEN, PLAIN, TICK, TXN, Group, commands_in, groups, timestamp_of
 from raftkv.machine.events import KeyspaceNotifier
@@ -17,6 +19,7 @@ from raftkv.machine.memory import full_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import OK
 from raftkv.server.client_state.requests import PendingGroup, PendingRequest
+from raftkv.server.writes import ClusterVersion
 from raftkv.server.writes import proposer as proposer_module
 from raftkv.server.writes.proposer import (
     ENTRY_COMMANDS_MAX,
@@ -52,8 +55,10 @@ class RecordingRequest(PendingRequest):
 class World:
     """A proposer with fake dependencies. Entries commit only when the test says so."""
 
-    def __init__(self, *, entry_bytes_max=1 << 20, pending_bytes_max=1 << 20):
+    def __init__(self, *, entry_bytes_max=1 << 20, pending_bytes_max=1 << 20, round_trip_s=0.0):
         self.machine = StateMachine()
+        self.now = 5.0
+        self.timers = []
         self.in_flight = []
         self.entries = []
         self.callbacks = []
@@ -67,6 +72,8 @@ class World:
             self,
             self,
             self.callbacks.append,
+            call_later=lambda delay_s, work: self.timers.append((self.now + delay_s, work)),
+            round_trip_s=lambda: round_trip_s,
             entry_bytes_max=entry_bytes_max,
             pending_bytes_max=pending_bytes_max,
             refused=self.refused.append,
@@ -78,7 +85,7 @@ class World:
         return WALL_MS
 
     def monotonic(self):
-        return 5.0
+        return self.now
 
     def observe_batch(self, commands, size_bytes):
         self.batches.append((commands, size_bytes))
@@ -112,6 +119,14 @@ class World:
 
     def fail(self, error):
         self.in_flight.pop(0)[1](None, error)
+
+    def wait(self, seconds):
+        """Let time pass, run the timers that are due, then one event loop iteration."""
+        self.now += seconds
+        for timer in [timer for timer in self.timers if timer[0] <= self.now]:
+            self.timers.remove(timer)
+            timer[1]()
+        self.run_loop()
 
 
 def sets(*keys, **options):
@@ -250,7 +265,8 @@ def test_full_entries_do_not_wait_for_each_other_up_to_a_bound():
     world.run_loop()
     assert len(world.in_flight) == FULL_ENTRIES_IN_FLIGHT
     world.add(sets(b"later"))
-    assert world.callbacks == []
+    world.run_loop()
+    assert len(world.in_flight) == FULL_ENTRIES_IN_FLIGHT
     for _ in range(2):
         world.commit()
         assert len(world.in_flight) == FULL_ENTRIES_IN_FLIGHT
@@ -259,6 +275,100 @@ def test_full_entries_do_not_wait_for_each_other_up_to_a_bound():
         assert len(world.entries) == FULL_ENTRIES_IN_FLIGHT + 2
     world.commit()
     assert keys_of(world.entries[-1]) == [[b"last", b"later"]]
+
+
+def run_steady_load(world, commit_s, *, gap_s=0.0002, seconds=1.0):
+    """Add a request every ``gap_s``, and apply each entry ``commit_s`` after it was proposed. Return the latencies and
+    the most entries in flight.
+    """
+    proposed, waiting, latencies, deepest = [], [], [], 0
+    for _ in range(int(seconds / gap_s)):
+        waiting.append((sets(b"k"), world.now))
+        world.add(waiting[-1][0])
+        world.wait(gap_s)
+        proposed += [world.now] * (len(world.in_flight) - len(proposed))
+        deepest = max(deepest, len(proposed))
+        while proposed and proposed[0] + commit_s <= world.now:
+            del proposed[0]
+            world.commit()
+        proposed += [world.now] * (len(world.in_flight) - len(proposed))
+        while waiting and waiting[0][0].got:
+            latencies.append(world.now - waiting.pop(0)[1])
+    return latencies, deepest
+
+
+def test_a_write_takes_one_round_trip_on_a_slow_network_and_still_shares_its_entry():
+    world = World(round_trip_s=0.04)
+    latencies, deepest = run_steady_load(world, 0.041)
+    assert max(latencies) < 0.044
+    assert deepest <= DEPTH_MAX
+    assert len(latencies) > 5 * len(world.entries)
+
+
+def test_one_entry_is_in_flight_on_a_fast_network_however_slow_the_disk():
+    world = World(round_trip_s=0.0002)
+    assert run_steady_load(world, 0.04)[1] == 1
+    assert world.timers == []
+
+
+def test_entries_grow_instead_of_piling_up_when_commits_take_longer_than_the_network():
+    quick, slow = World(round_trip_s=0.004), World(round_trip_s=0.004)
+    assert run_steady_load(quick, 0.004)[1] <= run_steady_load(slow, 0.1)[1] == 8
+    assert len(quick.entries) > 10 * len(slow.entries)
+
+
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_the_last_request_of_a_burst_is_proposed_by_one_timer(is_gathered):
+    world = World(round_trip_s=0.064)
+    world.add(sets(b"a"))
+    world.run_loop()
+    for key in b"b", b"c":
+        submit = partial(world.add, sets(key))
+        world.proposer.before_entry(submit) if is_gathered else submit()
+        world.wait(0.0005)
+    assert (len(world.entries), len(world.timers)) == (1, 1)
+    world.wait(0.0011)
+    assert [keys_of(entry) for entry in world.entries] == [[[b"a"]], [[b"b", b"c"]]]
+    world.wait(1)
+    assert (world.timers, world.callbacks) == ([], [])
+
+
+@pytest.mark.parametrize("limit", ["max_pending_bytes", "governor"])
+def test_the_bytes_in_flight_are_bounded_on_a_slow_network(limit):
+    world = World(round_trip_s=0.04, pending_bytes_max=200 if limit == "max_pending_bytes" else 1 << 20)
+    if limit == "governor":
+        world.proposer.governor = SimpleNamespace(preface=lambda _: None, allows=lambda size: size < 200)
+    for _ in range(8):
+        world.add(sets(b"k"))
+        world.wait(0.002)
+    *earlier, last = map(len, world.entries)
+    assert sum(earlier) < 200 <= sum(earlier) + last
+
+
+def test_an_entry_that_raises_the_cluster_version_waits_for_those_in_flight():
+    """If an earlier entry cannot be applied, the operator must still be able to roll back."""
+    raft = SimpleNamespace(
+        me=SimpleNamespace(node_id="n1", version=LATEST, version_limit=LATEST - 1),
+        links=SimpleNamespace(),
+        replica=SimpleNamespace(
+            membership=SimpleNamespace(latest=SimpleNamespace(members=())),
+            core=SimpleNamespace(
+                term=1, is_leader=True, apply_paused="", applied=0, log=SimpleNamespace(term_at=lambda _: 1)
+            ),
+        ),
+    )
+    world = World(round_trip_s=0.04)
+    world.proposer.versions = ClusterVersion(raft, world.machine, None)
+    for limit in LATEST - 1, LATEST - 1, LATEST, LATEST:
+        raft.me.version_limit = limit
+        world.add(sets(b"k"))
+        world.wait(0.002)
+    world.commit()
+    assert [entry[1] for entry in world.entries] == [LATEST - 1] * 2
+    world.commit()
+    world.add(sets(b"k"))
+    world.wait(0.002)
+    assert [entry[1] for entry in world.entries] == [LATEST - 1] * 2 + [LATEST] * 2
 
 
 @pytest.mark.parametrize("outcome", ["applied", "applied from the log", "unknown", "refused at once"])
