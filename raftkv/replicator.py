@@ -77,6 +77,11 @@ class PeerStatus:
     """The highest cluster version that the peer supports; 0 until it has connected to this process."""
     version_limit: int = 0
     """The peer's ``max_cluster_version``."""
+    zone: str = ""
+    """Empty if the peer has none, or has not reported it to this process."""
+    leader_priority: int = 0
+    round_trip_s: float = -1.0
+    """The network's round-trip time to the peer, or -1 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +143,14 @@ class ReplicationStatus:
     """Whether the latest configuration is still uncommitted."""
     cut: tuple[str, ...] = ()
     """The peers that this node blocks to simulate a partition."""
+    zone: str = ""
+    leader_priority: int = 0
+    quorum_round_trip_s: float = 0.0
+    """The network's round-trip time to the nearest majority, or 0 if it is unknown."""
+    zone_warning: str = ""
+    """Why losing one zone would or may lose the quorum; empty if it would not, or if no voter has a zone."""
+    leader_preference: str = ""
+    """On the leader, why a voter with a higher priority does not lead; empty if there is none."""
     peers: dict[str, PeerStatus] = field(default_factory=dict)
     """The other members by id."""
 
@@ -251,7 +264,11 @@ class Replicator(Protocol):
         ...
 
     def transfer_leadership(self, node_id: str | None, done: Callable[[RaftKVError | None], None]) -> None:
-        """Transfer leadership to ``node_id``, or to the most up-to-date follower."""
+        """Transfer leadership to ``node_id``, or to the most suitable voter."""
+        ...
+
+    def pin_leader(self) -> None:
+        """Let the current leader stay for its term, even if another voter has a higher priority."""
         ...
 
     def change_membership(self, change: MembershipChange, done: Applied) -> None:

@@ -122,6 +122,10 @@ class Profile:
     """The number of spare nodes that may join. Without any, no member is removed or replaced either."""
     drain_s: float = 9.0
     """The time after the last request within which all nodes must converge."""
+    priorities: tuple[int, ...] = ()
+    """The leader priorities of the first nodes."""
+    stable_s: float = 0.3
+    """How long a preferred node must be ready before it gets leadership. It is short, so that faults hit transfers."""
     steady_leader: bool = False
     """Whether a leader change during the run is a violation."""
     schedule: tuple[ScheduledFault, ...] | None = None
@@ -199,6 +203,13 @@ _ALL: Final = (
         "leadership transfers, with other faults",
         {"transfer": 8, "partition": 1, "kill": 1, "break": 1},
         0.5,
+    ),
+    Profile(
+        "priorities",
+        "leadership returns to preferred nodes, between other faults",
+        {"kill_leader": 2, "isolate_leader": 2, "transfer": 1, "one_way": 1, "break": 1, "kill": 1},
+        1.5,
+        priorities=(1, 0, 2),
     ),
     Profile(
         "clocks",

@@ -42,6 +42,7 @@ _DATABASES_MAX: Final = 256
 
 ENVIRONMENT_PREFIX: Final = "RAFTKV_"
 INT31_MAX: Final = 2**31 - 1
+LEADER_PRIORITY_MAX: Final = 1000
 POLICIES: Final = (
     "volatile-lru",
     "volatile-lfu",
@@ -486,6 +487,19 @@ class SettingsSchema:
         YesNo(),
         "Let the leader serve reads without a quorum round trip, for 90% of election_timeout_ms after a quorum last "
         "responded. Safe only if clocks can be trusted: see Read lease.",
+    )
+    zone: str = _setting(
+        "",
+        Name(r"[A-Za-z0-9_.-]{1,63}", "1 to 63 characters of A-Z a-z 0-9 _ . -", optional=True),
+        "The failure domain of this node, such as an availability zone. The status warns if losing one zone would lose "
+        "the quorum.",
+        runtime=True,
+    )
+    leader_priority: int = _setting(
+        0,
+        Integer(0, LEADER_PRIORITY_MAX),
+        "Leadership moves to the healthy voter with the highest priority. Any voter can still be elected.",
+        runtime=True,
     )
     max_batch_bytes: int = _setting(
         8 * MIB,

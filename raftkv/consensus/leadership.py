@@ -30,19 +30,21 @@ class LeadershipTransfer:
         self._lease = lease
         self.target = ""
         """The intended new leader; empty when no transfer is in progress."""
+        self.rank: Callable[[str], int] = lambda _peer: 0
+        """Returns how suitable a voter is as the successor. Higher is better."""
         self._wait_for_commit = True
         self._deadline = 0.0
         self._timeout_now_sent_at = -1e9
         self._waiting: list[Done] = []
 
     def best_successor(self) -> str:
-        """Return the reachable voter with the highest match index, or an empty string if there is none."""
+        """Return the reachable voter with the highest rank, and then match index, or an empty string if there is none."""
         progress = self._replication.progress
         alive = [peer for peer in self._core.peers if peer in progress and self._replication.is_alive(peer)]
-        return max(alive, key=lambda peer: (progress[peer].match_index, peer), default="")
+        return max(alive, key=lambda peer: (self.rank(peer), progress[peer].match_index, peer), default="")
 
     def start(self, target: str, done: Done, *, committed: bool = True) -> None:
-        """Transfer leadership to ``target``, or to the most up-to-date reachable voter if ``target`` is empty.
+        """Transfer leadership to ``target``, or to :meth:`best_successor` if ``target`` is empty.
 
         If ``committed`` is true, wait until the whole log is committed first. ``done`` gets None once another node
         leads, or an error if this node is still the leader or knows of no leader.

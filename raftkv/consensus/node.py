@@ -26,6 +26,7 @@ from raftkv.consensus.snapshots.manager import Store, Writer
 from raftkv.consensus.snapshots.sender import Info
 from raftkv.consensus.transport.links import Links, NodeIdentity, PeerInfo
 from raftkv.consensus.transport.messages import Application
+from raftkv.consensus.zones import zone_warning
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.replicator import (
     Applied,
@@ -39,6 +40,7 @@ from raftkv.replicator import (
     Report,
 )
 from raftkv.util.clock import Clock
+from raftkv.versions import V10
 
 TICKS_PER_HEARTBEAT: Final = 5
 """How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
@@ -163,6 +165,8 @@ class RaftNode:
         self.replica.snapshots.receiver.on_end = self._on_received
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
         self.replica.state_repair.on_repaired.append(self._on_repaired)
+        self.replica.placement.understands = self._understands_placement
+        self.replica.placement.on_transfer = self._on_preferred_transfer
 
     # ------------------------------------------------------------ lifecycle
     async def start(self, cpu_time: Callable[[], float]) -> None:
@@ -287,10 +291,20 @@ class RaftNode:
     def _on_link(self, peer: str, up: bool) -> None:
         if up:
             self.replica.replication.link_up(peer)
+            self.replica.placement.announce()
+            if not self._understands_placement(peer):
+                self.replica.placement.forget(peer)
         else:
             self.replica.replication.link_down(peer)
         self._notify_link(peer, up)
         self._schedule_tick()
+
+    def _understands_placement(self, peer: str) -> bool:
+        return self.links.info.get(peer, UNKNOWN_PEER).version >= V10
+
+    def _on_preferred_transfer(self, target: str) -> None:
+        self._report.info("transferring leadership to a member with a higher leader_priority", target=target)
+        self._tick_often()
 
     def _notify_link(self, peer: str, up: bool) -> None:
         for listener in self.on_link:
@@ -501,8 +515,19 @@ class RaftNode:
             configuration_index=configuration.index,
             changing=replica.membership.busy,
             cut=self.links.severed,
+            zone=replica.placement.zone,
+            leader_priority=replica.placement.priority,
+            quorum_round_trip_s=core.quorum_round_trip_s,
+            zone_warning=self._zone_warning(),
+            leader_preference=replica.placement.explain() if replica.placement.is_active else "",
             peers={member.node_id: self._peer_status(member) for member in configuration.members if member is not own},
         )
+
+    def _zone_warning(self) -> str:
+        placement = self.replica.placement
+        if not placement.is_active:
+            return ""
+        return zone_warning({voter: placement.zone_of(voter) for voter in self.replica.core.voters})
 
     def _bootstrapping(self) -> str:
         replica = self.replica
@@ -550,6 +575,9 @@ class RaftNode:
             connected=self.links.connected(peer),
             match_index=progress.match_index if progress else 0,
             last_contact_s=-1.0 if contact is None else max(0.0, self._clock.monotonic() - contact),
+            zone=replica.placement.zone_of(peer),
+            leader_priority=replica.placement.priority_of(peer),
+            round_trip_s=replica.core.round_trips.get(peer, -1.0),
         )
 
     def transfer_leadership(self, node_id: str | None, done: Callable[[RaftKVError | None], None]) -> None:
@@ -557,6 +585,15 @@ class RaftNode:
         says they were not applied.
         """
         self.replica.transfer.start(node_id or "", done)
+        self._schedule_tick()
+
+    def pin_leader(self) -> None:
+        self.replica.placement.pin()
+        self._schedule_tick()
+
+    def drain(self) -> None:
+        """Tell the other members not to transfer leadership to this node, which is shutting down."""
+        self.replica.placement.drain()
         self._schedule_tick()
 
     def change_membership(self, change: MembershipChange, done: Applied) -> None:

@@ -36,6 +36,7 @@ from raftkv.consensus.leadership import LeadershipTransfer
 from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration, unwrap
 from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.outcomes import Cause
+from raftkv.consensus.placement import Placement
 from raftkv.consensus.reads.read_index import ReadIndex
 from raftkv.consensus.repair.aborts import ABORT
 from raftkv.consensus.repair.apply_recovery import ApplyPausedError, ApplyRecovery
@@ -58,6 +59,7 @@ from raftkv.consensus.transport.messages import (
     Entry,
     Heartbeat,
     Message,
+    PlacementReport,
     PreVote,
     PreVoteGranted,
     ReadIndexReply,
@@ -84,7 +86,7 @@ COMPACT_CHECK_S: Final = 0.1
 
 
 _QUIET_MESSAGES: Final = frozenset(
-    {AppendEntries, AppendReply, Heartbeat, ReadProbe, ReadProbeAck, ReadIndexRequest, ReadIndexReply}
+    {AppendEntries, AppendReply, Heartbeat, ReadProbe, ReadProbeAck, ReadIndexRequest, ReadIndexReply, PlacementReport}
 )
 """Messages whose handlers request a tick only when needed. All other messages trigger a full tick."""
 
@@ -160,6 +162,7 @@ class Replica:
         self.retention = Retention(core, compaction, self.snapshots, self.replication)
         self.transfer = LeadershipTransfer(core, self.replication, self.reads.lease)
         self.stall = StallGuard(core, self.replication, self.transfer)
+        self.placement = Placement(core, self.election, self.replication, self.membership, self.transfer, self.stall)
         self.heartbeat = HeartbeatThread(core, self.election, self.replication, self.appends)
         self.isolation = IsolationDetector(core, self.replication)
         self.idle = IdleDetector(core, self.election, self.replication)
@@ -208,6 +211,7 @@ class Replica:
         self.state_repair.on_repaired.append(self._fail_covered)
         membership.propose = self.propose
         membership.transfer_leadership = lambda: self.transfer.start("", _ignore_error)
+        self.transfer.rank = self.placement.rank
         membership.on_voters = self.reads.voters_changed
         self.election.is_barred = membership.missed_founding
         self.election.needs_all_voters = membership.awaits_founders
@@ -244,6 +248,7 @@ class Replica:
             RepairReply: self.state_repair.on_reply,
             DigestRequest: self.verifier.on_request,
             DigestReport: self.verifier.on_report,
+            PlacementReport: self.placement.on_report,
         }
 
     # ------------------------------------------------------------ in
@@ -403,6 +408,8 @@ class Replica:
         self._track_leader()
         self.membership.tick()
         self.stall.tick()
+        if self.placement.is_active:
+            self.placement.tick()
         self.transfer.tick()
         self.apply_recovery.tick()
         core.changed |= self.apply_recovery.has_more_to_do  # only a full tick takes its next step

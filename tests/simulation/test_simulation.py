@@ -33,6 +33,7 @@ FIVE_NODE_PROFILES = ("partitions", "unruly", "blackout", "minority", "lease", "
 TARGETS = {
     "snapshots": lambda result: result.installed,
     "transfers": lambda result: result.elections > 3,
+    "priorities": lambda result: result.guards["preferred_leader_transfers"],
     "churn": lambda result: result.guards["conflict_truncations"],
     "tiering": lambda result: result.installed and result.guards["tier_fetches"],
 }

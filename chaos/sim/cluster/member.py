@@ -303,6 +303,8 @@ class SimMember:
         )
         self.replica.replication.on_flush_due = lambda delay_s: self.later(delay_s, self.replica.flush)
         self.replica.membership.on_peer_rejected = self._on_peer_rejected
+        self.replica.placement.stable_s = profile.stable_s
+        self.replica.placement.configure("", dict(zip(self.peers, profile.priorities, strict=False)).get(self.id, 0))
         if profile.round_trip_s:
             self.replica.core.round_trips = dict.fromkeys(world.members, profile.round_trip_s)
         known = self.replica.membership.latest.ids
@@ -566,6 +568,8 @@ class SimMember:
         """Handle the outbound connection to ``peer`` opening or closing."""
         replication = self.replica.replication
         self.call(replication.link_up if up else replication.link_down, peer)
+        if up:
+            self.replica.placement.announce()
         if self.profile.needs_server_layer:
             self.call(partial(self.server.on_link, peer, up=up))
             if up:

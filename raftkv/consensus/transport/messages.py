@@ -264,6 +264,22 @@ class Pong(Struct, frozen=True):
     sent_us: int
 
 
+class PlacementReport(Struct, frozen=True):
+    """Any member to the others that support cluster version 10: where it is, and whether it can lead
+    (:mod:`raftkv.consensus.placement`). Sent repeatedly.
+    """
+
+    zone: bytes
+    """Padded with zero bytes on the wire."""
+    priority: int
+    health: int
+    hears_receiver: bool
+    """Whether the sender has recently had a report from the receiver."""
+    applied: int
+    pinned_term: int
+    """The latest term whose leader an operator chose, or 0."""
+
+
 class Application(Struct, frozen=True):
     """Opaque bytes from the server layer (forwarded commands and their replies)."""
 
@@ -294,6 +310,7 @@ Message: TypeAlias = (
     | DigestRequest
     | DigestReport
     | ApplyStatus
+    | PlacementReport
     | Ping
     | Pong
 )
@@ -332,6 +349,7 @@ _FIXED_KINDS: Final[dict[int, tuple[Callable[..., Message], str]]] = {
     27: (ApplyStatus, "Q??QQqq?"),
     28: (Ping, "Q"),
     29: (Pong, "Q"),
+    40: (PlacementReport, "64sHB?QQ"),
 }
 """The messages of a fixed size by kind, with the layout of their fields in the order of their declaration."""
 _FIXED: Final = {kind: (made, struct.Struct("!" + layout)) for kind, (made, layout) in _FIXED_KINDS.items()}

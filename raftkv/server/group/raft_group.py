@@ -317,6 +317,7 @@ class RaftGroup(Component):
         self._components.step()
 
     async def drain(self) -> None:
+        self.raft.drain()
         await self._components.drain()
         await self.replica_service.drain()
 

@@ -36,6 +36,11 @@ seals = st.binary(min_size=messages.SEAL_BYTES, max_size=messages.SEAL_BYTES)
 BY_FIELD = {"int": u64, "bool": st.booleans(), "bytes": payloads}
 i64 = st.integers(-(2**63), 2**63 - 1)
 BY_NAME = {"seal": seals, "group": i64, "command": i64, "is_reply": st.just(False)}
+BY_NAME |= {
+    "zone": st.binary(min_size=64, max_size=64),
+    "priority": st.integers(0, 65535),
+    "health": st.integers(0, 255),
+}
 
 
 @st.composite
