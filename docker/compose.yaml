@@ -49,6 +49,8 @@ services:
     environment:
       <<: *settings
       RAFTKV_NODE_ID: n1
+      RAFTKV_ZONE: ${N1_ZONE:-}
+      RAFTKV_LEADER_PRIORITY: ${N1_PRIORITY:-0}
       RAFTKV_ADVERTISE: ${CLIENT_HOST:-127.0.0.1}:${N1_PORT:-7379}
     ports:
       - ${BIND:-127.0.0.1}:${N1_PORT:-7379}:7379
@@ -61,6 +63,8 @@ services:
     environment:
       <<: *settings
       RAFTKV_NODE_ID: n2
+      RAFTKV_ZONE: ${N2_ZONE:-}
+      RAFTKV_LEADER_PRIORITY: ${N2_PRIORITY:-0}
       RAFTKV_ADVERTISE: ${CLIENT_HOST:-127.0.0.1}:${N2_PORT:-7380}
     ports:
       - ${BIND:-127.0.0.1}:${N2_PORT:-7380}:7379
@@ -73,6 +77,8 @@ services:
     environment:
       <<: *settings
       RAFTKV_NODE_ID: n3
+      RAFTKV_ZONE: ${N3_ZONE:-}
+      RAFTKV_LEADER_PRIORITY: ${N3_PRIORITY:-0}
       RAFTKV_ADVERTISE: ${CLIENT_HOST:-127.0.0.1}:${N3_PORT:-7381}
     ports:
       - ${BIND:-127.0.0.1}:${N3_PORT:-7381}:7379

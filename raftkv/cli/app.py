@@ -167,6 +167,10 @@ def _dev(
             "--eventual", metavar="1,2", help="Eventual databases: writable on any node, even if partitioned."
         ),
     ] = "",
+    zones: Annotated[str, typer.Option("--zones", metavar="a,b,c", help="The zone of each node of a shard.")] = "",
+    priorities: Annotated[
+        str, typer.Option("--priorities", metavar="2,1,0", help="The leader priority of each node of a shard.")
+    ] = "",
     faults: Annotated[
         bool, typer.Option("--faults", help="Allow FAULT and the Faults view, to try partitions.")
     ] = False,
@@ -204,6 +208,7 @@ def _dev(
             *(["--eventual", eventual] if eventual else []),
             *(["--faults"] if faults else []),
         ],
+        node_flags=dev.placement_flags(nodes, zones, priorities),
         restart=restart,
         user="admin" if settings.admin_password else "",
         password=(settings.admin_password or settings.requirepass).reveal(),

@@ -26,7 +26,7 @@ from raftkv.admin.topology import LOOPBACK, Member, log_tail, ports_in_use, spaw
 from raftkv.cli.program import program
 from raftkv.cli.progress import Progress
 from raftkv.cli.shards.render import progress_text
-from raftkv.config import Settings
+from raftkv.config import SETTINGS, Settings, load
 from raftkv.errors import ConfigError, RaftKVError
 
 STOP_GRACE_S: Final = 10.0
@@ -84,6 +84,8 @@ class Cluster:
     members: list[Member]
     extra: list[str] = field(default_factory=list)
     """Extra arguments for every ``raftkv server``."""
+    node_flags: dict[int, list[str]] = field(default_factory=dict)
+    """Further arguments by a node's position in its shard."""
     restart: bool = False
     user: str = ""
     password: str = field(default="", repr=False)
@@ -137,6 +139,7 @@ class Cluster:
         size = member.log.stat().st_size if member.log.exists() else 0
         api = f"{LOOPBACK}:{self.api_ports[member.node_id]}" if member.node_id in self.api_ports else ""
         extra = [*self.extra, "--api-listen", api]
+        extra += self.node_flags.get(self.shards[member.shard].index(member), [])
         if member.shard:  # eventual databases exist only on shard 0
             extra += ["--eventual", ""]
         if member.node_id in self.grpc_ports:
@@ -402,6 +405,19 @@ def _running_pid(member: Member) -> int | None:
     except (OSError, ValueError):
         return None
     return pid
+
+
+def placement_flags(nodes: int, zones: str, priorities: str) -> dict[int, list[str]]:
+    """Turn ``--zones`` and ``--priorities`` into arguments by position in a shard. Raises ConfigError."""
+    flags: dict[int, list[str]] = {}
+    for option, setting, text in (("--zones", "zone", zones), ("--priorities", "leader_priority", priorities)):
+        values = [value.strip() for value in text.split(",")] if text else []
+        if values and len(values) != nodes:
+            raise ConfigError(f"{option} needs one value for each of the {nodes} nodes, and has {len(values)}")
+        for position, value in enumerate(values):
+            load(None, {}, {setting: value})  # report an invalid value once, before any node starts
+            flags.setdefault(position, []).append(f"{SETTINGS[setting].flag}={value}")
+    return flags
 
 
 def describe_exit(code: int) -> str:

@@ -63,6 +63,14 @@ antiAffinity: preferred
 nodeSelector: {}
 tolerations: []
 
+# enabled: spread each shard's pods evenly over the nodes' zones, and tell each pod its zone. A pod reads its own label
+# topology.kubernetes.io/zone. Where Kubernetes does not copy that label from the node, list the pods: {raftkv-0: eu-1a}
+# preferred: the zones in which the leaders should be, the best first.
+zones:
+  enabled: false
+  pods: {}
+  preferred: []
+
 service:
   type: ClusterIP
   annotations: {}

@@ -228,3 +228,20 @@ def test_each_recovered_shard_gets_its_own_cluster_id(given, expected):
     pods = [item["spec"]["template"]["spec"] for item in made if item["kind"] == "StatefulSet"]
     variables = [item for pod in pods for item in pod["containers"][0]["env"]]
     assert [item["value"] for item in variables if item["name"] == "RAFTKV_CLUSTER_ID"] == expected
+
+
+@pytest.mark.parametrize(
+    ("pod", "label", "wanted"), [("raftkv-0", "", "b 1"), ("raftkv-1", "a", "a 2"), ("raftkv-2", "c", "c")]
+)
+def test_a_pod_gets_its_zone_and_the_priority_of_that_zone(pod, label, wanted):
+    text = render(zones={"enabled": True, "pods": {"raftkv-0": "b"}, "preferred": ["a", "b"]})
+    (stateful_set,) = (item for item in documents(text) if item["kind"] == "StatefulSet")
+    assert validation_error(stateful_set) == ""
+    spec = stateful_set["spec"]["template"]["spec"]
+    assert spec["topologySpreadConstraints"][0]["labelSelector"] == stateful_set["spec"]["selector"]
+    *shell, script = spec["containers"][0]["command"]
+    script = script.replace("exec raftkv server", "echo $RAFTKV_ZONE $RAFTKV_LEADER_PRIORITY")
+    env = {"PATH": os.defpath, "RAFTKV_NODE_ID": pod, "RAFTKV_ZONE": label}
+    assert (
+        subprocess.run([*shell, script], env=env, capture_output=True, text=True, check=True).stdout.strip() == wanted
+    )

@@ -1,5 +1,6 @@
 {{- /* Each shard is a cluster with its own id, so cluster_id lists them in order. */ -}}
 {{- $settings := .Values.settings | default dict }}
+{{- $zones := .Values.zones | default dict }}
 {{- $clusterIds := get $settings "cluster_id" | default (get $settings "cluster-id") | include "raftkv.text" | splitList "," | compact }}
 {{- range $shard, $release := include "raftkv.releases" . | fromJsonArray }}
 {{- with dict "Release" $release "Values" $.Values "Chart" $.Chart }}
@@ -50,6 +51,14 @@ spec:
                 labelSelector:
                   matchLabels: {{- include "raftkv.labels" . | nindent 20 }}
           {{- end }}
+      {{- if $zones.enabled }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {{- include "raftkv.labels" . | nindent 14 }}
+      {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -70,6 +79,14 @@ spec:
             - |
               case ",$RAFTKV_PEERS" in *",$RAFTKV_NODE_ID="*) ;; *) export RAFTKV_JOIN=yes ;; esac
               if [ -e /var/lib/raftkv/join ]; then export RAFTKV_JOIN=yes; fi
+              {{- if $zones.enabled }}
+              {{- range $pod, $zone := $zones.pods }}
+              if [ "$RAFTKV_NODE_ID" = {{ squote $pod }} ]; then export RAFTKV_ZONE={{ squote $zone }}; fi
+              {{- end }}
+              {{- range $place, $zone := $zones.preferred }}
+              if [ "$RAFTKV_ZONE" = {{ squote $zone }} ]; then export RAFTKV_LEADER_PRIORITY={{ sub (len $zones.preferred) $place }}; fi
+              {{- end }}
+              {{- end }}
               exec raftkv server
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
@@ -85,6 +102,9 @@ spec:
             {{- end }}
             {{- if ne $release.Name $.Release.Name }}
             - {name: RAFTKV_SHARD_ONLY, value: "yes"}
+            {{- end }}
+            {{- if and $zones.enabled (not (hasKey $settings "zone")) }}
+            - {name: RAFTKV_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
             {{- end }}
             - {name: RAFTKV_LISTEN, value: "0.0.0.0:7379"}
             - {name: RAFTKV_PEER_LISTEN, value: "0.0.0.0:17379"}
