@@ -105,7 +105,8 @@ def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
         health = check_health(endpoint)
     except (RaftKVError, OSError) as error:
         _fail(error)
-    fields = {"health": health.verdict, "reasons": health.reasons} | health.membership
+    fields = {"health": health.verdict, "reasons": health.reasons, "warnings": health.warnings} | health.membership
+    fields["round_trips_us"] = health.round_trips_us
     print(json.dumps(fields) if as_json else health_text(health))
     raise typer.Exit(int(health.verdict == UNAVAILABLE))
 
@@ -220,7 +221,7 @@ def _transfer(
     link: Output,
     node: Annotated[str | None, typer.Argument(metavar="NODE", help="The new leader.", show_default=False)] = None,
 ) -> None:
-    """Transfer leadership to NODE or, by default, to the voter with the most up-to-date log."""
+    """Transfer leadership to NODE or, by default, to the healthy voter with the highest leader_priority and longest log."""
     args = ["RAFT.TRANSFER", *([node] if node else [])]
     group = admin.change(args, lambda now: not node or now.fields["leader_id"] == node)
     link.show(group, f"leader: {group.fields['leader_id'] or 'none yet'}")

@@ -51,6 +51,10 @@ class Health:
     """The nodes known to keep serving the eventually consistent databases while there is no quorum."""
     recovering: bool
     """Whether an election may end the outage: a quorum of voters is up, or may still be starting."""
+    warnings: list[str]
+    """What is wrong with the members' zones or the leader's place. It does not affect the verdict."""
+    round_trips_us: dict[str, dict[str, int]]
+    """The round-trip times that each responding member has measured to the others."""
 
 
 def best_view(reports: Sequence[Report]) -> Report:
@@ -89,7 +93,16 @@ def assess(reports: Sequence[Report]) -> Health:
     running = [member["node"] for member in members if member["node"] in by_node and member["state"] != "halted"]
     eventual_at = running if outage and view.membership.get("eventual_databases") else []
     recovering = bool(outage) and not view.status.get("apply_paused") and _quorum_expected(members)
-    return Health(verdict, reasons, view.membership | {"members": members}, eventual_at, recovering)
+    warnings = [text for name in ("zone_warning", "leader_preference") if (text := view.status.get(name))]
+    round_trips = {report.node: times for report in reports if report.node and (times := _round_trips(report))}
+    membership = view.membership | {"members": members}
+    return Health(verdict, reasons, membership, eventual_at, recovering, warnings, round_trips)
+
+
+def _round_trips(report: Report) -> dict[str, int]:
+    others = (member for member in report.membership["members"] if member["node"] != report.node)
+    # Older nodes do not have the field.
+    return {member["node"]: member["round_trip_us"] for member in others if member.get("round_trip_us", -1) >= 0}
 
 
 def _founding_problems(reports: Sequence[Report]) -> list[str]:

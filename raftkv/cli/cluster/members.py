@@ -26,6 +26,8 @@ POLL_S: Final = 0.2
 """Polling interval while waiting for a learner to be promoted."""
 ATTEMPT_TIMEOUT_S: Final = 8.0
 """Timeout for one request to one node, longer than a node's default wait for a quorum."""
+DISTANT_US: Final = 2000
+"""The round-trip time from which ``status`` shows the links of a cluster that has no zones."""
 
 Fields = dict[str, Any]
 
@@ -157,7 +159,7 @@ def describe(member: Fields) -> str:
 
 # ---------------------------------------------------------------- formatting
 def health_text(health: Health) -> str:
-    """Format the output of ``status``: verdict, reasons, summary and table."""
+    """Format the output of ``status``: verdict, reasons, warnings, summary and tables."""
     first, *rest = [reason if reason.isprintable() else ascii(reason) for reason in health.reasons] or [
         "all members are up"
     ]
@@ -170,9 +172,31 @@ def health_text(health: Health) -> str:
         for item in health.membership["members"]
     ]
     membership = Membership(health.membership | {"members": members})
-    return "\n".join(
-        [f"{health.verdict}: {first}", *(f"  {item}" for item in rest), summary(membership), "", table(membership)]
-    )
+    lines = [f"{health.verdict}: {first}", *(f"  {item}" for item in rest)]
+    lines += [f"warning: {text if text.isprintable() else ascii(text)}" for text in health.warnings]
+    lines += [summary(membership), "", table(membership)]
+    if placement := placement_table(members, health.round_trips_us):
+        lines += ["", placement]
+    return "\n".join(lines)
+
+
+def placement_table(members: list[Fields], round_trips_us: dict[str, dict[str, int]]) -> str:
+    """Format each member's zone, priority and round-trip times to the others.
+
+    Return an empty string if no member has a zone or a priority, and all links are as fast as a local network's.
+    """
+    slowest_us = max((us for times in round_trips_us.values() for us in times.values()), default=0)
+    if slowest_us < DISTANT_US and not any(item.get("zone") or item.get("leader_priority") for item in members):
+        return ""
+    names = [member["node"] for member in members]
+
+    def row(member: Fields) -> list[str]:
+        times = round_trips_us.get(member["node"], {})
+        cells = ["" if to == member["node"] else f"{times[to] / 1000:.1f} ms" if to in times else "?" for to in names]
+        return [member["node"], member.get("zone", ""), str(member.get("leader_priority", 0)), *cells]
+
+    figures = ["priority", *(f"to {name}" for name in names)]
+    return tables.table(["node", "zone", *figures], map(row, members), figures)
 
 
 def summary(membership: Membership) -> str:

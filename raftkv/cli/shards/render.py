@@ -39,6 +39,10 @@ def status_text(status: Json) -> str:
     serving = [shard for shard in status["shards"] if not is_removed(shard)]
     first, *rest = reasons or [_count(len(serving), "shard") + ", all members are up"]
     lines = [f"{verdict}: {first}", *(f"  {reason}" for reason in rest)]
+    # Older nodes report no zones.
+    lines += [
+        f"warning: shard {shard['number']}: {shard['zone_warning']}" for shard in serving if shard.get("zone_warning")
+    ]
     if is_running(status):
         lines.append(f"rebalancing: {progress_text(status | {'errors': []})}")
     columns = ("shard", "state", "leader", "clients", "members up", "keys", "memory", "slots", "ranges")
@@ -57,7 +61,7 @@ def _shard_row(shard: Json) -> list[str]:
     return [
         str(shard["number"]),
         shard["state"],
-        shard["leader"] or "none",
+        (shard["leader"] or "none") + (f" ({leader['zone']})" if leader and leader.get("zone") else ""),
         leader["client_address"] if leader else "",
         f"{sum(member['reachable'] for member in members)} of {len(members)}",
         f"{shard['keys']:,}" if known else "?",

@@ -321,6 +321,7 @@ def _greet(context: ServerContext, options: _HelloOptions) -> Reply:
         b"mode": b"cluster" if is_cluster_node(node) else b"standalone",
         b"role": b"master" if leads else b"replica",
         b"modules": module_descriptions(node),
+        **({b"availability_zone": node.settings.zone.encode()} if node.settings.zone else {}),  # as in Valkey
         b"raftkv_version": __version__.encode(),
     }
 

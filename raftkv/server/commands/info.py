@@ -60,6 +60,7 @@ def _server(node: Node, status: ReplicationStatus) -> Fields:
         "uptime_in_seconds": uptime_s,
         "uptime_in_days": uptime_s // 86_400,
         "executable": sys.executable,
+        **({"availability_zone": status.zone} if status.zone else {}),
     }
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.replicator import Add, MembershipChange, Promote, Remove, ReplicationStatus
+from raftkv.replicator import Add, MembershipChange, PeerStatus, Promote, Remove, ReplicationStatus
 from raftkv.server.client_state import completed
 from raftkv.server.commands.topology import Member, members
 from raftkv.server.context import Node, ServerContext
@@ -44,6 +44,10 @@ def _lag(member: Member, status: ReplicationStatus) -> int:
 
 def _last_contact_ms(member: Member) -> int:
     return int(member.last_contact_s * 1000) if member.last_contact_s >= 0 else -1
+
+
+def _round_trip_us(peer: PeerStatus) -> int:
+    return round(peer.round_trip_s * 1e6) if peer.round_trip_s >= 0 else -1
 
 
 @command(
@@ -132,6 +136,9 @@ def _member_fields(member: Member, status: ReplicationStatus) -> dict[bytes, Rep
         b"disk": state.disk.encode(),
         b"promote": int(state.promote),
         b"replaces": state.replaces.encode(),
+        b"zone": state.zone.encode(),
+        b"leader_priority": state.leader_priority,
+        b"round_trip_us": 0 if member.is_self else _round_trip_us(status.peers[member.node_id]),
     }
 
 
@@ -246,7 +253,8 @@ async def raft_promote(context: ServerContext, argv: Argv) -> Reply:
     since=_SINCE,
     scope="server",
     syntax="[member]",
-    summary="Transfer leadership to the given voter, or to the most up-to-date voter.",
+    summary="Transfer leadership to the given voter, or to the healthy voter with the highest leader_priority and "
+    "then the longest log. The new leader stays until the next election, whatever its priority.",
 )
 async def raft_transfer(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2:
@@ -263,5 +271,6 @@ async def raft_transfer(context: ServerContext, argv: Argv) -> Reply:
         replicator.transfer_leadership(target, lambda error: done(None, error))
 
     await completed(start)
+    replicator.pin_leader()
     context.node.shards.pin_leader(replicator.status().leader_id)
     return OK

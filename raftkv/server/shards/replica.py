@@ -36,6 +36,8 @@ class MemberView(Struct, frozen=True, array_like=True):
     client_address: str
     voter: bool = True
     reachable: bool = True
+    zone: str = ""
+    leader_priority: int = 0
 
 
 class Memory(Struct, frozen=True):

@@ -244,15 +244,20 @@ class ShardService(Component):
 
     def _status(self) -> GroupStatus:
         raft, settings = self._raft, self._settings
-        links, core, members = raft.links, raft.replica.core, []
+        links, core, placement, members = raft.links, raft.replica.core, raft.replica.placement, []
         for member in raft.replica.membership.latest.members:
+            placed = placement.zone_of(member.node_id), placement.priority_of(member.node_id)
             if member.node_id == raft.me.node_id:
-                members.append(MemberView(member.node_id, settings.peer_advertise, settings.advertise, member.voter))
+                members.append(
+                    MemberView(member.node_id, settings.peer_advertise, settings.advertise, member.voter, True, *placed)
+                )
                 continue
             info, address = links.info.get(member.node_id), next(iter(links.addresses(member.node_id)), "")
             reachable = links.connected(member.node_id) and (not raft.is_leader or raft.is_alive(member.node_id))
             members.append(
-                MemberView(member.node_id, address, info.client_address if info else "", member.voter, reachable)
+                MemberView(
+                    member.node_id, address, info.client_address if info else "", member.voter, reachable, *placed
+                )
             )
         leader = "" if core.halted else raft.leader_id
         incarnation = raft.replica.membership.incarnation

@@ -2,6 +2,9 @@
 
 Leadership moves only to a host that leads at least two shards fewer. Every transfer thus improves the balance, and none
 is undone by another. A leader that an operator chose is left alone.
+
+Priorities come first: :mod:`raftkv.consensus.placement` moves each shard's leadership to a higher ``leader_priority``,
+and this module only chooses among the members whose priority equals the leader's.
 """
 
 from __future__ import annotations
@@ -31,14 +34,14 @@ def _host(member: MemberView) -> str:
 
 def choose_transfer(shards: list[ShardView], movable: Collection[int]) -> tuple[int, str] | None:
     """Return a shard among ``movable`` and the member that should lead it, or None if no transfer would help."""
-    hosts = {shard.number: _host(m) for shard in shards for m in shard.members if m.node_id == shard.leader}
-    leaders = Counter(hosts.values())
+    current = {shard.number: m for shard in shards for m in shard.members if m.node_id == shard.leader}
+    leaders = Counter(map(_host, current.values()))
     options = [
-        (leaders[_host(member)] - leaders[hosts[shard.number]], -shard.number, member.node_id)
+        (leaders[_host(member)] - leaders[_host(current[shard.number])], -shard.number, member.node_id)
         for shard in shards
-        if shard.number in movable and shard.number in hosts
+        if shard.number in movable and shard.number in current
         for member in shard.members
-        if member.voter and member.reachable
+        if member.voter and member.reachable and member.leader_priority == current[shard.number].leader_priority
     ]
     difference, number, node_id = min(options, default=(0, 0, ""))
     return (-number, node_id) if difference <= -2 else None

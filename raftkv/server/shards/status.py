@@ -7,6 +7,7 @@ from typing import Any, TypeAlias
 
 from msgspec.structs import asdict, replace
 
+from raftkv.consensus.zones import zone_warning
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
@@ -91,6 +92,7 @@ def _shard(
         "bytes": description.bytes if description else 0,
         "sessions": description.report.sessions if description else 0,
         "error": answer.message if isinstance(answer, RaftKVError) else "",
+        "zone_warning": zone_warning({m.node_id: m.zone for m in shard.members if m.voter}) if owned else "",
     }
 
 

@@ -33,6 +33,21 @@ def test_every_member_describes_itself(served, wait_until):
     assert all(member["resources"]["memory_bytes"] > 0 for member in found["members"])
 
 
+def test_zones_priorities_and_round_trips_are_shown(console):
+    cluster = console.cluster
+    page = console.open()
+    rows = page.get_by_role("table", name="Zones and round-trip times").get_by_role("row")
+    expect(rows.nth(1)).to_contain_text(re.compile(r"\d ms.*\d ms"))
+    warning = page.get_by_text("losing zone eu-1a would lose the quorum")
+    for zones, warnings in ((("eu-1a", "eu-1a", "eu-1b"), 1), (("", "", ""), 0)):
+        for place, zone in enumerate(zones):
+            with cluster.connect(place) as connection:
+                connection.request("CONFIG", "SET", "zone", zone)
+        expect(rows.nth(3).get_by_role("cell").nth(1)).to_have_text(zones[2] or "–")  # noqa: RUF001 -- the page's dash
+        expect(warning).to_have_count(warnings)
+        console.screenshot(f"zones-{warnings}")
+
+
 def test_the_acl_decides_what_is_shown(console):
     cluster, web = console.cluster, console.webs[0]
     ask(cluster, "ACL", "SETUSER", "watcher", "reset", "on", f">{PASSWORD}", "+raft.status", "+raft.members")

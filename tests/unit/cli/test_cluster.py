@@ -118,7 +118,11 @@ class TestStatus:
     def test_as_json(self, run):
         client = FakeClient(group())
         assert json.loads(run(client, "status", "--json", "-p", "7380", "-a", "pw").stdout) == group(
-            health="healthy", reasons=[], members=[item | {"state": "up"} for item in group()["members"]]
+            health="healthy",
+            reasons=[],
+            warnings=[],
+            round_trips_us={},
+            members=[item | {"state": "up"} for item in group()["members"]],
         )
         assert client.options["nodes"] == ["127.0.0.1:7380"]
         assert client.options["password"] == "pw"

@@ -52,6 +52,22 @@ def test_verdict(reports, first):
     assert health_text(assess(reports)).startswith(first)
 
 
+def placed(round_trip_us, **fields):
+    members = [member("n1", "leader", round_trip_us=0, **fields), member("n2", round_trip_us=round_trip_us)]
+    return Report("n1", "db1:1", group(members=members), {"zone_warning": "losing zone a"}, confirmed=True)
+
+
+def test_a_warning_about_zones_leaves_the_cluster_healthy():
+    lines = health_text(assess([placed(300, zone="a", leader_priority=2)])).splitlines()
+    assert lines[:2] == ["healthy: all members are up", "warning: losing zone a"]
+    assert [line.split() for line in lines[-2:]] == [["n1", "a", "2", "0.3", "ms"], ["n2", "0", "?"]]
+
+
+def test_without_zones_only_slow_links_are_shown():
+    assert "to n2" not in health_text(assess([placed(300)]))
+    assert "40.0 ms" in health_text(assess([placed(40_000)]))
+
+
 def alone(last_contact_ms):
     others = [member(name, lag=-1, connected=0, last_contact_ms=last_contact_ms) for name in ("n2", "n3")]
     return [Report("n1", "db1:1", group(members=[FOLLOWING[0], *others], leader_id=""), {})]

@@ -40,6 +40,7 @@ class Link(Struct):
     a: str
     b: str
     state: LinkState
+    round_trip_ms: Annotated[float | None, Meta(description="The network's round-trip time; null if unknown.")] = None
 
 
 class Cluster(Struct):
@@ -55,6 +56,7 @@ class Cluster(Struct):
     quorum: int
     members: list[Member]
     links: list[Link]
+    warnings: Annotated[list[str], Meta(description="Risks in the zones, and why a preferred member does not lead.")]
 
 
 def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: int) -> Cluster:
@@ -64,7 +66,7 @@ def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: in
     names = sorted({*reports, *configuration})
     voters = {name for name, peer in configuration.items() if peer.voter}
     quorum = len(voters) // 2 + 1
-    links = [Link(a, b, _link_state(a, b, reports)) for a, b in combinations(names, 2)]
+    links = [Link(a, b, _link_state(a, b, reports), _round_trip_ms(a, b, reports)) for a, b in combinations(names, 2)]
     term, leader = _leadership(current, links, voters, quorum)
     commit_index = max((report.state.commit_index for report in reports.values() if report.state), default=0)
     members = []
@@ -75,6 +77,7 @@ def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: in
         members.append(Member(name, name in voters, report.error, age_ms, state, report.resources, report.console_url))
     complete = len(current) == len(names) and all(link.state == "up" for link in links)
     healthy = complete and not any(state.alarms for state in current.values())
+    view = current.get(leader or node) or current.get(node)
     return Cluster(
         node=node,
         time_ms=time_ms,
@@ -86,6 +89,7 @@ def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: in
         quorum=quorum,
         members=members,
         links=links,
+        warnings=view.warnings if view else [],
     )
 
 
@@ -113,6 +117,16 @@ def _link_state(a: str, b: str, reports: Mapping[str, Report]) -> LinkState:
     if len(views) == 2 or any(view and 0 <= view.last_contact_ms <= RECENT_CONTACT_MS for view in views):
         return "up"
     return "unknown"
+
+
+def _round_trip_ms(a: str, b: str, reports: Mapping[str, Report]) -> float | None:
+    """Return the lower of the times that the two ends have measured."""
+    times = []
+    for name, other in ((a, b), (b, a)):
+        report = reports.get(name)
+        if report and report.error is None and report.configuration and other in report.configuration:
+            times.append(report.configuration[other].round_trip_us)
+    return min((us / 1000 for us in times if us >= 0), default=None)
 
 
 def _leadership(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from raftkv.util.setting_types import is_loopback, is_wildcard, join_address, split_address
 
@@ -25,6 +25,11 @@ class MemberState(Struct):
     cut: Annotated[list[str], Meta(description="The peers that it blocks because of FAULT CUT.")]
     alarms: Annotated[list[str], Meta(description="Its alarms, and why it has halted, paused or is under repair.")]
     lag: Annotated[int, Meta(description="Committed entries that it has yet to apply.")] = 0
+    zone: str | None = None
+    leader_priority: int = 0
+    warnings: Annotated[list[str], Meta(description="Its zone_warning and leader_preference, if set.")] = field(
+        default_factory=list
+    )
 
 
 class Tier(Struct):
@@ -65,6 +70,8 @@ class Peer:
     connected: bool
     last_contact_ms: int
     """-1 if there was none."""
+    round_trip_us: int = -1
+    """-1 if it is unknown."""
 
 
 @dataclass(slots=True)
@@ -102,13 +109,22 @@ def parse_state(status: dict[bytes, Any]) -> MemberState:
         uptime_s=status[b"uptime_s"],
         cut=[*map(_text, status[b"cut"])],
         alarms=alarms,
+        # Older members do not have these fields.
+        zone=_text(status.get(b"zone", b"")) or None,
+        leader_priority=status.get(b"leader_priority", 0),
+        warnings=[_text(status[name]) for name in (b"zone_warning", b"leader_preference") if status.get(name)],
     )
 
 
 def parse_configuration(reply: dict[bytes, Any]) -> dict[str, Peer]:
     """Parse the reply to RAFT.MEMBERS."""
     return {
-        _text(member[b"node"]): Peer(bool(member[b"voter"]), bool(member[b"connected"]), member[b"last_contact_ms"])
+        _text(member[b"node"]): Peer(
+            bool(member[b"voter"]),
+            bool(member[b"connected"]),
+            member[b"last_contact_ms"],
+            member.get(b"round_trip_us", -1),
+        )
         for member in reply[b"members"]
     }
 

@@ -28,6 +28,8 @@ class ShardNode(Struct):
     client_address: Annotated[str, Meta(description="Empty until the node has connected to its leader.")]
     voter: bool
     reachable: bool
+    zone: Annotated[str, Meta(description="Empty if it has none, or if it is unknown.")]
+    leader_priority: int
 
 
 class ShardStatus(Struct):
@@ -45,6 +47,7 @@ class ShardStatus(Struct):
     bytes: Annotated[int, Meta(description="The memory of its keys, estimated from a sample.")]
     sessions: Annotated[int, Meta(description="The client sessions that a draining shard waits for.")]
     error: Annotated[str, Meta(description="Why the shard did not answer, or empty. Its keys and bytes are then 0.")]
+    zone_warning: Annotated[str, Meta(description="Why losing one zone would or may lose its quorum, or empty.")]
 
 
 class PlannedTransfer(Struct):

@@ -47,6 +47,17 @@ def raft_metrics() -> tuple[Metric, ...]:
             lambda s: bool(s.status.apply_paused),
         ),
         ("halted", "1 when this replica has halted; /health gives the reason.", lambda s: bool(s.status.halted)),
+        ("leader_priority", "This node's leader_priority.", lambda s: s.status.leader_priority),
+        (
+            "leader_not_preferred",
+            "1 on a leader while another voter has a higher leader_priority.",
+            lambda s: bool(s.status.leader_preference),
+        ),
+        (
+            "zone_warning",
+            "1 while losing one zone would or may lose the quorum.",
+            lambda s: bool(s.status.zone_warning),
+        ),
     )
     return (
         Metric(
@@ -57,6 +68,13 @@ def raft_metrics() -> tuple[Metric, ...]:
             ("role",),
         ),
         *(Metric(f"raftkv_raft_{name}", "gauge", meaning, unlabeled(read)) for name, meaning, read in gauges),
+        Metric(
+            "raftkv_raft_zone_info",
+            "gauge",
+            "1 for this node's zone, if it has one.",
+            lambda s: [((s.status.zone,), 1)] if s.status.zone else [],
+            ("zone",),
+        ),
         Metric(
             "raftkv_raft_leader_changes_total",
             "counter",
@@ -102,6 +120,13 @@ def raft_metrics() -> tuple[Metric, ...]:
             "gauge",
             "Time since the peer's last message; -1: none yet.",
             _peers(lambda peer: peer.last_contact_s),
+            ("peer",),
+        ),
+        Metric(
+            "raftkv_raft_peer_round_trip_seconds",
+            "gauge",
+            "The network's round-trip time to the peer; -1: unknown.",
+            _peers(lambda peer: peer.round_trip_s),
             ("peer",),
         ),
     )

@@ -163,6 +163,9 @@ class FakeReplicator:
         self.transfers.append(node_id)
         done(self.transfer_error)
 
+    def pin_leader(self) -> None:
+        pass
+
     def change_membership(self, change: MembershipChange, done: Callable[[object, RaftKVError | None], None]) -> None:
         self.changes.append(change)
         done(None, self.change_error)

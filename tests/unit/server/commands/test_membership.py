@@ -75,6 +75,9 @@ class TestMembers:
             b"disk": b"d4",
             b"promote": 1,
             b"replaces": b"n2",
+            b"zone": b"",
+            b"leader_priority": 0,
+            b"round_trip_us": -1,
             b"supported_version": 4,
             b"max_cluster_version": 3,
         }

@@ -7,6 +7,8 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.shards import orders
 from raftkv.server.shards import Add, Cancel, MoveSlots, Rebalance, Remove, mover, spreading
 from raftkv.server.shards.messages import PinLeader
+from raftkv.server.shards.replica import MemberView
+from raftkv.server.shards.view import ShardView
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import V6
 from tests.unit.server.shards.harness import Node, World
@@ -370,6 +372,19 @@ class TestSpreading:
         world.wait(4 * spreading.SETTLED_S)
         assert sorted(group.leader[-1] for group in world.groups) == ["0", "1", "2"]
         assert world.events.count("spreading leaders") == 2
+
+    @pytest.mark.parametrize(
+        ("priorities", "chosen"), [((1, 0, 0), None), ((0, 1, 1), None), ((1, 0, 1), (1, "s1-n2"))]
+    )
+    def test_leadership_moves_only_between_equal_priorities(self, priorities, chosen):
+        def members(shard):
+            return tuple(
+                MemberView(f"s{shard}-n{at}", f"host{at}:1", "", leader_priority=priority)
+                for at, priority in enumerate(priorities)
+            )
+
+        shards = [ShardView(shard, "active", f"c{shard}", f"s{shard}-n0", members(shard)) for shard in (0, 1)]
+        assert spreading.choose_transfer(shards, {0, 1}) == chosen
 
     def test_a_leader_that_an_operator_chose_stays(self):
         world = World(shards=2, size=3)

@@ -7,16 +7,18 @@ import { createDiagram } from "./cluster/diagram.js";
 import { watchCluster } from "./cluster/feed.js";
 import { createLogs } from "./cluster/logs.js";
 import { createMembers } from "./cluster/members.js";
+import { createPlacement } from "./cluster/placement.js";
 import { createSummary } from "./cluster/summary.js";
 import { createTiering } from "./cluster/tiering.js";
 
 /** @param {HTMLElement} root @param {import("../shell/outlet.js").ViewContext} context */
 export function mount(root, { signal, toolbar }) {
-  const [summary, diagram, logs, members, tiering, consoles] = [
+  const [summary, diagram, logs, members, placement, tiering, consoles] = [
     createSummary(),
     createDiagram(),
     createLogs(),
     createMembers(),
+    createPlacement(),
     createTiering(),
     createConsoleLinks(),
   ];
@@ -25,9 +27,10 @@ export function mount(root, { signal, toolbar }) {
     "div.stack",
     { hidden: true },
     summary.element,
+    placement.warnings,
     h("div.grid.cluster-pictures", card({ title: "Nodes and links" }, diagram.element), card({ title: "Replicated log" }, logs.element)),
   );
-  const bottom = h("div.stack", { hidden: true }, card({ title: "Nodes", flush: true }, members.element), tiering.element);
+  const bottom = h("div.stack", { hidden: true }, card({ title: "Nodes", flush: true }, members.element), placement.element, tiering.element);
   const freshness = h("span", streamBadge("connecting"));
   fill(toolbar, consoles.element, freshness);
   const charts = h("div");
@@ -41,7 +44,7 @@ export function mount(root, { signal, toolbar }) {
     signal,
     mountCharts(charts, signal),
     (cluster, stale) => {
-      for (const part of [summary, diagram, logs, members, tiering, consoles]) part.update(cluster, stale);
+      for (const part of [summary, diagram, logs, members, placement, tiering, consoles]) part.update(cluster, stale);
       fill(freshness, streamBadge(stale ? "reconnecting" : "live"));
       show(true);
     },

@@ -7,7 +7,7 @@ import { session } from "../../lib/session.js";
 /**
  * @typedef {{role: "leader" | "follower" | "candidate", term: number, leader: ?string, last_index: number,
  *   commit_index: number, applied_index: number, lag: number, cluster_version: number, uptime_s: number,
- *   cut: string[], alarms: string[]}} MemberState
+ *   cut: string[], alarms: string[], zone: ?string, leader_priority: number}} MemberState
  * @typedef {{state: string, hot_keys: number, hot_bytes: number, cold_keys: number, cold_bytes: number,
  *   pinned_bytes: number, warning: boolean, disk_bytes: number, hit_rate: ?number, read_mean_ms: ?number,
  *   read_p99_ms: ?number, write_stalls: number, write_errors: number}} Tier
@@ -15,9 +15,10 @@ import { session } from "../../lib/session.js";
  *   disk_free_bytes: number, disk_total_bytes: number, tier: ?Tier}} Resources
  * @typedef {{id: string, voter: boolean, error: ?string, age_ms: ?number, state: ?MemberState, resources: ?Resources,
  *   console_url: ?string}} Member
- * @typedef {{a: string, b: string, state: "up" | "down" | "cut" | "unknown"}} Link
+ * @typedef {{a: string, b: string, state: "up" | "down" | "cut" | "unknown", round_trip_ms: ?number}} Link
  * @typedef {{node: string, time_ms: number, health: "healthy" | "degraded" | "unavailable", leader: ?string,
- *   term: number, commit_index: number, voters: number, quorum: number, members: Member[], links: Link[]}} Cluster
+ *   term: number, commit_index: number, voters: number, quorum: number, members: Member[], links: Link[],
+ *   warnings: string[]}} Cluster
  */
 
 /** The node sends at least once a second. If it freezes, its connection stays open, and only the silence tells. */

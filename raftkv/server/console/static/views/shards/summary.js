@@ -29,12 +29,14 @@ export function createSummary() {
         stat("Size", atLeast + size(sum(shards, "bytes"))),
       );
       const [title, tone, text] = stale ? explainStale(received) : explain(status, shards);
+      const risks = shards.filter(({ zone_warning }) => zone_warning).map(({ number, zone_warning }) => `Shard ${number}: ${zone_warning}`);
+      const warnings = [...status.errors, ...risks];
       // A screen reader announces every replacement.
-      const current = [text, ...status.errors].join("\n");
+      const current = [text, ...warnings].join("\n");
       if (shown === current) return;
       shown = current;
       fill(headline, h("h2", { "data-tone": tone }, h("span.dot"), title), h("p", text));
-      fill(problems, status.errors.map((error) => notice("warn", error)));
+      fill(problems, warnings.map((warning) => notice("warn", warning)));
     },
   };
 }

@@ -31,7 +31,7 @@ function state(shard) {
   return [badge(...STATES[shard.state]), waiting && h("small", `waits for ${plural(shard.sessions, "session")}`)];
 }
 
-function node({ node_id, client_address, voter, reachable }) {
-  const text = [node_id, !voter && "learner", !reachable && "unreachable"].filter(Boolean).join(" · ");
+function node({ node_id, client_address, voter, reachable, zone }) {
+  const text = [node_id, zone, !voter && "learner", !reachable && "unreachable"].filter(Boolean).join(" · ");
   return Object.assign(badge(text, reachable ? "neutral" : "danger"), { title: client_address });
 }
