@@ -394,6 +394,15 @@ class MemoryBudget:
             return not self.peer_is_full
         return self._reclaimable > 0 or (self._may_search and self.victims().possible)
 
+    def allows(self, in_flight_bytes: int) -> bool:
+        """Return whether there is enough free memory to propose another entry while ``in_flight_bytes`` of commands are
+        proposed but not applied.
+
+        Measured usage does not include those commands yet, and small keys take several times the size of the commands
+        that create them.
+        """
+        return not self.limit or 8 * in_flight_bytes < max(self.limit - self.used, self.limit // 16)
+
     def skips_measuring(self, now_ms: int, entry_bytes: int) -> bool:
         """Return whether the next log entry needs no call of :meth:`directives`, which costs as much as fifty writes."""
         if self._margin <= 0 or now_ms >= self._measure_at_ms or self.peer_is_full:
@@ -428,6 +437,8 @@ class MemoryBudget:
         return (groups, partial(self._done, victims)) if groups else None
 
     def _plan_evictions(self) -> tuple[list[Group], EvictionSelector | None]:
+        if self._freeing and reclaimable_bytes(self._machine.keyspace):
+            return [], None  # with old versions, only applying an eviction shows what it frees
         memory, excess = self._machine.memory, self.excess
         wanted = min(excess, BYTES_PER_STEP + (0 if self._backlog is None else max(excess - self._backlog, 0)))
         self._backlog = excess - wanted

@@ -163,14 +163,7 @@ class MemoryManager(Component):
         return self._budget.directives(now_ms, entry_bytes, self._proposer.version)
 
     def allows(self, in_flight_bytes: int) -> bool:
-        """Return whether there is enough free memory to propose another entry while ``in_flight_bytes`` of commands are
-        proposed but not applied.
-
-        Measured usage does not include those commands yet, and small keys take several times the size of the commands
-        that create them.
-        """
-        budget = self._budget
-        return not budget.limit or 8 * in_flight_bytes < max(budget.limit - budget.used, budget.limit // 16)
+        return self._budget.allows(in_flight_bytes)
 
     # ------------------------------------------------------------ peers
     def _report(self) -> None:
