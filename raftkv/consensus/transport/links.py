@@ -131,7 +131,7 @@ class _InboundProtocol(asyncio.Protocol):
                 elif type(message) is Ping:  # pings are no sign of life, because a halted node sends them too
                     links.send(peer, Pong(message.sent_us))
                 elif type(message) is Pong:
-                    links.round_trips.on_pong(peer, message)
+                    links.on_pong(peer, message)
                 else:
                     links.on_message(peer, message)
         except ProtocolError as error:
@@ -373,6 +373,11 @@ class Links:
             sent += 1
             await asyncio.wait([link.closed], timeout=self.round_trips.interval_s(sent))
         await link.closed
+
+    def on_pong(self, peer: str, pong: Pong) -> None:
+        """Record a round trip, unless the connection that carried the ping has closed meanwhile."""
+        if peer in self._out:
+            self.round_trips.on_pong(peer, pong)
 
     def _on_dial_failed(self, peer: str, error: Exception, last: str) -> str:
         """Record and log a failed dial, unless its error text equals ``last``. Return the error text."""

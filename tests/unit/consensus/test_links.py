@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -12,6 +13,7 @@ import uvloop
 from raftkv.consensus.transport import lanes as lanes_module
 from raftkv.consensus.transport.links import MAGIC, PeerInfo
 from raftkv.consensus.transport.messages import AppendEntries, Application, Heartbeat, TermNotice, Vote
+from raftkv.versions import V9, V10
 from tests.unit.consensus.linked import (
     LARGE_BYTES,
     LOOPBACK,
@@ -41,6 +43,24 @@ async def test_two_members_connect_and_exchange_messages_in_order():
         assert one.messages == [("n2", Vote(9))]
         assert (one.links.info["n2"].client_address, one.links.info["n2"].http_address) == ("client-n2", "http-n2")
         assert (other.links.info["n1"].client_address, other.links.info["n1"].boot_id) == ("client-n1", "boot-n1")
+
+
+@pytest.mark.parametrize("version", [V9, V10])
+@on_loop
+async def test_only_peers_that_know_pings_get_them_and_a_ping_is_no_sign_of_life(version):
+    async with pair() as (one, other, _):
+        other.links.me = replace(other.links.me, version=version)
+        signs, on_pong = [], other.links.round_trips.on_pong
+        other.links.on_bytes = signs.append
+        other.links.round_trips.on_pong = lambda *pong: (on_pong(*pong), other.changes.note())
+        one.links.round_trips.ping = Mock(wraps=one.links.round_trips.ping)
+        await asyncio.gather(one.linked("n2"), other.changes.until(lambda: other.links.round_trips.seconds))
+        assert other.links.round_trips.seconds["n1"] > 0
+        assert one.links.round_trips.ping.called == (version == V10)
+        assert (signs, other.messages, one.messages) == ([], [], [])
+        await one.links.stop()
+        await other.linked("n1", up=False)
+        assert other.links.round_trips.seconds == {}
 
 
 @on_loop
