@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import contextlib
 import hmac
 import json
 import struct
+import time
 from functools import wraps
 from random import Random
 

@@ -43,7 +43,7 @@ def test_evictions_in_flight_are_not_repeated_and_no_write_is_refused(policy):
     for replies in run_pipelined(node, (sets(f"k{n}:", 10, "EX 1000") for n in range(2000))):
         assert replies == [OK] * 10
         used.append(node.budget.used)
-    assert 0.97 * LIMIT < min(used[1500:])
+    assert min(used[1500:]) > 0.97 * LIMIT
     assert max(used) < LIMIT * 17 / 16
 
 
