@@ -215,7 +215,9 @@ def test_a_member_that_reaches_only_the_leader_is_not_chosen(outbound):
 def test_a_member_that_does_not_apply_is_not_chosen():
     world = World(0, 0, 0)
     node = world.prefer_follower()
-    world.members[node].replica.core.engine.gate = SimpleNamespace(admits=lambda *_: False)
+    core = world.members[node].replica.core
+    core.timing = replace(core.timing, stall_s=0.0)  # or it would report a stall itself
+    core.engine.gate = SimpleNamespace(admits=lambda *_: False)
     world.stays()
     assert world.explain().endswith("it is catching up")
 

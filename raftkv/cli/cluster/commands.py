@@ -105,9 +105,9 @@ def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
         health = check_health(endpoint)
     except (RaftKVError, OSError) as error:
         _fail(error)
-    fields = {"health": health.verdict, "reasons": health.reasons, "warnings": health.warnings} | health.membership
-    fields["round_trips_us"] = health.round_trips_us
-    print(json.dumps(fields) if as_json else health_text(health))
+    fields = {"health": health.verdict, "reasons": health.reasons, "warnings": health.warnings}
+    links = {"round_trips_us": health.round_trips_us}
+    print(json.dumps(fields | health.membership | links) if as_json else health_text(health))
     raise typer.Exit(int(health.verdict == UNAVAILABLE))
 
 
