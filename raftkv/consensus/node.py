@@ -39,6 +39,7 @@ from raftkv.replicator import (
     Report,
 )
 from raftkv.util.clock import Clock
+from raftkv.versions import V10
 
 TICKS_PER_HEARTBEAT: Final = 5
 """How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
@@ -159,6 +160,8 @@ class RaftNode:
         self.replica.on_leader_change = self._on_leader_change
         self.replica.replication.on_flush_due = self._start_flush_timer
         self.replica.reads.on_remote_request = self._tick_often
+        self.replica.reads.on_pause = self._start_read_timer
+        self.replica.reads.supports_follower_reads = lambda peer: self.supports(peer, V10)
         self.replica.snapshots.on_written = self._on_snapshot
         self.replica.snapshots.receiver.on_end = self._on_received
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
@@ -246,6 +249,10 @@ class RaftNode:
         assert self._loop is not None  # the node has started
         if not self._stopped:
             self._flush_timer = self._loop.call_later(delay_s, self.replica.flush)
+
+    def _start_read_timer(self, delay_s: float) -> None:
+        assert self._loop is not None  # the node has started
+        self._loop.call_later(delay_s, self.replica.reads.resume)
 
     def _wake_from_thread(self) -> None:
         if self._loop is not None:

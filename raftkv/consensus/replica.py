@@ -56,6 +56,8 @@ from raftkv.consensus.transport.messages import (
     DigestReport,
     DigestRequest,
     Entry,
+    FollowerReadReply,
+    FollowerReadRequest,
     Heartbeat,
     Message,
     PreVote,
@@ -85,6 +87,7 @@ COMPACT_CHECK_S: Final = 0.1
 
 _QUIET_MESSAGES: Final = frozenset(
     {AppendEntries, AppendReply, Heartbeat, ReadProbe, ReadProbeAck, ReadIndexRequest, ReadIndexReply}
+    | {FollowerReadRequest, FollowerReadReply}
 )
 """Messages whose handlers request a tick only when needed. All other messages trigger a full tick."""
 
@@ -212,6 +215,7 @@ class Replica:
         self.election.is_barred = membership.missed_founding
         self.election.needs_all_voters = membership.awaits_founders
         self.reads.on_remote_read = self._on_remote_read
+        self.reads.is_alive = self.replication.is_alive
 
     def _on_control_entry(self, index: int, payload: bytes) -> None:
         if payload[0] == CONFIGURATION:
@@ -237,6 +241,8 @@ class Replica:
             ReadProbeAck: self.reads.on_probe_ack,
             ReadIndexRequest: self.reads.on_request,
             ReadIndexReply: lambda _peer, message: self.reads.on_reply(message),
+            FollowerReadRequest: self.reads.on_request,
+            FollowerReadReply: lambda _peer, message: self.reads.on_reply(message),
             SnapshotChunk: self._on_chunk,
             SnapshotAck: self.snapshots.sender.on_ack,
             ApplyStatus: self.apply_recovery.on_status,

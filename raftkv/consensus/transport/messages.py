@@ -154,6 +154,25 @@ class ReadIndexReply(Struct, frozen=True):
     now_ms: int
 
 
+class FollowerReadRequest(Struct, frozen=True):
+    """Follower to a leader that supports cluster version 10: a :class:`ReadIndexRequest` that also confirms the
+    leadership (:mod:`raftkv.consensus.reads.follower_reads`).
+    """
+
+    term: int
+    """The follower's current term."""
+    request: int
+
+
+class FollowerReadReply(Struct, frozen=True):
+    """The reply to a :class:`FollowerReadRequest`: a :class:`ReadIndexReply` with the term of the entry at ``index``."""
+
+    request: int
+    index: int
+    index_term: int
+    now_ms: int
+
+
 SEAL_BYTES: Final = 20
 """The size of a seal: the checksums that distinguish different files of the same snapshot
 (:mod:`persistence.snapshot_file`).
@@ -286,6 +305,8 @@ Message: TypeAlias = (
     | ReadProbeAck
     | ReadIndexRequest
     | ReadIndexReply
+    | FollowerReadRequest
+    | FollowerReadReply
     | SnapshotChunk
     | SnapshotAck
     | Application
@@ -332,6 +353,8 @@ _FIXED_KINDS: Final[dict[int, tuple[Callable[..., Message], str]]] = {
     27: (ApplyStatus, "Q??QQqq?"),
     28: (Ping, "Q"),
     29: (Pong, "Q"),
+    30: (FollowerReadRequest, "QQ"),
+    31: (FollowerReadReply, "QQQQ"),
 }
 """The messages of a fixed size by kind, with the layout of their fields in the order of their declaration."""
 _FIXED: Final = {kind: (made, struct.Struct("!" + layout)) for kind, (made, layout) in _FIXED_KINDS.items()}
