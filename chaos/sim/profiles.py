@@ -399,6 +399,23 @@ _ALL: Final = (
         think_s=0.02,
     ),
     Profile(
+        "distant_reads",
+        "overlapping reads on all nodes of a slow, unreliable network, with leader and membership changes",
+        {"isolate_leader": 3, "minority_leader": 3, "transfer": 3, "one_way": 1, "kill": 1, "learner": 1, "join": 1}
+        | {"remove": 2},
+        0.8,
+        latency_s=0.02,
+        round_trip_s=0.04,
+        loss=0.01,
+        duplicates=0.05,
+        reorder=0.05,
+        reserve=2,
+        drain_s=20.0,
+        clients=16,
+        think_s=0.02,
+        hot=0.7,
+    ),
+    Profile(
         "lease",
         "leases of partitioned leaders, with the maximum allowed clock drift",
         {"deaf_transfer": 3, "slow_leader": 4, "forgetful_voter": 3, "isolate_leader": 1, "pause": 2, "kill": 1},

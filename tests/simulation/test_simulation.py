@@ -34,6 +34,7 @@ TARGETS = {
     "snapshots": lambda result: result.installed,
     "transfers": lambda result: result.elections > 3,
     "churn": lambda result: result.guards["conflict_truncations"],
+    "distant_reads": lambda result: result.guards["follower_reads"],
     "tiering": lambda result: result.installed and result.guards["tier_fetches"],
 }
 """The situation that some run of a profile must reach."""
@@ -91,6 +92,14 @@ def test_three_nodes_violate_no_invariant(name):
 @pytest.mark.parametrize("name", [name if name in FIVE_NODE_PROFILES else in_soak(name) for name in PROFILES])
 def test_five_nodes_violate_no_invariant(name):
     run_short(1, name, 5)
+
+
+@pytest.mark.parametrize("name", ["lease", "decay", *map(in_soak, ("unruly", "elections", "members", "rot", "expiry"))])
+def test_overlapping_reads_and_follower_reads_violate_no_invariant(name):
+    profile = replace(PROFILES[name], round_trip_s=0.004, storm_s=STORM_S, clients=CLIENTS_MAX)
+    result = simulate(1, profile)
+    assert not result.violation, "\n".join([result.violation, *result.tail[-60:]])
+    assert result.guards["follower_reads"]
 
 
 def test_every_kind_of_fault_belongs_to_a_profile():

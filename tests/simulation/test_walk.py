@@ -39,6 +39,13 @@ def test_no_schedule_violates_an_invariant_with_disk_corruption(seeds, enough):
     assert repairs > enough
 
 
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 2 + scaled(12)), marks=pytest.mark.soak)])
+def test_no_schedule_violates_an_invariant_with_follower_reads(seeds):
+    for seed in seeds:
+        walked = walk(seed, 2 * STEPS, disks=bool(seed % 2), distant=True)
+        assert not walked.violations, f"seed {seed}: {walked.violations}\n{explain(walked.commands)}"
+
+
 @pytest.mark.soak
 def test_many_schedules_violate_no_invariant():
     for seed in range(100, 100 + scaled(6)):

@@ -305,6 +305,8 @@ class SimMember:
         self.replica.membership.on_peer_rejected = self._on_peer_rejected
         if profile.round_trip_s:
             self.replica.core.round_trips = dict.fromkeys(world.members, profile.round_trip_s)
+            self.replica.reads.on_pause = lambda delay_s: self.later(delay_s, self.replica.reads.resume)
+            self.replica.reads.supports_follower_reads = lambda _peer: True  # as do all peers that answer pings
         known = self.replica.membership.latest.ids
         # A node that lost its member list with its log dials every node that it knows of.
         self._linked_for = known if known or not directory.repairs else tuple(world.members)

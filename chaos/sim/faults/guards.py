@@ -26,19 +26,30 @@ from raftkv.consensus.heartbeat import HeartbeatThread
 from raftkv.consensus.journal import JournalAdapter
 from raftkv.consensus.membership.configuration import Configuration, Readmit
 from raftkv.consensus.membership.manager import Membership
+from raftkv.consensus.reads import read_index
+from raftkv.consensus.reads.follower_reads import confirms_leader
 from raftkv.consensus.reads.lease import Lease
 from raftkv.consensus.reads.read_index import ReadIndex
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.snapshots.receiver import SnapshotReceiver
 from raftkv.consensus.stall import StallGuard
-from raftkv.consensus.transport.messages import AppendEntries, AppendReply, PreVote, PreVoteGranted, Vote
+from raftkv.consensus.transport.messages import (
+    AppendEntries,
+    AppendReply,
+    FollowerReadReply,
+    FollowerReadRequest,
+    PreVote,
+    PreVoteGranted,
+    ReadProbeAck,
+    Vote,
+)
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.sessions import Session, Sessions
 from raftkv.server.reads import Gates
 from raftkv.server.writes import LeaderTime
 from raftkv.store.keyspace import Keyspace
 
-Replacement = tuple[type, str, Any]
+Replacement = tuple[object, str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +158,71 @@ def _forget_the_leader(self: ElectionGuard, core: Core) -> None:
 
 def _run_again(self: Sessions, run: SessionRequest, now_ms: int) -> None:
     self.by_id.setdefault(run.session, Session(1 << 40, now_ms))
+
+
+# -- follower reads
+_barrier = ReadIndex.barrier
+_request_read_index = ReadIndex._request_read_index
+_on_request = ReadIndex.on_request
+_on_read_reply = ReadIndex.on_reply
+
+
+def _confirm_on_any_node(core: Core, peer: str, term: int) -> bool:
+    with mock.patch.object(core, "is_leader", new=True):
+        return confirms_leader(core, peer, term)
+
+
+def _confirm_without_own_entry(core: Core, peer: str, term: int) -> bool:
+    with mock.patch.object(type(core.log), "term_at", return_value=core.term):
+        return confirms_leader(core, peer, term)
+
+
+def _confirm_in_any_term(core: Core, peer: str, _term: int) -> bool:
+    return confirms_leader(core, peer, core.term)
+
+
+def _ask_the_former_leader(self: ReadIndex) -> None:
+    engine = self._core.engine
+    leader = vars(self)["former_leader"] = engine.leader_id or vars(self).get("former_leader", "")
+    with mock.patch.object(engine, "leader_id", leader):
+        _request_read_index(self)
+
+
+def _confirm_for_any_member(core: Core, peer: str, term: int) -> bool:
+    return confirms_leader(core, core.peers[0] if core.peers else peer, term)
+
+
+def _confirm_without_majority(core: Core, peer: str, term: int) -> bool:
+    with mock.patch.object(Core, "is_majority", return_value=True):
+        return confirms_leader(core, peer, term)
+
+
+def _join_the_last_request(self: ReadIndex, done: read_index.Done) -> None:
+    if not self._requests:
+        _barrier(self, done)
+        return
+    request = self._requests[max(self._requests)]
+    request.reads.append(read_index._PendingRead(request.deadline, done))
+
+
+def _answer_every_request(self: ReadIndex, message: FollowerReadReply) -> None:
+    _on_read_reply(self, structs.replace(message, request=max(self._requests, default=0)))
+
+
+def _count_as_acknowledgement(self: ReadIndex, peer: str, message: FollowerReadRequest) -> None:
+    if self._rounds and type(message) is FollowerReadRequest:
+        self.on_probe_ack(peer, ReadProbeAck(message.term, max(self._rounds)))
+    _on_request(self, peer, message)
+
+
+def _extend_the_lease(self: ReadIndex, peer: str, message: FollowerReadRequest) -> None:
+    if type(message) is FollowerReadRequest and confirms_leader(self._core, peer, message.term):
+        self.lease.extend(self._core.monotonic())
+    _on_request(self, peer, message)
+
+
+def _commit_any_entry(core: Core, reply: FollowerReadReply) -> None:
+    core.committed = max(core.committed, min(reply.index, core.log.last_index))
 
 
 # -- membership
@@ -261,6 +337,45 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
     "read-majority": GuardSwitch("a deposed leader answers reads", ((ReadIndex, "_confirm", _confirm_at_once),)),
     "read-own-entry": GuardSwitch(
         "a new leader reads before it knows what is committed", ((ReadIndex, "_start_round", _start_without_own_entry),)
+    ),
+    "follower-read-leader": GuardSwitch(
+        "a former leader gives a follower its own commit index",
+        ((read_index, "confirms_leader", _confirm_on_any_node),),
+    ),
+    "follower-read-own-entry": GuardSwitch(
+        "a new leader answers a follower before it knows what is committed",
+        ((read_index, "confirms_leader", _confirm_without_own_entry),),
+    ),
+    "follower-read-term": GuardSwitch(
+        "a follower that has voted in a later term confirms its former leader",
+        (
+            (read_index, "confirms_leader", _confirm_in_any_term),
+            (ReadIndex, "_request_read_index", _ask_the_former_leader),
+        ),
+    ),
+    "follower-read-voter": GuardSwitch(
+        "a learner's request confirms a deposed leader", ((read_index, "confirms_leader", _confirm_for_any_member),)
+    ),
+    "follower-read-majority": GuardSwitch(
+        "one follower confirms a deposed leader, although the two are not a majority",
+        ((read_index, "confirms_leader", _confirm_without_majority),),
+    ),
+    "follower-read-order": GuardSwitch(
+        "a read joins a request that was sent before it began", ((ReadIndex, "barrier", _join_the_last_request),)
+    ),
+    "follower-read-number": GuardSwitch(
+        "the reply to an earlier request answers a later one", ((ReadIndex, "on_reply", _answer_every_request),)
+    ),
+    "follower-read-round": GuardSwitch(
+        "a delayed request confirms the reads of a deposed leader",
+        ((ReadIndex, "on_request", _count_as_acknowledgement),),
+    ),
+    "follower-read-lease": GuardSwitch(
+        "a delayed request gives a deposed leader a lease", ((ReadIndex, "on_request", _extend_the_lease),)
+    ),
+    "follower-read-commit": GuardSwitch(
+        "a follower commits its own entry at the read index, although the leader has another",
+        ((read_index, "learn_commit", _commit_any_entry),),
     ),
     "read-bound": GuardSwitch(
         "a node that is cut off keeps serving bounded reads",

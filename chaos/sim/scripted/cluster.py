@@ -44,6 +44,7 @@ STALLED: Final = math.inf
 CLIENT_S: Final = 1.0
 """The time within which replies reach clients, on a clock separate from the nodes' clocks."""
 SESSION_TTL_MS: Final = 100_000_000_000
+PROFILE: Final = Profile("script", "no random faults", snapshot_entries=1 << 30, retain_bytes=0)
 HIDDEN_FIELDS: Final = frozenset({"sequence", "round", "request", "now_ms", "data", "offset", "total_bytes", "seal"})
 """Message fields hidden from script output: they only match replies to requests, or depend on the compressor
 version.
@@ -327,9 +328,7 @@ class ScriptedCluster:
     """Whether nodes register their disk ids and addresses with the cluster."""
     label: str = "script"
     timing: Timing = field(default_factory=Timing)
-    profile: Profile = field(
-        default_factory=lambda: Profile("script", "no random faults", snapshot_entries=1 << 30, retain_bytes=0)
-    )
+    profile: Profile = PROFILE
     scheduler: ManualClock = field(default_factory=ManualClock)
     members: dict[str, ScriptedMember] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
@@ -524,6 +523,8 @@ def describe(message: Message) -> str:
     shown_fields = {name: value for name, value in structs.asdict(message).items() if name not in HIDDEN_FIELDS}
     if "last_index" in shown_fields:
         shown_fields["last"] = f"{shown_fields.pop('last_index')}/{shown_fields.pop('last_term')}"
+    if "index_term" in shown_fields:
+        shown_fields["index"] = f"{shown_fields['index']}/{shown_fields.pop('index_term')}"
     words = [name if value is True else f"{name} {value}" for name, value in shown_fields.items() if value is not False]
     return " ".join([kind, *words])
 

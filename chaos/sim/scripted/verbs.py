@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 from unittest import mock
 
 from chaos.disk import LostDirectory
 from chaos.sim.faults.guards import GUARDS, switched_off
-from chaos.sim.scripted.cluster import InFlight, ScriptedCluster, ScriptedMember, counted, entry_text
+from chaos.sim.scripted.cluster import PROFILE, InFlight, ScriptedCluster, ScriptedMember, counted, entry_text
 from persistence.segment import DATA_START
 from raftkv.consensus import replication
 from raftkv.consensus.core import Timing
@@ -22,6 +22,7 @@ QUIET_S: Final = 0.025
 SETTLE_ROUNDS_MAX: Final = 400
 STEP_S: Final = 0.01
 RUN_STEP_S: Final = 0.1
+DISTANT_S: Final = 0.04
 LIMITS: Final = {"batch": (replication, "APPEND_ENTRIES_MAX"), "chunk": (sender, "CHUNK_BYTES")}
 ELECTIONS: Final = frozenset({"pre-vote", "pre-vote-granted", "request-vote", "vote", "term-notice"})
 ELECTION_ATTEMPTS: Final = 4
@@ -182,16 +183,19 @@ def off(script: Script, arguments: Arguments) -> list[str]:
 
 @verb
 def cluster(script: Script, arguments: Arguments) -> None:
-    """``cluster nodes=3 [lease] [disks] [batch=1] [chunk=99]``: start n1, n2, n3... on empty disks. ``lease`` enables
-    read leases and ``disks`` registers disk ids. ``batch`` limits the entries per append, and ``chunk`` the bytes per
-    snapshot chunk.
+    """``cluster nodes=3 [lease] [disks] [distant] [batch=1] [chunk=99]``: start n1, n2, n3... on empty disks. ``lease``
+    enables read leases and ``disks`` registers disk ids. ``distant`` nodes know each other's version and round-trip
+    time, so they overlap read rounds and use follower reads. ``batch`` limits the entries per append, and ``chunk`` the
+    bytes per snapshot chunk.
     """
     for name, (owner, attribute) in LIMITS.items():
         if name in arguments.options:
             limit = int(arguments.options[name])
             script.stack.enter_context(mock.patch.object(owner, attribute, limit))
     timing = Timing(read_lease="lease" in arguments.words)
-    script.stage = ScriptedCluster(int(arguments.options["nodes"]), disks="disks" in arguments.words, timing=timing)
+    profile = replace(PROFILE, round_trip_s=DISTANT_S if "distant" in arguments.words else 0.0)
+    nodes = int(arguments.options["nodes"])
+    script.stage = ScriptedCluster(nodes, disks="disks" in arguments.words, timing=timing, profile=profile)
 
 
 @verb

@@ -161,16 +161,16 @@ class Walker:
         return f"{self.rng.choice(('add', 'promote', 'remove'))} {self.leader()} {self.node(lambda _: True)}"
 
 
-def walk(seed: int, steps: int, off: str = "", *, disks: bool = False) -> Walk:
+def walk(seed: int, steps: int, off: str = "", *, disks: bool = False, distant: bool = False) -> Walk:
     """Run ``steps`` random script commands on a simulated cluster, stopping at the first invariant violation.
 
     ``off`` names a safety mechanism to disable (:mod:`chaos.sim.faults.guards`). With ``disks``, nodes register their
-    disk ids and disks get corrupted.
+    disk ids and disks get corrupted. ``distant`` nodes overlap read rounds and use follower reads.
     """
     rng = Random(f"walk/{'disks/' * disks}{seed}")  # noqa: S311 -- seeded on purpose
     nodes, batch, chunk = rng.choice((1, 3, 3, 4, 5)), rng.choice((1, 64)), rng.choice((150, 1500))
     walked = Walk([f"off {off}"] if off else [], [])
-    walked.commands.append(f"cluster nodes={nodes} {'disks ' * disks}batch={batch} chunk={chunk}")
+    walked.commands.append(f"cluster nodes={nodes} {'disks ' * disks}{'distant ' * distant}batch={batch} chunk={chunk}")
     with ExitStack() as stack:
         script = prepared(stack)
         for command in walked.commands:
