@@ -293,6 +293,16 @@ class ReadIndex:
             if self._core.timing.read_lease:
                 self.lease.extend(waiting.started)
             self._await_apply(_Confirmed(waiting.index, self._core.wall_ms(), waiting.reads))
+            if self._core.timing.read_lease and self.lease.is_valid:
+                self._confirm_by_lease()
+
+    def _confirm_by_lease(self) -> None:
+        """Confirm the reads that wait for later rounds, which new reads would otherwise overtake. The rounds go on."""
+        reads, self._waiting = [*(read for later in self._rounds.values() for read in later.reads), *self._waiting], []
+        for later in self._rounds.values():
+            later.reads = []
+        if reads:
+            self._await_apply(_Confirmed(self._core.committed, self._core.wall_ms(), reads))
 
     def _finish(self) -> None:
         if self._core.state_invalid:

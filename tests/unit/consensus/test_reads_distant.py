@@ -113,6 +113,17 @@ def test_a_reply_answers_earlier_requests_but_not_later_ones():
     assert member.done == [0, 1]
 
 
+def test_reads_under_a_new_lease_do_not_overtake_those_that_waited_for_a_round():
+    leader = Distant()
+    leader.core.timing = replace(TIMING, read_lease=True)
+    probes = leader.overlap(DEPTH_MAX + 1)
+    leader.ack("n2", probes[0])
+    leader.barrier("new")
+    leader.ack("n2", probes[-1])
+    assert leader.done == [*range(DEPTH_MAX + 1), "new"]
+    assert leader.reads.idle
+
+
 @pytest.mark.parametrize("cause", ["refusal", "timeout"])
 def test_later_requests_do_not_overtake_one_that_failed(cause):
     member = Distant(leads=False)
