@@ -74,7 +74,7 @@ def minority_leader(world: SimCluster, rng: Random) -> InjectedFault | None:
     if leader is None:
         return None
     others = [item for item in world.ids if item != leader.id]
-    group = [leader.id, *rng.sample(others, (len(world.ids) - 1) // 2 - 1)]
+    group = [leader.id, *rng.sample(others, max(0, (len(world.ids) - 1) // 2 - 1))]
     seconds = 0.8 + rng.random()
     cut_off(world, group, seconds)
     return InjectedFault(f"{','.join(group)} cut off for {seconds:.1f} s", tuple(group))
