@@ -177,9 +177,8 @@ class ReadIndex:
 
     def tick(self) -> None:
         """Fail the reads that have timed out, and repeat the probes that are overdue."""
-        if self._core.is_leader and self._core.round_trips:
-            self._probe_order.sort(key=self._distance)
         if self.idle:
+            self._prefer_nearest()
             return
         if not self._core.halted:
             # Expire before the next round starts, or an overdue read could move from round to round without failing.
@@ -188,6 +187,8 @@ class ReadIndex:
         # A deposed leader must not probe: the probe would carry the new leader's term and look like a second leader.
         if self._rounds and self._core.is_leader:
             self._widen_rounds()
+        # Afterwards, because rounds that went to a farther voter would be late too, and keep it at the front.
+        self._prefer_nearest()
         self.pump()
 
     def _send_waiting(self) -> None:
@@ -246,6 +247,10 @@ class ReadIndex:
 
     def _first_probed(self) -> list[str]:
         return self._probe_order[: (len(self._core.peers) + 1) // 2]
+
+    def _prefer_nearest(self) -> None:
+        if self._core.is_leader and self._core.round_trips:
+            self._probe_order.sort(key=self._distance)
 
     def _distance(self, peer: str) -> float:
         """Return the round-trip time to ``peer`` in whole milliseconds, so that equally near voters keep their order."""

@@ -153,6 +153,16 @@ def test_the_nearest_live_voters_are_probed():
             leader.ack(*probe)
 
 
+def test_one_late_reply_does_not_send_later_rounds_to_a_farther_voter():
+    leader = Distant()
+    leader.core.round_trips = {"n2": 0.002, "n3": 0.08}
+    leader.overlap(1)
+    leader.now += 2 * WIDEN_S
+    assert [peer for peer, _ in leader.pump()] == ["n2", "n3"]
+    leader.barrier()
+    assert [peer for peer, _ in leader.take()] == ["n2"]
+
+
 def test_late_rounds_share_one_probe_of_all_voters():
     leader = Distant()
     late = leader.now + (1 + JITTER) * ROUND_TRIP_S + WIDEN_S
