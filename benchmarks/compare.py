@@ -1,7 +1,7 @@
 """``python -m benchmarks.compare`` (= ``make bench``): the same load on raftkv, etcd and Redis, in turn, in one run.
 
 Everything runs on loopback and on one disk. By default it measures the main table, how the cost of a write scales
-with the number of keys, the memory of values, and the CPU time of commands and queues.
+with the number of keys, latency across a network, the memory of values, and the CPU time of commands and queues.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from benchmarks import (
     failover,
     handover,
     large_database,
+    latency,
     members,
     persistence,
     queues,
@@ -137,8 +138,8 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "vectors": vectors.measure,
 }
 """Parts that are measured once, after the rounds."""
-DEFAULT_PARTS: Final = ("table", "scaling", "values", "commands", "queues")
-PARTS: Final = ("table", "scaling", *rounds.CASES, *SINGLE)
+DEFAULT_PARTS: Final = ("table", "scaling", "latency", "values", "commands", "queues")
+PARTS: Final = ("table", "scaling", "latency", *rounds.CASES, *SINGLE)
 
 
 def run_all(run: Run, parts: list[str], rows: list[str], lineup: Lineup) -> None:
@@ -147,6 +148,8 @@ def run_all(run: Run, parts: list[str], rows: list[str], lineup: Lineup) -> None
         table.measure(run, rows, lineup)
     if "scaling" in parts:
         scaling.measure(run, lineup)
+    if "latency" in parts:
+        latency.measure(run, lineup)
     rounds.measure(run, [part for part in parts if part in rounds.CASES], lineup.names)
     for part, measure in SINGLE.items():
         if part in parts:
@@ -185,28 +188,36 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         type=_subset_of(SYSTEM_NAMES),
         default=list(SYSTEM_NAMES),
         metavar="SYSTEMS",
-        help=f"run the table and the rounds with a subset of {', '.join(SYSTEM_NAMES)}",
+        help=f"run the table, latency and the rounds with a subset of {', '.join(SYSTEM_NAMES)}",
     )
     parser.add_argument("--extra-peers", action="store_true", help="add Valkey and etcd from conda-forge to the table")
     parser.add_argument("--other", type=Path, metavar="DIR", help="also measure this checkout, with its own .venv")
-    parser.add_argument("--rounds", type=int, help=f"default {FULL.turns} in the parts with turns, else {FULL.rounds}")
+    parser.add_argument("--rounds", type=int, help=f"default {FULL.turns} in table and scaling, else {FULL.rounds}")
     parser.add_argument(
         "--seconds",
         type=float,
-        help=f"duration of each case in a round; default {FULL.turn_s:g} in table and scaling, else {FULL.seconds:g}",
+        help=f"duration of each case in a round; default {FULL.turn_s:g} in table and scaling, "
+        f"{FULL.arrivals_s:g} in latency, else {FULL.seconds:g}",
     )
     parser.add_argument(
         "--key-counts",
-        type=_key_counts,
+        type=_positive_numbers,
         metavar="N,N",
         help=f"the database sizes of the part scaling; default {','.join(map(str, FULL.key_counts))}",
     )
+    parser.add_argument(
+        "--round-trips",
+        type=_positive_numbers,
+        metavar="MS,MS",
+        help=f"the delays between members in the part latency; default {','.join(map(str, FULL.round_trips_ms))}",
+    )
+    parser.add_argument("--rate", type=int, help="operations per second in the part latency; default by the delay")
     parser.add_argument("--vectors", type=int, help=f"the size of the set in the part vectors; default {FULL.vectors}")
     parser.add_argument("--directory", type=Path, default=tools.BUILD, help="where all systems keep their data")
     parser.add_argument("--check", action="store_true", help="exit code 1 if a measurement fails or misses its goal")
     arguments = parser.parse_args(words)
-    if any(value is not None and value <= 0 for value in (arguments.rounds, arguments.seconds)):
-        parser.error("--rounds and --seconds must be positive")
+    if any(value is not None and value <= 0 for value in (arguments.rounds, arguments.seconds, arguments.rate)):
+        parser.error("--rounds, --seconds and --rate must be positive")
     if arguments.vectors is not None and arguments.vectors < ELEMENTS_MIN:
         parser.error(f"--vectors must be at least {ELEMENTS_MIN}, the size from which a set is indexed")
     if arguments.other and not OtherRaftKV.python(arguments.other).exists():
@@ -216,7 +227,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     return arguments
 
 
-def _key_counts(text: str) -> tuple[int, ...]:
+def _positive_numbers(text: str) -> tuple[int, ...]:
     if not all(word.isdecimal() and int(word) for word in text.split(",")):
         raise argparse.ArgumentTypeError("expected positive numbers, separated by commas")
     return tuple(sorted({int(word) for word in text.split(",")}))
@@ -229,8 +240,10 @@ def _extent(arguments: argparse.Namespace) -> Extent:
     if arguments.rounds:
         extent = replace(extent, rounds=arguments.rounds, turns=arguments.rounds)
     if arguments.seconds:
-        extent = replace(extent, seconds=arguments.seconds, turn_s=arguments.seconds)
-    return replace(extent, key_counts=arguments.key_counts or extent.key_counts)
+        extent = replace(extent, seconds=arguments.seconds, turn_s=arguments.seconds, arrivals_s=arguments.seconds)
+    if arguments.round_trips:
+        extent = replace(extent, round_trips_ms=arguments.round_trips)
+    return replace(extent, key_counts=arguments.key_counts or extent.key_counts, rate=arguments.rate)
 
 
 def _interrupt(_number: int, _frame: FrameType | None) -> None:
@@ -259,6 +272,8 @@ def main() -> int:
     report.show(run.results, console)
     if "costs" in arguments.only:
         console.print(costs.table(run.results))
+    if "latency" in arguments.only:
+        console.print(latency.table(run.results, run.extent))
     for path in report.save(run.results):
         console.print(f"written: {path}", soft_wrap=True)
     console.print(f"took {time.monotonic() - began:.0f} s")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from benchmarks.default_tests import PREFIX, TESTS
 
@@ -142,6 +142,55 @@ QUEUE_GOALS: Final = tuple(
     for case in (f"{package}, concurrency {clients}" for package in ("BullMQ", "limits") for clients in (1, 32))
 )
 
+NEAR_MS: Final = 2
+FAR_MS: Final = 40
+
+
+class LatencyCase(NamedTuple):
+    """A row of the table in ``benchmarks.latency``."""
+
+    title: str
+    operation: str
+    """A method of the clients in ``benchmarks.arrivals``."""
+    at_leader: bool
+    round_trips: float
+    """The highest median latency at ``FAR_MS``."""
+    beside_writes: bool
+
+    def figure(self, system: str, round_trip_ms: int) -> str:
+        """Return the name of the case's median latency."""
+        return f"{system}/{self.title}, {round_trip_ms} ms, round trips"
+
+
+LATENCY_CASES: Final = tuple(
+    LatencyCase(title.format("the leader" if at_leader else "a follower"), operation, at_leader, target, beside_writes)
+    for title, operation, targets, beside_writes in (
+        ("Write at {}", "write", (1.3, 2.4), False),
+        ("Read at {}", "read", (1.3, 1.4), False),
+        ("Read at {}, beside writes", "read", (1.3, 1.4), True),
+        ("BRPOP of a full list at {}", "pop", (1.3, 2.4), False),
+        ("WATCH, GET, EXEC at {}", "check_and_set", (3.8, 6.2), False),
+    )
+    for at_leader, target in zip((True, False), targets, strict=True)
+)
+
+LATENCY_GOALS: Final = (
+    *(
+        Goal(f"{case.title}, round trips of {FAR_MS} ms", case.figure("raftkv", FAR_MS), (), case.round_trips, True)
+        for case in LATENCY_CASES
+    ),
+    *(
+        Goal(
+            f"{case.title}, {NEAR_MS} ms : etcd",
+            case.figure("raftkv", NEAR_MS),
+            (case.figure("etcd", NEAR_MS),),
+            1.0,
+            True,
+        )
+        for case in LATENCY_CASES
+    ),
+)
+
 GOALS: Final = (
     Goal("commands that grow too fast", "complexity/rows that grow faster than declared", (), 0, at_most=True),
     Goal("memory of values : Redis 8.8, mean", "values/memory : Redis 8.8, geometric mean", (), 1.2, at_most=True),
@@ -239,6 +288,7 @@ GOALS: Final = (
     *SHARD_GOALS,
     *TIER_GOALS,
     *QUEUE_GOALS,
+    *LATENCY_GOALS,
     *TIME_SERIES_GOALS,
     *(
         Goal(

@@ -9,6 +9,7 @@ from typing import Final
 
 from rich.console import Console
 
+from benchmarks.goals import FAR_MS, NEAR_MS
 from benchmarks.ratios import Ratio
 from benchmarks.report import Results
 from benchmarks.tools import BenchError, Sample
@@ -39,6 +40,12 @@ class Extent:
     """The number of 4 KB values in the part ``tiering``."""
     vectors: int
     """The size of the set in the part ``vectors``."""
+    round_trips_ms: tuple[int, ...]
+    """The delays between the members in the part ``latency``."""
+    arrivals_s: float
+    """The duration of each turn in that part."""
+    rate: int | None = None
+    """The operations per second in that part, if they should not depend on the delay."""
 
 
 FULL: Final = Extent(
@@ -53,6 +60,8 @@ FULL: Final = Extent(
     cycle_s=150.0,
     tier_keys=500_000,
     vectors=100_000,
+    round_trips_ms=(NEAR_MS, FAR_MS),
+    arrivals_s=0.8,
 )
 QUICK: Final = Extent(
     rounds=1,
@@ -66,6 +75,8 @@ QUICK: Final = Extent(
     cycle_s=1.0,
     tier_keys=50_000,
     vectors=12_000,
+    round_trips_ms=(NEAR_MS, FAR_MS),
+    arrivals_s=0.3,
 )
 
 

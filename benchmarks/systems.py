@@ -190,6 +190,8 @@ class LoadedSystem(System):
     """A command that each connection of the load generator sends first."""
     ports: list[int]
     """The client ports of all nodes."""
+    route_peers: Callable[[Sequence[int]], list[int]] | None = None
+    """Given the ports at which the members of raftkv or etcd listen for each other, returns those that they dial."""
 
     def roles(self) -> Roles:
         """Return the system's pids by their current role."""
@@ -395,6 +397,9 @@ class RaftKV(LoadedSystem):
             self.api_ports = ports[:count]
             for node, port in enumerate(self.api_ports):
                 self.cluster.extra_args[node] = ["--api-listen", f"{LOOPBACK}:{port}"]
+        if self.route_peers:
+            dialed = zip(self.members, self.route_peers([member.peer_port for member in self.members]), strict=True)
+            self.cluster.founders = [replace(member, peer_port=port) for member, port in dialed][: self.nodes]
         self.configure()
         self.start_nodes()
 
@@ -566,6 +571,7 @@ class Etcd(LoadedSystem):
     def start(self) -> None:
         ports = free_ports(2 * self.nodes)
         self.client_ports, self.peer_ports = ports[: self.nodes], ports[self.nodes :]
+        self._dialed_ports = self.route_peers(self.peer_ports) if self.route_peers else self.peer_ports
         self.start_nodes()
 
     def start_nodes(self) -> None:
@@ -577,7 +583,7 @@ class Etcd(LoadedSystem):
         self.leader()
 
     def _command(self, node: int) -> list[str]:
-        peers = [f"http://{host.peer}:{port}" for host, port in zip(self.hosts, self.peer_ports, strict=True)]
+        peers = [f"http://{host.peer}:{port}" for host, port in zip(self.hosts, self._dialed_ports, strict=True)]
         client = f"http://{self.hosts[node].client}:{self.client_ports[node]}"
         return [
             *self.hosts[node].enter,
@@ -591,7 +597,7 @@ class Etcd(LoadedSystem):
             "--advertise-client-urls",
             client,
             "--listen-peer-urls",
-            peers[node],
+            f"http://{self.hosts[node].peer}:{self.peer_ports[node]}",
             "--initial-advertise-peer-urls",
             peers[node],
             "--initial-cluster",

@@ -95,10 +95,15 @@ def install_packages() -> None:
 
 def build_loadgen() -> None:
     """Compile the RESP load generator when its source is newer."""
+    compile_c("loadgen")
+
+
+def compile_c(program: str) -> None:
+    """Compile the C program in the folder of that name when its source is newer."""
     BUILD.mkdir(exist_ok=True)
-    loadgen = HERE / "loadgen" / "loadgen.c"
-    if _stale(BUILD / "loadgen", loadgen):
-        run(["gcc", "-O2", "-o", BUILD / "loadgen", loadgen, "-lm"])
+    source = HERE / program / f"{program}.c"
+    if _stale(BUILD / program, source):
+        run(["gcc", "-O2", "-o", BUILD / program, source, "-lm"])
 
 
 def build_etcdbench() -> None:

@@ -84,7 +84,7 @@ def test_the_document_has_its_documented_size():
 @pytest.mark.parametrize(
     ("words", "parts", "rows"),
     [
-        ("", {"table", "scaling", "values", "commands", "queues"}, set(table.ROWS)),
+        ("", {"table", "scaling", "latency", "values", "commands", "queues"}, set(table.ROWS)),
         ("--all", set(compare.PARTS), set(table.ROWS)),
         ("--only failover,memory", {"failover", "memory"}, set(table.ROWS)),
         ("--rows cjson,idle", {"table"}, {"cjson", "idle"}),
@@ -96,7 +96,9 @@ def test_options_select_parts_and_rows(words, parts, rows):
     assert (set(arguments.only), set(arguments.rows)) == (parts, rows)
 
 
-@pytest.mark.parametrize("words", ["--rows none", "--rounds 0", "--key-counts 1,x", "--other missing"])
+@pytest.mark.parametrize(
+    "words", ["--rows none", "--rounds 0", "--key-counts 1,x", "--round-trips 0", "--rate 0", "--other missing"]
+)
 def test_bad_options_are_rejected(words):
     with pytest.raises(SystemExit):
         compare.parse_arguments(words.split())
