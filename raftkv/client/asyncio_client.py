@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
@@ -294,6 +295,9 @@ class AsyncRaftKV(AsyncCommands[T]):
         return result_of(request, shape, decode=self._decode)
 
     async def _run(self, requests: Sequence[Request]) -> None:
+        if self._policy.nearest is not None:
+            for probe in self._policy.nearest.take_probes():
+                self._pool.start(partial(drive, probe, self._pool))
         await drive(self._policy.run(requests), self._pool)
 
 

@@ -34,6 +34,7 @@ class ConnectionOptions(TlsArguments, total=False):
     max_connections: int
     max_blocking_connections: int
     reads: str
+    prefer_nearest: bool
 
 
 class ClientOptions(ConnectionOptions, total=False):

@@ -6,6 +6,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
@@ -282,6 +283,9 @@ class RaftKV(Commands[T]):
         return result_of(request, shape, decode=self._decode)
 
     def _run(self, requests: Sequence[Request]) -> None:
+        if self._policy.nearest is not None:
+            for probe in self._policy.nearest.take_probes():
+                self._pool.start(partial(drive, probe, self._pool))
         drive(self._policy.run(requests), self._pool)
 
 

@@ -35,6 +35,10 @@ class Exchange:
     """Whether the caller holds another connection. It then uses the pool of the blocking commands, because callers that
     hold all ordinary connections would wait for each other.
     """
+    is_background: bool = False
+    """Whether it must not affect any operation. It then also uses the pool of the blocking commands, and the handshake
+    of a new connection does not change the client's view of the cluster.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,13 +69,13 @@ class Nodes:
         With ``spread``, always use round-robin order. Nodes that recently failed come last.
         """
         leader = self.leader
-        if leader is not None and not spread and not (leader in self._avoid and self._avoided(leader)):
+        if leader is not None and not spread and not (leader in self._avoid and self.is_avoided(leader)):
             return leader
         with self._lock:
             count = len(self.known)
             order = [self.known[(self._next_index + step) % count] for step in range(count)]
             self._next_index = (self._next_index + 1) % count
-            return next((item for item in order if not self._avoided(item)), order[0])
+            return next((item for item in order if not self.is_avoided(item)), order[0])
 
     def learn(self, address: str, status: Any) -> str:
         """Update the view from a node's RAFT.STATUS. Return why that node has halted, or an empty string."""
@@ -97,9 +97,9 @@ class Nodes:
             leader = address if is_leader else status.get(b"leader", b"").decode()
             if leader:  # a node without a leader may have a stale member list
                 self._set_members(members)
-            if leader and not self._avoided(leader):
+            if leader and not self.is_avoided(leader):
                 self._set_leader(leader)
-            elif self.leader == address or self._avoided(leader):
+            elif self.leader == address or self.is_avoided(leader):
                 self.leader = None  # it stepped down, or its followers have not noticed yet that it is gone
         return ""
 
@@ -110,6 +110,10 @@ class Nodes:
             self._avoid = {item: until for item, until in self._avoid.items() if until > now} | {address: now + AVOID_S}
             if self.leader == address:
                 self.leader = None
+
+    def is_avoided(self, address: str) -> bool:
+        """Return whether a node has failed recently."""
+        return self._avoid.get(address, 0.0) > self._monotonic()
 
     def set_leader(self, leader: str) -> None:
         """Record the leader that a redirect named."""
@@ -131,6 +135,3 @@ class Nodes:
         self.leader = leader
         if leader not in self.known and len(self.known) < NODES_MAX + len(self._given):
             self.known.append(leader)
-
-    def _avoided(self, address: str) -> bool:
-        return self._avoid.get(address, 0.0) > self._monotonic()

@@ -15,7 +15,8 @@ When a request is retried
 A blocking command is retried like any other, with the remainder of its timeout. The time for which it is blocked on a
 working node does not count against the deadline (:mod:`raftkv.client.liveness`).
 
-On a sharded cluster, :mod:`raftkv.client.router` chooses the shard of each attempt.
+On a sharded cluster, :mod:`raftkv.client.router` chooses the shard of each attempt. With ``prefer_nearest``,
+:mod:`raftkv.client.nearest` chooses the node for the first attempt of a read.
 
 Caveats: a pipeline keeps its order on one connection, but a command rejected during a leader change is retried after
 later commands that succeeded. Use a transaction for commands that must stay together. If the session has expired on the
@@ -47,6 +48,7 @@ from raftkv.client.errors import (
 )
 from raftkv.client.key_slots import slot_of
 from raftkv.client.liveness import Liveness
+from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve, redirect_target
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
@@ -122,6 +124,11 @@ class Options(TlsOptions):
 
     With ``token``, reads are at least as fresh as the token given to ``read_after``. In every mode except
     ``linearizable``, reads are spread over the nodes round-robin. Writes always go to the leader.
+    """
+    prefer_nearest: bool = False
+    """Whether reads go to the healthy node that answers them soonest, instead of the leader or all nodes in turn.
+
+    Their consistency stays the same. While the client reads, it measures the nodes in the background every five seconds.
     """
 
     def __post_init__(self) -> None:
@@ -200,6 +207,7 @@ class Policy:
         self.rng = rng
         self.topology = Topology(options.nodes, monotonic)
         self.liveness = Liveness(options.attempt_timeout_s, monotonic)
+        self.nearest = Nearest(options.reads, monotonic) if options.prefer_nearest else None
         self._spreads_reads = options.reads != "linearizable"
         self._new_event = new_event
         self._tokens = ReadTokens()
@@ -214,6 +222,7 @@ class Policy:
         """Forget the parent's sessions, and replace the locks that its threads may have held."""
         self.topology = self.topology.after_fork()
         self.liveness = Liveness(self.options.attempt_timeout_s, self.monotonic)
+        self.nearest = self.nearest and Nearest(self.options.reads, self.monotonic)
         self._tokens = self._tokens.copy()
         self._lock = threading.Lock()
 
@@ -233,7 +242,7 @@ class Policy:
         commands.append(STATUS)
         return encode_commands(commands), len(commands)
 
-    def check_handshake(self, address: str, replies: Sequence[Any]) -> bool:
+    def check_handshake(self, address: str, replies: Sequence[Any], *, is_background: bool = False) -> bool:
         """Check the handshake replies. Return False if the connection should be dropped because another node is leader,
         or because the node belongs to a shard that is not in the map yet.
 
@@ -256,6 +265,8 @@ class Policy:
                 f"{address} {problem}; unless it is still starting, restart it with its original data directory, or "
                 "recover the cluster; if the cluster was replaced on purpose, create a new client"
             )
+        if is_background:
+            return True
         halted = self.topology.learn(address, replies[-1])
         if halted:
             raise NodeStoppedError(f"{address} has stopped: {halted}")
@@ -274,6 +285,20 @@ class Policy:
         if isinstance(error, NoAnswerError) or (isinstance(error, ConnectionLostError) and not outcome.sent):
             shard.nodes.failed(address)
             self.topology.doubt()  # its whole shard may have been removed
+
+    def _blame_nearest(self, shard: Shard, address: str, error: RaftKVError | None) -> None:
+        """Suspend the nearest node after a read that must be retried, unless any node would have failed it."""
+        assert self.nearest is not None
+        if not isinstance(error, ResponseError):
+            is_to_blame = not isinstance(error, BusyError)  # the client's own pool is exhausted
+        elif (target := redirect_target(error, address)) is not None:  # to the leader, or after a slot has moved
+            is_to_blame = self.topology.shard_at(target[1]) is shard
+        elif error.code == "TRYAGAIN":  # it lags behind the token, or the reason is the same on all nodes
+            is_to_blame = self.options.reads == "token" and not is_stored_refusal(error)
+        else:
+            is_to_blame = True
+        if is_to_blame:
+            self.nearest.failed(shard, address)
 
     # ---------------------------------------------------------------- operations
     def run(self, requests: Sequence[Request]) -> Flow:
@@ -311,7 +336,8 @@ class Policy:
             self._give_up(chunk, budget)
             return later
         spread = self._spreads_reads and all(request.kind is RequestKind.READ for request in chunk)
-        address = nodes.pick(spread=spread)
+        nearest = self.nearest and _nearest_for(self.nearest, shard, chunk, budget)
+        address = nearest or nodes.pick(spread=spread)
         parts = [pack(self._tokens.command(max(0, shard.number)))] if spread and self.options.reads == "token" else []
         first = count = len(parts)
         blocking, block_s, is_retried_pop = None, 0.0, False
@@ -331,7 +357,7 @@ class Policy:
             # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
             # version 5, a delayed copy of the request could undo it.
             exchange.block_s, exchange.reuse = block_s, not blocking.in_doubt
-        if shard.number < 0:
+        if shard.number < 0 or nearest:
             exchange.needs_leader = False
         outcome = yield exchange
         if blocking is not None and outcome.sent and blocking.may_block_at(began):
@@ -340,6 +366,8 @@ class Policy:
             self.topology.learn(address, outcome.replies[-1])
         pending = self._handle_outcome(shard, chunk, outcome, first, address, budget)
         if pending:
+            if nearest:
+                self._blame_nearest(shard, address, budget.last_error)
             is_moved = self.topology.sharded and _is_redirect(budget.last_error)
             try_other_node = outcome.error is not None or nodes.leader not in {None, address} or is_moved
             if not (try_other_node and budget.hop()):
@@ -630,6 +658,13 @@ def _split(waiting: Sequence[Request]) -> tuple[Sequence[Request], list[Request]
         if at and (commands > EXCHANGE_COMMANDS_MAX or size > EXCHANGE_BYTES_MAX):
             return waiting[:at], list(waiting[at:])
     return waiting, []
+
+
+def _nearest_for(nearest: Nearest, shard: Shard, chunk: Sequence[Request], budget: RetryBudget) -> str | None:
+    """Return the nearest node if ``chunk`` only reads. A retry takes the usual route, which does not need measurements."""
+    if budget.last_error is None and all(request.kind is RequestKind.READ for request in chunk):
+        return nearest.pick(shard, chunk)
+    return None
 
 
 def _start_over(request: Request) -> Request:

@@ -206,7 +206,7 @@ class Pool:
         deadline = time.monotonic() + effect.wait_s
         if effect.connection is not None:
             return self._exchange(effect.connection, effect, min(deadline, time.monotonic() + effect.timeout_s))
-        slots = self._blocking_slots if effect.block_s or effect.is_nested else self._slots
+        slots = self._blocking_slots if effect.block_s or effect.is_nested or effect.is_background else self._slots
         try:
             idle = self._grant(slots, effect.address, deadline)
             begun = time.monotonic()
@@ -255,6 +255,16 @@ class Pool:
             for at, connection in held.items():
                 self.release(effects[at].address, connection, reusable=False)
         return [outcomes.get(at) or self.perform(effect) for at, effect in enumerate(effects)]
+
+    def start(self, job: Callable[[], None]) -> None:
+        """Run ``job`` in a thread. If the pool is closed, the job ends at its next exchange."""
+
+        def run() -> None:
+            with contextlib.suppress(ClosedError):
+                job()
+
+        with contextlib.suppress(RuntimeError):  # no thread can start, for example because the interpreter is exiting
+            threading.Thread(target=run, name="raftkv-probe", daemon=True).start()
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
         """Return a held connection to the pool, or close it if it is not reusable."""
@@ -356,7 +366,8 @@ class Pool:
             check_tls_required(address, greeting.replies)
             if greeting.error is not None:
                 raise greeting.error
-            if not self._policy.check_handshake(address, greeting.replies) and effect.needs_leader:
+            is_usable = self._policy.check_handshake(address, greeting.replies, is_background=effect.is_background)
+            if not is_usable and effect.needs_leader:
                 raise NoLeaderError(f"{address} is not the leader")
         except BaseException:
             if connection is not None:

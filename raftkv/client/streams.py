@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from ssl import SSLContext
 from typing import Any
 
@@ -171,6 +171,7 @@ class Pool:
         self._policy = policy
         self._slots: Slots[Connection] = Slots(policy.options.max_connections)
         self._blocking_slots: Slots[Connection] = Slots(policy.options.max_blocking_connections)
+        self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
     async def perform(self, effect: Exchange) -> Outcome:
@@ -181,7 +182,7 @@ class Pool:
         deadline = now() + effect.wait_s
         if effect.connection is not None:
             return await self._exchange(effect.connection, effect, min(deadline, now() + effect.timeout_s))
-        slots = self._blocking_slots if effect.block_s or effect.is_nested else self._slots
+        slots = self._blocking_slots if effect.block_s or effect.is_nested or effect.is_background else self._slots
         try:
             idle = await self._grant(slots, effect.address, deadline)
             begun = now()
@@ -213,6 +214,13 @@ class Pool:
             for task in tasks:
                 task.cancel()
 
+    def start(self, job: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run ``job`` in a task, which :meth:`close` cancels."""
+        if not self._closed:
+            task = asyncio.create_task(job(), name="raftkv-probe")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
         """Return a held connection to the pool, or close it if it is not reusable."""
         self._release(self._slots, address, connection, reusable=reusable)
@@ -227,6 +235,8 @@ class Pool:
     def close(self) -> None:
         """Close the idle connections. Busy connections are closed when their exchanges end or next time out."""
         self._closed = True
+        for task in self._tasks:
+            task.cancel()
         for connection in [*self._slots.drain(), *self._blocking_slots.drain()]:
             connection.close()
 
@@ -293,7 +303,8 @@ class Pool:
             check_tls_required(address, greeting.replies)
             if greeting.error is not None:
                 raise greeting.error
-            if not self._policy.check_handshake(address, greeting.replies) and effect.needs_leader:
+            is_usable = self._policy.check_handshake(address, greeting.replies, is_background=effect.is_background)
+            if not is_usable and effect.needs_leader:
                 raise NoLeaderError(f"{address} is not the leader")
         except BaseException:
             if connection is not None:

@@ -23,7 +23,7 @@ QUERY_OPTIONS: Final[dict[str, Callable[[str], Any]]] = {
     "db": _database,
     **dict.fromkeys(("deadline_s", "attempt_timeout_s", "socket_timeout", "socket_connect_timeout"), float),
     **dict.fromkeys(("max_connections", "max_blocking_connections"), int),
-    **dict.fromkeys(("decode_responses", "ssl_check_hostname"), _boolean),
+    **dict.fromkeys(("decode_responses", "prefer_nearest", "ssl_check_hostname"), _boolean),
     **dict.fromkeys(("username", "password", "client_name", "reads"), str),
     **dict.fromkeys(
         ("ssl_ca_certs", "ssl_ca_data", "ssl_certfile", "ssl_keyfile", "ssl_password", "ssl_cert_reqs"), str

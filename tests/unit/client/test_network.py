@@ -552,3 +552,34 @@ def test_a_cancelled_task_leaves_no_stray_reply_behind(cluster):
             assert await client.execute("ECHO", "mine") == b"mine"
 
     run(scenario())
+
+
+def test_a_probe_of_a_frozen_node_delays_no_read_and_ends_with_the_client(cluster, form, monkeypatch):
+    monkeypatch.setattr("raftkv.client.nearest.PROBE_TIMEOUT_S", 600)
+    frozen, is_probed = cluster.nodes[1], threading.Event()
+
+    async def freeze():
+        is_probed.set()
+        await asyncio.Event().wait()
+
+    frozen.hook = lambda _: freeze()
+
+    def probes():
+        tasks = [task for task in asyncio.all_tasks() if task.get_name() == "raftkv-probe"]
+        return tasks + [thread for thread in threading.enumerate() if thread.name == "raftkv-probe"]
+
+    async def scenario():
+        async with form(cluster.addresses[:2], prefer_nearest=True, max_connections=1) as client:
+            while not is_probed.is_set():
+                assert await client.get("k") is None
+            assert await client.get("k") is None
+            assert probes()
+        if form is BlockingForm:  # a thread cannot be cancelled
+            cluster.call(frozen.kill)
+            for thread in probes():
+                thread.join(10)
+        else:
+            await asyncio.wait(probes())
+        assert not probes()
+
+    run(scenario())
