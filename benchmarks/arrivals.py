@@ -19,6 +19,7 @@ import hiredis
 
 from benchmarks.tools import VALUE_BYTES, BenchError
 from raftkv.admin.topology import LOOPBACK
+from raftkv.client.requests import pack
 
 VALUE: Final = b"x" * VALUE_BYTES
 STALL_S: Final = 15.0
@@ -59,7 +60,7 @@ class RespClient(Client):
 
     def _call(self, *exchanges: tuple[tuple[bytes, ...], object]) -> Iterator[None]:
         """Send commands in one pipeline, and check that each gets the reply that it is paired with."""
-        self.socket.sendall(b"".join(hiredis.pack_command(command) for command, _ in exchanges))
+        self.socket.sendall(b"".join(pack(command) for command, _ in exchanges))
         for command, expected in exchanges:
             while (reply := self._reader.gets()) is False:
                 yield

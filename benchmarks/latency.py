@@ -50,13 +50,13 @@ class Contender:
         stack.enter_context(system)
         self._round_trip_ms = round_trip_ms
         self._leader = system.leader()
-        self._kind, ports = (
-            (EtcdClient, system.client_ports) if isinstance(system, Etcd) else (RespClient, system.ports)
-        )
-        self._at_leader, self._at_follower = (
-            [stack.enter_context(closing(self._kind(ports[node]))) for _ in range(CONNECTIONS)]
-            for node in (self._leader, self._leader - 1)
-        )
+        self._kind: type[Client] = EtcdClient if isinstance(system, Etcd) else RespClient
+        ports = system.client_ports if isinstance(system, Etcd) else system.ports
+
+        def connect(node: int) -> list[Client]:
+            return [stack.enter_context(closing(self._kind(ports[node]))) for _ in range(CONNECTIONS)]
+
+        self._at_leader, self._at_follower = connect(self._leader), connect(self._leader - 1)
         self._keys = itertools.cycle(KEYS)
         # This also completes the handshake of every connection.
         for idle, keys in ((self._at_leader, KEYS), (self._at_follower, KEYS[:CONNECTIONS])):
