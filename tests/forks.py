@@ -206,6 +206,23 @@ def preload_release(tree):
     gc.freeze()
 
 
+def write_log_lines_at_once():
+    """Bypass the log's thread, so that a line logged before a reply is in the file when a test has that reply.
+
+    Nodes that are not forked keep the thread, and so test that it survives a stalled reader and is flushed at exit.
+    """
+
+    def put(self, line):
+        try:
+            self._write(self._descriptor, memoryview(line))
+        except OSError:
+            self.failed += 1
+        return True
+
+    (module,) = (module for name, module in sys.modules.items() if name.endswith(".log_writer"))  # it has moved
+    inject(module.LineWriter, "put", put)
+
+
 def main():
     if release := sys.argv[1]:
         preload_release(release)
@@ -215,6 +232,7 @@ def main():
     forked = import_module("raftkv.util.forked")
     if not release or hasattr(forked, "CHILD_NICENESS"):  # the first two releases do not yield
         inject(forked, "CHILD_NICENESS", 0)
+    write_log_lines_at_once()
     for line in sys.stdin.buffer:
         request = json.loads(line)
         if "ended" in request:
