@@ -68,7 +68,8 @@ def test_each_script_of_a_batch_has_the_rights_of_its_own_user(make_cluster):
             cluster.resume(place)
             kinds = [[wire.read()[0] for _ in range(2)] for wire in wires]
             assert kinds == [["integer", "error"], ["error", "integer"], ["integer", "integer"]]
-            assert admin.do("MGET", "a", "b")[1] == [("bulk", b"%d" % (2 * turn))] * 2
+            # A follower records denials when it applies the scripts, which only a read on that follower waits for.
+            assert wires[2].do("MGET", "a", "b")[1] == [("bulk", b"%d" % (2 * turn))] * 2
             stats = wires[2].do("INFO", "commandstats")[1]
             assert b"cmdstat_eval:calls=6," in stats
             assert b"raft.as" not in stats
