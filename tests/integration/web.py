@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from typing import NamedTuple
 
 from chaos.cluster import Cluster
-from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster, wait_for_version
 from tests.ports import free_layout, free_ports
 
 TIMEOUT_S = 30
@@ -91,6 +91,8 @@ def serving(directory, nodes, **settings):
     try:
         cluster.start_all()
         cluster.wait_ready()
+        if "max_cluster_version" not in settings:
+            wait_for_version(cluster)
         yield cluster, webs
     finally:
         kill_cluster(cluster)

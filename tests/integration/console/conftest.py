@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from tests.integration.conftest import CLUSTERS, assert_no_internal_errors, wait_for_version
+from tests.integration.conftest import CLUSTERS, assert_no_internal_errors
 from tests.integration.web import ask, serving
 
 PASSWORD = "open-sesame"
@@ -81,7 +81,6 @@ def browser():
 def console_cluster(tmp_path_factory):
     settings = {"requirepass": PASSWORD, "faults": "yes", "eventual": 1, "databases": "carts=1,jobs=2", "fsync": "no"}
     with serving(tmp_path_factory.mktemp("console"), 3, **settings) as (cluster, webs):
-        wait_for_version(cluster)
         ask(cluster, "ACL", "SETUSER", "reader", "on", f">{PASSWORD}", "role:readonly")
         yield cluster, webs
     assert_no_internal_errors(cluster)

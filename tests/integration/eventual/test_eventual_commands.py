@@ -13,7 +13,7 @@ import redis
 from chaos.cluster import Cluster, wait_until
 from raftkv.client import RaftKV
 from tests.forks import FORKS
-from tests.integration.conftest import kill_cluster
+from tests.integration.conftest import kill_cluster, wait_for_version
 from tests.integration.eventual.nodes import (
     clients,
     cluster_wait,
@@ -42,6 +42,7 @@ def shared(tmp_path_factory):
     try:
         cluster.start_all()
         cluster.wait_ready()
+        wait_for_version(cluster)
         wait_served(cluster)
         yield cluster
     finally:

@@ -22,7 +22,6 @@ from raftkv.client import AsyncRaftKV, AuthError, PartialError, Plugin, RaftKVEr
 from raftkv.protocol.decoder import ResponseError
 from tests.forks import NEW_INTERPRETER
 from tests.injected.machine import hide_packages
-from tests.integration.conftest import wait_for_version
 from tests.integration.extensions.disruptions import (
     FAST_ELECTIONS,
     PASSWORD,
@@ -87,7 +86,6 @@ UNLIMITED = ("CONFIG", "SET", "plugin-max-fuel", 10**15, "plugin-timeout-ms", 60
 @pytest.fixture(scope="module")
 def served(tmp_path_factory):
     with serving(tmp_path_factory.mktemp("plugins"), 1, fsync="no", eventual=9, plugin_threads=2) as (cluster, webs):
-        wait_for_version(cluster)
         ask(cluster, "PLUGIN.LOAD", "t", MODULE)
         yield cluster, webs[0]
 

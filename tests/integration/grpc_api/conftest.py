@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.cluster import Cluster
-from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster, wait_for_version
 from tests.integration.grpc_api.calls import connect, with_grpc
 from tests.integration.web import ApiClient, ask
 from tests.ports import free_layout, free_ports
@@ -20,6 +20,7 @@ def _running(tmp_path_factory):
     cluster.extra_args[0] += ["--api-listen", f"127.0.0.1:{web.port}"]
     try:
         cluster.heal()
+        wait_for_version(cluster)
         yield cluster, address, web
     finally:
         kill_cluster(cluster)

@@ -18,7 +18,7 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from raftkv.admin import probe
 from raftkv.admin.topology import server_command
-from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster, wait_for_version
 from tests.integration.wire import OK, PONG, Wire, resp
 from tests.ports import free_layout
 
@@ -46,6 +46,7 @@ def guarded(tmp_path_factory):
     try:
         cluster.start_all()
         cluster.wait_ready()
+        wait_for_version(cluster)
         yield cluster
     finally:
         kill_cluster(cluster)
@@ -207,7 +208,7 @@ class TestLimits:
             )
         try:
             cluster.wait_ready()
-            assert "the limit of open files allows fewer clients than maxclients" in cluster.log(0)
+            wait_until(lambda: "open files allows fewer clients than maxclients" in cluster.log(0), "the warning")
             with contextlib.ExitStack() as stack:
                 first = stack.enter_context(Wire(member.client_port))
                 refused = 0

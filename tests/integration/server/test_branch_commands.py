@@ -87,7 +87,6 @@ def test_commands_for_a_missing_branch_do_not_run_in_the_previous_database(make_
 
 def test_a_branch_and_its_conflict_over_http(tmp_path):
     with serving(tmp_path, 1) as (cluster, (web,)):
-        wait_for_version(cluster)
         ask(cluster, "BRANCH.CREATE", "b")
         assert web("POST /kv/k?db=branch:b", {"value": "branch"}).ok
         assert web("POST /kv/k?db=branch:typo", {"value": "lost"}).refused == (400, "INVALID")

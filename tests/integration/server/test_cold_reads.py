@@ -10,7 +10,7 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from chaos.patches import Patch
 from tests.injected import faults
-from tests.integration.conftest import kill_cluster
+from tests.integration.conftest import kill_cluster, wait_for_version
 from tests.integration.wire import OK, PONG, Wire, resp
 from tests.ports import free_layout
 
@@ -38,6 +38,7 @@ def cluster(tmp_path_factory, flags):
     try:
         cluster.start_all()
         cluster.wait_ready()
+        wait_for_version(cluster)
         with Wire(cluster.ports[cluster.leader()]) as wire:
             enable = ("CONFIG", "SET", "maxmemory-policy", "tier", "maxmemory", "8mb")
             wait_until(lambda: wire.do(*enable) == OK, "the cluster can enable tiering", 20)

@@ -11,7 +11,7 @@ from chaos.cluster import Cluster, wait_until
 from chaos.patches import Patch
 from raftkv import fast
 from tests.injected import bugs, on_demand
-from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster, wait_for_version
 from tests.integration.web import ApiClient
 from tests.integration.wire import OK, PONG, QUEUED, Wire, resp
 from tests.ports import free_layout, free_ports
@@ -74,6 +74,7 @@ def patched(tmp_path_factory):
     try:
         cluster.start_all()
         cluster.wait_ready()
+        wait_for_version(cluster)
         yield cluster, apis
     finally:
         kill_cluster(cluster)

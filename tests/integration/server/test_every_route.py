@@ -22,7 +22,7 @@ from raftkv.commands.traits import Growth
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.http_api.batches import UNAVAILABLE
 from raftkv.server.http_api.routes.commands import runnable_commands
-from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster, wait_for_version
 from tests.integration.grpc_api.calls import connect, grpc, with_grpc
 from tests.integration.web import ApiClient
 from tests.plugin_modules import plugin, read, write
@@ -149,6 +149,7 @@ def site(request, tmp_path_factory):
             clusters.append(cluster := Cluster(free_layout(3, directory), **settings))
             apis = with_apis(cluster)
             cluster.heal()
+            wait_for_version(cluster)
             at = (cluster.leader() + 1) % 3
             yield Site(lambda: cluster.connect(at), *apis[at], is_sharded=False)
         for cluster in clusters:

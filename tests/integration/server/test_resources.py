@@ -15,6 +15,7 @@ from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from tests.forks import NEW_INTERPRETER
 from tests.injected import memory_bugs
+from tests.integration.conftest import wait_for_version
 from tests.repetition import scaled
 
 AS_IF_CAPPED = NEW_INTERPRETER + resources.AS_IF_CAPPED
@@ -89,6 +90,7 @@ def test_random_combinations_under_a_memory_cap(node, monkeypatch, seed):
 def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
     node.start(0)
     node.wait_ready()
+    wait_for_version(node)
     keys = [f"k{number}" for number in range(600)]
     with redis.Redis(port=node.ports[0]) as db, RaftKV(node.addresses, deadline_s=2) as session:
         for key in keys:
@@ -115,6 +117,7 @@ def test_turning_tiering_on_limits_the_replies_of_a_small_node_and_of_its_leader
         cluster.patches[number] = AS_IF_CAPPED
         cluster.start(number)
     cluster.wait_ready()
+    wait_for_version(cluster)
     leader = cluster.leader()
     with redis.Redis(port=cluster.ports[leader]) as db, redis.Redis(port=cluster.ports[leader - 1]) as follower:
 

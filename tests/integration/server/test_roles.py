@@ -21,7 +21,7 @@ from raftkv.protocol.typed import ErrorText
 from raftkv.server.commands.introspection import is_container, with_subcommands
 from raftkv.versions import V4
 from tests.differential.groups import GROUPS
-from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster, wait_for_version
 from tests.ports import free_layout
 
 LEAST_ROLE = {
@@ -142,6 +142,7 @@ def with_a_user_per_role(folder, nodes):
     try:
         made.start_all()
         made.wait_ready()
+        wait_for_version(made)
         with made.connect(0) as root:
             for role in ROLES[1:]:
                 root.request("ACL", "SETUSER", role, "on", f">{TOKEN}", f"role:{role}")

@@ -17,7 +17,7 @@ from chaos.patches import Patch
 from chaos.trouble import FailingDisk, JumpingClock
 from raftkv.config import CLUSTER_WIDE, SETTINGS
 from tests.injected import limits
-from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster, wait_for_version
 from tests.integration.web import ApiClient
 from tests.integration.wire import OK, PONG, Wire, resp
 from tests.plugin_modules import HISTOGRAM, SPIN, plugin, read
@@ -93,6 +93,7 @@ def alone(tmp_path_factory):
     try:
         cluster.start_patched(0, parts.disk.patch + parts.clock.patch + Patch.of(limits.shorten_minutes, MINUTE_MS))
         cluster.wait_ready()
+        wait_for_version(cluster)
         yield cluster, parts
     finally:
         kill_cluster(cluster)

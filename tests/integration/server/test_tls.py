@@ -27,6 +27,7 @@ from tests.certificates import MemoryTlsClient, client_context, load_node_tls, n
 from tests.differential.test_import import running
 from tests.forks import FORKS
 from tests.integration.cli.test_dev import Dev
+from tests.integration.conftest import wait_for_version
 from tests.integration.load_checks import check_load
 from tests.integration.web import ApiClient
 from tests.ports import free_fixed_layout, free_layout, free_ports
@@ -77,6 +78,7 @@ def module_cluster(authority, tmp_path_factory):
 def secured(module_cluster, ada):
     with tls.override(**ada):
         module_cluster.heal()
+        wait_for_version(module_cluster)
         yield module_cluster
     for place in range(3):
         assert "Traceback" not in module_cluster.log(place, 10_000)

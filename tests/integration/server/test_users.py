@@ -17,7 +17,7 @@ from raftkv.admin.resp import encode
 from raftkv.client import RaftKV
 from raftkv.errors import AuthError, PartialError
 from tests.forks import FORKS
-from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster, wait_for_version
 from tests.ports import free_layout
 
 TOKEN = "7" * 64
@@ -38,6 +38,7 @@ def three(tmp_path_factory):
     try:
         made.start_all()
         made.wait_ready()
+        wait_for_version(made)
         yield made
     finally:
         kill_cluster(made)
