@@ -70,6 +70,16 @@ class AbortedError(CommandError):
         super().__init__(f"internal error: {reason}")
 
 
+class MissingDatabaseError(CommandError):
+    """A request was logged for a database that the log had not added by then."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__(
+            f"database {number} does not exist in the cluster; nothing was done, "
+            f"start a node with --databases {number + 1} and try again"
+        )
+
+
 class ProtocolError(RaftKVError):
     """The peer sent bytes that are not valid RESP, or that declare a size above a limit.
 

@@ -21,7 +21,15 @@ import raftkv.history
 import raftkv.hooks
 import raftkv.schemas  # noqa: F401 -- these imports register commands and extensions
 from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish
-from raftkv.errors import HOUSEKEEPING, ApplyFailedError, ColdReadError, CommandError, InvariantError, Position
+from raftkv.errors import (
+    HOUSEKEEPING,
+    ApplyFailedError,
+    ColdReadError,
+    CommandError,
+    InvariantError,
+    MissingDatabaseError,
+    Position,
+)
 from raftkv.machine.alarms import Alarm, Alarms
 from raftkv.machine.alarms import command_of as alarm_command_of
 from raftkv.machine.batch import (
@@ -87,7 +95,8 @@ GroupResult: TypeAlias = object
 PLAIN: a list of replies. TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the session ID. WATCH, TICK: the
 log index. WAITING: the log index, or the number of clients affected. ALARM: the number of alarms raised or cleared.
 MODES: the number of eventual databases, or an error. ORDER: the component's reply. FORWARDED: the results of the nested
-groups, or the reason why they were skipped.
+groups, or the reason why they were skipped. A group of any kind that did not run has an AbortedError or a
+MissingDatabaseError.
 """
 
 
@@ -340,10 +349,14 @@ class StateMachine:
     def _run_groups(
         self, context: Context, found: list[Group], owners: Sequence[Sequence[Requester]] | None, needs_replies: bool
     ) -> list[GroupResult]:
-        runner = self.runner
+        runner, databases = self.runner, self.keyspace.databases
         results: list[GroupResult] = []
         while (at := len(results)) < len(found):
             self._group = group = found[at]
+            if group.database >= len(databases):  # every path below relies on this check
+                self._ordinal += 1
+                results.append(MissingDatabaseError(group.database))
+                continue
             if group.run is not None and group.kind == PLAIN and (done := self._run_new_requests(found, at)):
                 self._ordinal += len(done)
                 results += done

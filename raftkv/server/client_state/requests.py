@@ -11,7 +11,7 @@ from typing import Any
 
 from raftkv import fast
 from raftkv.commands.registry import Argv
-from raftkv.errors import AbortedError, ForwardedError, RaftKVError
+from raftkv.errors import AbortedError, ForwardedError, MissingDatabaseError, RaftKVError
 from raftkv.machine.batch import RUN, Group, encode_group, plain_head
 from raftkv.machine.results import EncodedReplies, PerRequestResults, RowReplies
 from raftkv.protocol.parser import parse_commands
@@ -224,7 +224,7 @@ def complete_group(requests: Sequence[PendingRequest], result: Any) -> None:
                     request.complete_encoded(replies)
                 else:
                     request.complete(replies)
-        elif type(result) is AbortedError:
+        elif type(result) is AbortedError or type(result) is MissingDatabaseError:
             for request in requests:
                 request.fail(result)
         elif requests[0].group is not None:

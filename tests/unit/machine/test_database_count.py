@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from raftkv.errors import CommandError, InvariantError
-from raftkv.machine.batch import TXN, encode_group, header
+from raftkv.machine.batch import FORWARDED, OPEN, TXN, WATCH, Group, SessionRequest, encode_group, header
 from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.components import control_group
 from raftkv.machine.database_use import COUNT, DATABASE_USE, count_group
@@ -15,6 +17,7 @@ from raftkv.machine.modes import modes_group
 from raftkv.machine.required_versions import group_requirement
 from raftkv.machine.shards.transfer import check_part, install_part, pack_slots
 from raftkv.machine.validation import validate_group
+from raftkv.server.client_state import complete_group
 from raftkv.store.slots import SLOTS
 from raftkv.versions import V9, V10
 from tests.unit.server.test_memory import commands
@@ -91,6 +94,23 @@ def test_a_forwarded_request_needs_its_database(group):
     with pytest.raises(InvariantError):
         validate_group(group, {}, 20)
     validate_group(group, {}, 21)
+
+
+@pytest.mark.parametrize("collect_replies", [True, False], ids=["general path", "fast path"])
+def test_a_logged_request_for_a_missing_database_fails_alone(collect_replies):
+    machine = StateMachine(collect_replies=collect_replies)
+    session = bytes.fromhex(apply(machine, Group(OPEN, 0, 0, b"", numbers=(60_000,))).decode())
+    write = commands("INCR n", database=16)
+    first, second = (write._replace(run=SessionRequest(session, number, 0)) for number in (1, 2))
+    forwarded = Group(FORWARDED, 0, 0, encode_group(write), numbers=(1, 1, 0))
+    refused = write, write._replace(kind=TXN), write._replace(kind=WATCH), second
+    results = machine.apply(2, entry(forwarded, first._replace(database=0), *refused, count_group(17), second))
+    assert results[1] == results[-1] == (b":1\r\n", b":1\r\n")  # so the session has not stored the error
+    for error in (*results[0], *results[2:-2]):
+        assert "database 16 does not exist" in str(error)
+        requests = [Mock(group=None), Mock(group=None)]
+        complete_group(requests, error)
+        assert [request.fail.call_args.args for request in requests] == [(error,)] * 2
 
 
 def test_an_entry_can_be_read_ahead_of_the_one_that_adds_its_database():
