@@ -18,7 +18,7 @@ from raftkv.history.limits import WorkLimit
 from raftkv.history.lookup import covering_rule, find_history, parse_point
 from raftkv.history.versions import Point
 from raftkv.protocol.replies import Reply
-from raftkv.store.scratch import scratch_keyspace
+from raftkv.store.scratch import ScratchKeyspace
 from raftkv.store.timeseries.series import TimeSeries
 from raftkv.versions import LATEST, V9
 
@@ -72,7 +72,7 @@ def _linked_series(inner: Command, argv: Argv, value: object) -> list[bytes]:
 
 def _past_context(ctx: Context, point: Point, inner: Command, argv: Argv) -> Context:
     """Return a context whose database holds the keys that a call reads, as they were at ``point``."""
-    keyspace = scratch_keyspace(ctx.db_index, 0)  # the clock is set last, so that no deadline removes its key
+    keyspace = ScratchKeyspace(ctx.db_index + 1, 0)  # the clock is set last, so that no deadline removes its key
     db, limit = keyspace.databases[ctx.db_index], WorkLimit(ctx, "Read fewer keys at a time")
     clocks: dict[bytes, int] = {}
 

@@ -18,7 +18,7 @@ from raftkv.hooks.limits import Budget
 from raftkv.store.cold import is_cold
 from raftkv.store.key_filter import Claim, KeyCallback, KeyFilter
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.scratch import SparseDatabase, scratch_keyspace
+from raftkv.store.scratch import ScratchKeyspace
 from raftkv.store.sizes import freeing_work
 from raftkv.store.value_types.registry import known_type_of, value_type_of
 
@@ -45,7 +45,7 @@ def footprint(ctx: Context, command: Command, argv: Argv) -> list[tuple[KeyRef, 
         value_type = known_type_of(db.stored(key)) if mode == "RW" else None
         if value_type is not None and value_type.has_links:
             found += [((selected, other), "RW") for other in value_type.linked_keys(db.raw(key))]
-    if command.cross_database(argv):
+    if command.cross_database(argv):  # in a transaction, a BEFORE hook may yet change the destination
         others = [number for number in range(len(ctx.keyspace.databases)) if number != selected]
         found += [((number, key), "OW") for number in others for key, _ in named]
     return found
@@ -58,7 +58,8 @@ class Copies:
         budget.admit(KEYSPACE_STEPS)
         self._source, self._budget = ctx.keyspace, budget
         self._added: set[KeyRef] = set()
-        self.ctx = ctx.fork(_empty_like(ctx.keyspace, ctx.db_index))
+        self._scratch = _empty_like(ctx.keyspace)
+        self.ctx = ctx.fork(self._scratch)
         changed: dict[KeyRef, None] = {}
         self.outcome = Outcome(self.ctx.keyspace, changed)
         """That of the last command."""
@@ -66,31 +67,27 @@ class Copies:
         self._report: KeyCallback = lambda database, key: changed.setdefault((database, key))
 
     def close(self) -> None:
-        """Free the copies now, because a keyspace has reference cycles and would wait for the garbage collector."""
-        for database in self.ctx.keyspace.databases:
-            if type(database) is SparseDatabase:
-                database.drop_values()
+        """Free the copies now."""
+        self._scratch.drop_values()
 
     def add(self, keys: Sequence[tuple[KeyRef, str]]) -> None:
         """Copy the keys that have not been added yet. Only the values of RW keys are cloned. Raises CommandError."""
         self._budget.admit(_KEY_STEPS * len(keys))
-        scratch = self.ctx.keyspace
+        targets = self._scratch.databases
         edited = {key_ref for key_ref, mode in keys if mode == "RW"}
         for key_ref, _ in keys:
             if key_ref in self._added:
                 continue
             self._added.add(key_ref)
             number, key = key_ref
-            scratch.grow(number + 1)
-            if type(scratch.databases[number]) is not SparseDatabase:
-                scratch.databases[number] = SparseDatabase(scratch)
-            source, target = self._source.databases[number], scratch.databases[number]
-            if target.key_filter is None and number in self._checks.prefixes:
-                target.key_filter = KeyFilter(number, [Claim(self._checks.prefixes[number], self._report)])
+            source = self._source.databases[number]
+            if number in self._checks.prefixes and targets[number].key_filter is None:
+                targets[number].key_filter = KeyFilter(number, [Claim(self._checks.prefixes[number], self._report)])
             if source.stored(key) is None or key not in source:  # the first test spares an eventual placeholder
                 continue
             if key_ref in edited:
                 self._budget.admit(_COPY_STEPS * freeing_work(source.stored(key)))
+            target = targets[number]
             value = source.stored(key)  # a stub is as good as a copy, and is loaded only if a command needs it
             target.set(key, value_type_of(value).clone(value) if key_ref in edited and not is_cold(value) else value)
             if (at_ms := source.expire_at(key)) is not None:
@@ -118,7 +115,7 @@ def dry_run(ctx: Context, command: Command, argv: Argv, checks: HookIndex, budge
 
 def outcome_of(ctx: Context, database: int, writes: Sequence[KeyWrite], checks: HookIndex) -> Outcome:
     """Return the outcome of a write set. Its values are not copied, because checks only read."""
-    scratch = _empty_like(ctx.keyspace, database)
+    scratch = _empty_like(ctx.keyspace)
     db, changed = scratch.databases[database], []
     for key, value, expire_at_ms in writes:
         if value is not None and checks.find(database, key):
@@ -129,8 +126,8 @@ def outcome_of(ctx: Context, database: int, writes: Sequence[KeyWrite], checks: 
     return Outcome(scratch, changed)
 
 
-def _empty_like(keyspace: Keyspace, database: int) -> Keyspace:
-    scratch = scratch_keyspace(database, keyspace.now_ms)
+def _empty_like(keyspace: Keyspace) -> ScratchKeyspace:
+    scratch = ScratchKeyspace(len(keyspace.databases), keyspace.now_ms)
     scratch.snapshot_version, scratch.slot_states = keyspace.snapshot_version, keyspace.slot_states
     scratch.loads.allowance = keyspace.loads.allowance
     return scratch

@@ -12,7 +12,7 @@ from typing import Final
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.store.rdb import rebuild, writer
 from raftkv.store.rdb.rebuild import Piece, element_bytes
-from raftkv.store.scratch import scratch_keyspace
+from raftkv.store.scratch import ScratchKeyspace
 from raftkv.util.clock import SystemClock
 
 ELEMENTS_MAX: Final = 10_000
@@ -42,7 +42,7 @@ class WholeKeys:
 
 
 def _restore(pieces: list[Piece]) -> Argv:
-    ctx, key = Context(scratch_keyspace(0, SystemClock().wall_ms())), pieces[0].key
+    ctx, key = Context(ScratchKeyspace(1, SystemClock().wall_ms())), pieces[0].key
     for piece in pieces:
         for argv in rebuild.commands(piece):
             lookup(argv).function(ctx, argv)

@@ -51,11 +51,11 @@ class Keyspace(KeyspaceContext):
         "write_gate",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, database_count: int = DATABASES) -> None:
         super().__init__()
         self.rebalancing = False
         """Whether keys may be on their way between shards."""
-        self.databases = [Database(self) for _ in range(DATABASES)]
+        self.databases = [Database(self) for _ in range(database_count)]
         self.cluster_version = V1
         """That of the state machine, for callbacks and reads, which have no log entry to take it from."""
         self.use = DatabaseUse(self.databases)
@@ -74,7 +74,7 @@ class Keyspace(KeyspaceContext):
         """Called after :meth:`grow` has added databases, which have no callbacks or key filters yet."""
         self._stand_ins: list[Database] = []
         """Empty databases for :meth:`with_views`, which must be the same objects at each call."""
-        self._claims: list[dict[object, Claim]] = [{} for _ in range(DATABASES)]
+        self._claims: list[dict[object, Claim]] = [{} for _ in range(database_count)]
 
     def __getitem__(self, index: int) -> Database:
         if not 0 <= index < len(self.databases):

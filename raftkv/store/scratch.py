@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Mapping
+from functools import partial
 from typing import cast
 
 from raftkv.fast import KeyTable
@@ -24,13 +26,36 @@ class SparseDatabase(Database):
         self._buckets.clear()
 
 
-def scratch_keyspace(db_index: int, now_ms: int) -> Keyspace:
-    """Return an empty keyspace whose clock shows ``now_ms``.
+class ScratchKeyspace(Keyspace):
+    """An empty keyspace whose databases are created on first use.
 
-    Its database ``db_index`` is quick to fill, but supports only access by key: no iteration and no fast path.
+    They are quick to fill, but support only access by key: no iteration and no fast path.
     """
-    keyspace = Keyspace()
-    keyspace.now_ms = now_ms
-    keyspace.grow(db_index + 1)
-    keyspace.databases[db_index] = SparseDatabase(keyspace)
-    return keyspace
+
+    __slots__ = ("_created",)
+
+    def __init__(self, database_count: int, now_ms: int) -> None:
+        super().__init__(0)
+        self.now_ms = now_ms
+        self._created: dict[int, SparseDatabase] = defaultdict(partial(SparseDatabase, self))
+        self.databases = cast("list[Database]", _OnDemand(self._created, database_count))
+
+    def drop_values(self) -> None:
+        """Free the values now, because a keyspace has reference cycles and would wait for the garbage collector."""
+        for database in self._created.values():
+            database.drop_values()
+
+
+class _OnDemand:
+    """Presents a ``defaultdict`` of databases as a list of fixed length."""
+
+    __slots__ = ("_databases", "_numbers")
+
+    def __init__(self, databases: Mapping[int, Database], count: int) -> None:
+        self._databases, self._numbers = databases, range(count)
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __getitem__(self, number: int) -> Database:
+        return self._databases[self._numbers[number]]

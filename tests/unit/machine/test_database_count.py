@@ -18,6 +18,7 @@ from raftkv.machine.required_versions import group_requirement
 from raftkv.machine.shards.transfer import check_part, install_part, pack_slots
 from raftkv.machine.validation import validate_group
 from raftkv.server.client_state import complete_group
+from raftkv.store.keyspace import Database
 from raftkv.store.slots import SLOTS
 from raftkv.versions import V9, V10
 from tests.unit.server.test_memory import commands
@@ -111,6 +112,20 @@ def test_a_logged_request_for_a_missing_database_fails_alone(collect_replies):
         requests = [Mock(group=None), Mock(group=None)]
         complete_group(requests, error)
         assert [request.fail.call_args.args for request in requests] == [(error,)] * 2
+
+
+@pytest.mark.parametrize(
+    ("call", "created"),
+    [("SET k 1", 1), ("COPY k k2", 1), ("COPY k k DB 254", 2), ("MOVE k 254", 2), ("HISTORY.AT INDEX 2 GET k", 1)],
+)
+def test_a_scratch_keyspace_creates_only_the_databases_in_use(monkeypatch, call, created):
+    machine = with_databases(256)
+    setup = [commands("SCHEMA.SET s k* true", "HISTORY.KEEP k", database=number) for number in (254, 255)]
+    apply(machine, *setup, commands("SET k 0", database=255))
+    init = Mock(wraps=Database.__init__)
+    monkeypatch.setattr(Database, "__init__", lambda *args: init(*args))  # noqa: PLW0108 -- a Mock is not bound
+    assert apply(machine, commands(call, database=255))[0] in {"OK", 1, b"0"}
+    assert init.call_count == created
 
 
 def test_an_entry_can_be_read_ahead_of_the_one_that_adds_its_database():
