@@ -11,6 +11,7 @@ from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar, cast
 
+from raftkv.util.databases import DATABASES, DATABASES_MAX
 from raftkv.util.setting_types import (
     GIB,
     KIB,
@@ -37,8 +38,6 @@ from raftkv.util.setting_types import (
 from raftkv.versions import LATEST, V1
 
 T = TypeVar("T")
-_DATABASES: Final = 16
-_DATABASES_MAX: Final = 256
 
 ENVIRONMENT_PREFIX: Final = "RAFTKV_"
 INT31_MAX: Final = 2**31 - 1
@@ -522,7 +521,7 @@ class SettingsSchema:
 
     databases: dict[str, int] = _setting(
         {},
-        DatabaseNames(_DATABASES, _DATABASES_MAX),
+        DatabaseNames(DATABASES, DATABASES_MAX),
         "The number of databases, and their names for SELECT, `raftkv cli -n` and the Python client; same on every node. "
         "There are 16, or as many as the names need. The cluster keeps the highest number that any node has asked for.",
     )
@@ -580,7 +579,7 @@ class SettingsSchema:
     # -- Eventual databases
     eventual: tuple[int, ...] = _setting(
         (),
-        Databases(_DATABASES_MAX),
+        Databases(DATABASES_MAX),
         "Eventually consistent databases: every node accepts writes, even when partitioned, and replicas converge. Only an empty "
         "database can be converted, and the conversion is permanent.",
     )
@@ -735,7 +734,7 @@ class SettingsSchema:
     def database_count(self) -> int:
         """The number of databases that the setting ``databases`` asks for."""
         given = self.databases.count if isinstance(self.databases, NamedDatabases) else 0
-        return max(_DATABASES, given, *(number + 1 for number in self.databases.values()))
+        return max(DATABASES, given, *(number + 1 for number in self.databases.values()))
 
 
 GROUPS: Final = {

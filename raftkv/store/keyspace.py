@@ -14,14 +14,11 @@ from raftkv.store.key_filter import Claim, KeyCallback, KeyFilter, shortest_pref
 from raftkv.store.library import Library
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.util.databases import DATABASES, DATABASES_MAX
 from raftkv.versions import V1, V10
 
 __all__ = ["DATABASES", "DATABASES_MAX", "EVERY_KEY", "Database", "Keyspace", "type_name"]
 
-DATABASES: Final = 16
-"""The number of databases with which a keyspace begins."""
-DATABASES_MAX: Final = 256
-"""Logs and snapshots hold a database's number in one byte."""
 EVERY_KEY: Final[Mapping[int, Iterable[bytes]]] = dict.fromkeys(range(DATABASES_MAX), (b"",))
 """The prefixes with which :meth:`Keyspace.filter_keys` selects all keys."""
 
