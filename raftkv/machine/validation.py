@@ -10,12 +10,9 @@ from raftkv.fast import scan
 from raftkv.machine import alarms, blocked_clients, modes
 from raftkv.machine.batch import ALARM, FORWARDED, MODES, ORDER, PLAIN, WAITING, WATCH, Group, commands_in
 from raftkv.machine.components import Component, target_component
-from raftkv.store.keyspace import DATABASES
 
 
-def validate_group(
-    group: Group, components: Mapping[bytes, Component], database_count: int = DATABASES
-) -> list[Argv] | None:
+def validate_group(group: Group, components: Mapping[bytes, Component], database_count: int) -> list[Argv] | None:
     """Validate a group of commands, such as a pipeline or transaction, for a state machine with these ``components``.
 
     Return the parsed commands, or None if all are common commands that the fast path recognizes, since those need no

@@ -93,7 +93,7 @@ class MachineSide:
         return None
 
     def _propose(self, group: Group) -> list[object]:
-        validate_group(group, VALIDATOR.components)
+        validate_group(group, VALIDATOR.components, VALIDATOR.database_count)
         if self.tier is not None:
             self.tier.spill(self.machine.keyspace)
         if self.tier is not None or self.machine.index % SNAPSHOTS_EVERY:

@@ -27,6 +27,7 @@ from raftkv.machine.validation import validate_group
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import audit_log, files
 from raftkv.server.telemetry import redacted
+from raftkv.store.keyspace import DATABASES
 
 
 @pytest.fixture(autouse=True)
@@ -147,7 +148,7 @@ def test_only_one_of_two_changes_based_on_the_same_revision_applies():
 
 def test_entry_for_an_unknown_part_is_rejected_before_the_log():
     with pytest.raises(InvariantError, match="upgrade"):
-        validate_group(control_group(b"LATER"), StateMachine().components)
+        validate_group(control_group(b"LATER"), StateMachine().components, DATABASES)
 
 
 def test_script_runs_with_its_callers_permissions_and_the_next_script_does_not():

@@ -193,9 +193,13 @@ def test_malformed_alarm_is_refused_before_the_log(words):
     if words:
         group, _ = alarm(words)
         with pytest.raises(InvariantError, match="alarm"):
-            validate_group(group, machine.components)
+            validate_group(group, machine.components, machine.database_count)
     with pytest.raises(InvariantError, match="an alarm of 2 commands"):
-        validate_group(Group(ALARM, 0, 2, encode_commands([clear_command("n1", NOSPACE)] * 2)), machine.components)
+        validate_group(
+            Group(ALARM, 0, 2, encode_commands([clear_command("n1", NOSPACE)] * 2)),
+            machine.components,
+            machine.database_count,
+        )
 
 
 def test_long_reason_is_truncated():

@@ -11,6 +11,7 @@ from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.validation import validate_group
 from raftkv.protocol.encoder import encode_commands
+from raftkv.store.keyspace import DATABASES
 
 
 def words(text: str) -> list[bytes]:
@@ -41,7 +42,7 @@ class BlockingHarness:
     def apply(self, *groups: Group, version: int | None = None):
         entry = header(self.now_ms, version or self.version) + b"".join(map(encode_group, groups))
         for group in groups:
-            validate_group(group, StateMachine().components)
+            validate_group(group, StateMachine().components, DATABASES)
         return self.machine.apply(self.machine.index + 1, entry)
 
     def block(
@@ -220,7 +221,9 @@ def test_digest_covers_blocked_clients(stage: BlockingHarness) -> None:
 def test_malformed_waiting_group_is_refused_before_the_log(words: list[bytes]) -> None:
     with pytest.raises(InvariantError, match="malformed WAITING group"):
         validate_group(
-            Group(WAITING, 0, bool(words), encode_commands([words] if words else [])), StateMachine().components
+            Group(WAITING, 0, bool(words), encode_commands([words] if words else [])),
+            StateMachine().components,
+            DATABASES,
         )
 
 

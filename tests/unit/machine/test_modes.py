@@ -11,6 +11,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.modes import modes_group
 from raftkv.machine.validation import validate_group
 from raftkv.protocol.encoder import encode_command
+from raftkv.store.keyspace import DATABASES
 
 
 def machine_with(*databases):
@@ -53,4 +54,4 @@ def test_snapshot_keeps_the_modes():
 def test_malformed_modes_group_is_refused_before_the_log(commands):
     data = encode_command(commands) if commands else b""
     with pytest.raises(InvariantError):
-        validate_group(Group(MODES, 0, bool(commands), data), StateMachine().components)
+        validate_group(Group(MODES, 0, bool(commands), data), StateMachine().components, DATABASES)

@@ -17,6 +17,7 @@ from raftkv.machine.shards import orders
 from raftkv.machine.validation import validate_group
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY
+from raftkv.store.keyspace import DATABASES
 from raftkv.versions import LATEST, V10
 from tests.unit.machine.shard_machines import DIRECTORY, SLOT
 from tests.unit.machine.test_blocked_clients import BlockingHarness, words
@@ -173,4 +174,4 @@ def test_batches_need_cluster_version_10() -> None:
 def test_a_malformed_batch_is_kept_out_of_the_log(tail: str) -> None:
     group = Group(WAITING, 0, 2, encode_commands([words(f"TRY n1/a 1 1 {tail}"), words("BLPOP a 0")]))
     with pytest.raises(InvariantError, match="malformed WAITING group"):
-        validate_group(group, StateMachine().components)
+        validate_group(group, StateMachine().components, DATABASES)

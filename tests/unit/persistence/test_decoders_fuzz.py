@@ -430,7 +430,9 @@ def test_entry(mutation, which):
         with contextlib.suppress(InvariantError):
             state = StateMachine()
             for group in groups(payload):
-                validate_group(group, state.components)  # anything admitted to the log must be safe to apply
+                validate_group(
+                    group, state.components, state.database_count
+                )  # anything admitted to the log must be safe to apply
             state.apply(7, payload)
 
 
