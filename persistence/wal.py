@@ -49,7 +49,9 @@ from persistence.writer import Entry, LogItem, LogWriter
 ENTRY_OVERHEAD_BYTES = 128
 """The memory used by a cached entry in addition to its payload."""
 CACHE_STEPS = 16
-"""The cache is trimmed whenever it has grown by this fraction of its limit. So much stays even if nobody needs it."""
+"""The cache's limit is divided into this many steps. The cache is trimmed each time it has grown by one step, and keeps
+one step of entries even if all have been read.
+"""
 WARM_STEP_BYTES = 128 << 10
 """The stored bytes read per step when warming the cache. Small, because a payload may decompress a hundredfold."""
 ENTRIES_MIN = 2
