@@ -293,6 +293,9 @@ def shared_cluster(session_cluster: Cluster, request: pytest.FixtureRequest) -> 
     wait_for_version(session_cluster)
     with session_cluster.connect(session_cluster.leader()) as connection:
         connection.request("FLUSHALL")
+    for node in session_cluster.running:  # or a follower would apply it in the middle of the test
+        with session_cluster.connect(node) as connection:
+            assert connection.request("DBSIZE") == 0
     return session_cluster
 
 
