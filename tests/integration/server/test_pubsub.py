@@ -140,6 +140,7 @@ def test_monitor_shows_commands_but_no_password(shared_cluster):
 def test_every_node_sends_keyspace_notifications(shared_cluster):
     for place, port in enumerate(shared_cluster.ports):
         with Wire(port) as settings, redis.Redis(port=shared_cluster.ports[(place + 1) % 3]) as client:
+            settings.do("GET", "k")  # this node has applied the last round's write
             settings.do("CONFIG", "SET", "notify-keyspace-events", "Exg$")
             subscription = listener(shared_cluster, place)
             subscription.psubscribe("__keyevent@0__:*")

@@ -167,6 +167,7 @@ def test_new_key_events_alone(port, redis_port):
 def test_clients_are_listed_and_killed_by_type(port, redis_port):
     def observe(port):
         with Wire(port) as subscriber, Wire(port) as wire:
+            wire.do("CLIENT", "KILL", "TYPE", "pubsub")  # those that earlier tests left on the shared cluster
             run(subscriber, "CLIENT SETNAME listener | SUBSCRIBE a")
             listed = [b"name=listener" in wire.do("CLIENT", "LIST", "TYPE", kind)[1] for kind in ("pubsub", "normal")]
             return listed, wire.do("CLIENT", "KILL", "TYPE", "pubsub")
