@@ -74,6 +74,16 @@ def run(
             help="Run a dev cluster with maxmemory-policy tier and so little memory that the workloads' values are read from disk. The result is unknown if none was.",
         ),
     ] = False,
+    round_trip: Annotated[
+        int,
+        typer.Option(
+            "--round-trip",
+            metavar="MS",
+            min=0,
+            max=300,
+            help="Round-trip time between the nodes of a dev cluster, during the whole run and in addition to the faults.",
+        ),
+    ] = 0,
     user: Annotated[str, typer.Option("--user", envvar="RAFTKV_USER", help="An admin user of your cluster.")] = "",
     password: Annotated[
         str, typer.Option("--password", "-a", envvar="RAFTKV_PASSWORD", help="The password for your cluster.")
@@ -142,6 +152,7 @@ def run(
         node_log,
         shards,
         tier,
+        round_trip,
     )
     try:
         validity = start(options)

@@ -33,6 +33,7 @@ class ShardedTarget:
         toxiproxy: str = "",
         patch: Patch = NO_PATCH,
         other: str = "",
+        round_trip_ms: int = 0,
     ) -> None:
         """Start the shards and spread the slots over them. For the ``rebalance`` nemesis, the last shard is left out,
         to be added under load. The other arguments are those of :class:`LocalCluster`.
@@ -57,7 +58,7 @@ class ShardedTarget:
             if "links" in wanted:
                 if not toxiproxy:
                     self._proxy, toxiproxy = start_server(directory)
-                self._mesh = route_links(toxiproxy, self.shards, ports)
+                self._mesh = route_links(toxiproxy, self.shards, ports, round_trip_ms)
                 for local in self.shards:  # cluster clients connect to the advertised addresses
                     for node, address in enumerate(local.addresses):
                         local.cluster.extra_env[node]["RAFTKV_ADVERTISE"] = address

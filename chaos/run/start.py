@@ -53,6 +53,7 @@ class RunOptions(NamedTuple):
     node_log: str = ""
     shards: int = 1
     tier: bool = False
+    round_trip_ms: int = 0
 
 
 def start(options: RunOptions) -> Validity:
@@ -62,6 +63,8 @@ def start(options: RunOptions) -> Validity:
         raise ConfigError("--shards starts a cluster of its own, so it cannot be combined with --cluster")
     if options.tier and options.cluster != "dev":
         raise ConfigError("--tier starts a cluster of its own, so it cannot be combined with --cluster")
+    if options.round_trip_ms and options.cluster != "dev":
+        raise ConfigError("--round-trip starts a cluster of its own, so it cannot be combined with --cluster")
     if options.tier and not (tier.is_available() and shutil.which("cc")):
         raise ConfigError("--tier needs the package rocksdict and a C compiler named cc; install them")
     workloads = select_workloads(options.workload, sharded=sharded)
@@ -125,12 +128,29 @@ def _processes(options: RunOptions, nemeses: list[Nemesis], seed: int, directory
     needs = frozenset(nemesis.needs for nemesis in nemeses)
     if options.tier:
         needs |= {"tier"}
+    if options.round_trip_ms:
+        needs |= {"links"}
     rng = Random(seed)  # noqa: S311 -- reproducible, no secret
     if options.shards > 1:
         return ShardedTarget(
-            directory, options.shards, options.nodes, needs, rng, options.toxiproxy, other=options.other
+            directory,
+            options.shards,
+            options.nodes,
+            needs,
+            rng,
+            options.toxiproxy,
+            other=options.other,
+            round_trip_ms=options.round_trip_ms,
         )
-    return LocalCluster(directory, options.nodes, needs, rng, options.toxiproxy, other=options.other)
+    return LocalCluster(
+        directory,
+        options.nodes,
+        needs,
+        rng,
+        options.toxiproxy,
+        other=options.other,
+        round_trip_ms=options.round_trip_ms,
+    )
 
 
 def _attached(options: RunOptions, nemeses: list[Nemesis]) -> tuple[Target | None, list[Nemesis]]:

@@ -144,6 +144,7 @@ class LocalCluster:
         other: str = "",
         timeout_s: float = CONVERGED_WITHIN_S,
         shard: Cluster | None = None,
+        round_trip_ms: int = 0,
         **settings: object,
     ) -> None:
         """Start the cluster and wait until it is ready.
@@ -154,6 +155,7 @@ class LocalCluster:
         - ``other``: the source tree of another version.
         - ``timeout_s``: how long the cluster may take to elect a leader, recover or converge.
         - ``shard``: the nodes of one shard of a sharded cluster. The caller routes their links and starts them.
+        - ``round_trip_ms``: the permanent latency between nodes. It needs the ability ``links``.
         """
         self.abilities: frozenset[Ability] = wanted | {"processes", "commands"}
         self.rng = rng
@@ -185,7 +187,12 @@ class LocalCluster:
                 if not toxiproxy:
                     self._proxy, toxiproxy = start_server(directory)
                 own = {port for member in self.cluster.members for port in member.ports}
-                route_links(toxiproxy, [self], lambda count: sorted(set(free_ports(count + len(own))) - own)[:count])
+                route_links(
+                    toxiproxy,
+                    [self],
+                    lambda count: sorted(set(free_ports(count + len(own))) - own)[:count],
+                    round_trip_ms,
+                )
             self.cluster.start_all()
             self.cluster.wait_ready()
         except BaseException:
@@ -359,7 +366,9 @@ def local_settings(wanted: frozenset[Ability]) -> dict[str, Any]:
     return settings
 
 
-def route_links(url: str, clusters: Sequence[LocalCluster], ports: Callable[[int], list[int]]) -> Mesh:
+def route_links(
+    url: str, clusters: Sequence[LocalCluster], ports: Callable[[int], list[int]], round_trip_ms: int
+) -> Mesh:
     """Put a proxy on every link between the nodes of ``clusters``, and from clients to them, before they start."""
     members = [member for local in clusters for member in local.cluster.members]
     peers = {member.node_id: f"{LOOPBACK}:{member.peer_port}" for member in members}
@@ -370,6 +379,8 @@ def route_links(url: str, clusters: Sequence[LocalCluster], ports: Callable[[int
         local.addresses = [mesh.clients[name] for name in local.names]
         for node, name in enumerate(local.names):
             local.cluster.extra_env.setdefault(node, {})["RAFTKV_PEER_ROUTES"] = mesh.routes(name)
+    if round_trip_ms:
+        mesh.add_round_trip(round_trip_ms)
     return mesh
 
 

@@ -25,6 +25,8 @@ from raftkv.util.setting_types import is_wildcard, join_address, split_address
 CLIENTS: Final = "clients"
 """The name that stands for all clients as the source of a link."""
 PORT: Final = 8474
+DISTANCE: Final = "distance"
+"""The prefix of the toxics that give a link its permanent latency."""
 _LINK: Final = re.compile(r"[\w-]+-to-[\w-]+")
 
 
@@ -116,6 +118,15 @@ class Mesh:
         """Return the value of ``peer_routes`` for a node."""
         return ",".join(f"{peer}={self._addresses[f'{node}-to-{peer}']}" for peer in self._peers if peer != node)
 
+    def add_round_trip(self, milliseconds: int) -> None:
+        """Add this round-trip time to every link between two nodes. It is no fault, so :meth:`heal` keeps it."""
+        for source, target in permutations(self._peers, 2):
+            latency_ms = (milliseconds + (source < target)) // 2  # toxiproxy takes whole milliseconds
+            for stream in ("upstream", "downstream"):
+                self._proxy(source, target).add_toxic(
+                    name=f"{DISTANCE}-{stream}", type="latency", stream=stream, attributes={"latency": latency_ms}
+                )
+
     # ------------------------------------------------------------------ faults
     def cut(self, source: str, target: str) -> None:
         """Silently drop the traffic from ``source`` to ``target``. The connections stay open."""
@@ -144,7 +155,8 @@ class Mesh:
         closed = []
         for name, shown in self._fetch_proxies().items():
             for toxic in shown["toxics"]:
-                self._proxies[name].destroy_toxic(toxic["name"])
+                if not toxic["name"].startswith(DISTANCE):
+                    self._proxies[name].destroy_toxic(toxic["name"])
             if not shown["enabled"]:
                 self._proxies[name].enable()
                 closed.append(name)

@@ -386,6 +386,17 @@ def test_mesh_has_a_proxy_for_each_direction(url, mesh, server, behind):
     assert server.proxies() == {}
 
 
+def test_the_round_trip_time_of_a_mesh_outlasts_its_faults(mesh, server):
+    mesh.add_round_trip(41)
+    mesh.slow("n1", "n2", 100)
+    mesh.heal()
+    delays = {
+        name: [toxic.attributes["latency"] for toxic in server.get_proxy(name).toxics().values()]
+        for name in ("n1-to-n2", "n2-to-n1", "clients-to-n1")
+    }
+    assert delays == {"n1-to-n2": [21, 21], "n2-to-n1": [20, 20], "clients-to-n1": []}
+
+
 def test_mesh_faults_accumulate_until_healed(mesh, server, behind):
     link = server.get_proxy("n1-to-n2")
     mesh.slow("n1", "n2", 1)
