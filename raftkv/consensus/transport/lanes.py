@@ -4,8 +4,12 @@ TCP delivers in order, so a multi-megabyte entry could delay a heartbeat beyond 
 head-of-line blocking with a second connection. This module uses two lanes:
 
 * *urgent*: heartbeats, replies, votes, probes and term notices, which are written immediately.
-* *bulk*: appends with entries, snapshot chunks and forwarded batches, which are written in order. A frame above
+* *bulk*: appends with entries, snapshot chunks and the server's messages, such as forwarded batches. A frame above
   ``FRAGMENT_BYTES`` is fragmented, and each fragment is written once the transport has accepted the previous one.
+
+The bulk lane has one queue for the log and snapshots, and one for the server's messages. Each keeps its order, and they
+share the bandwidth equally. So a member that catches up does not fall behind in eventual databases, nor the reverse.
+The receiver reassembles one frame at a time, so a fragmented frame waits for one that has begun.
 
 Append replies also bypass the event loop: the log's sync thread sends them as soon as the entries are durable
 (:meth:`Outbound.send_threadsafe`).
@@ -17,10 +21,12 @@ however much is queued. While nothing is queued, small bulk frames are written i
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from threading import RLock
 from typing import Final
 
@@ -53,6 +59,16 @@ _TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 """Pythons built against an old C library, such as conda-forge's, lack the name. 25 is Linux's number."""
 
 
+@dataclass(slots=True)
+class _Queue:
+    """Bulk frames that wait to be written in order."""
+
+    frames: deque[tuple[int, Iterator[list[Buffer]]]] = field(default_factory=deque)
+    """The size and the unwritten fragments of each frame."""
+    written_bytes: int = 0
+    """How much was written while the other queue waited."""
+
+
 class Outbound(asyncio.Protocol):
     """A send-only connection to a peer. The future ``closed`` completes when the connection closes."""
 
@@ -67,13 +83,13 @@ class Outbound(asyncio.Protocol):
         self.transport = writer.transport if tls is None else tls.raw
         self.closed: asyncio.Future[None] = self._loop.create_future()
         self.direct = True
-        """Whether low-priority frames, such as log entries, can be written without queueing: the queue is empty and the
-        transport is not paused.
+        """Whether low-priority frames, such as log entries, can be written without queueing: the queues are empty and
+        the transport is not paused.
         """
-        self._queue: deque[tuple[int, Iterator[list[Buffer]]]] = deque()
-        """The size and the unwritten fragments of each queued low-priority frame (log entries, snapshot chunks,
-        forwarded commands).
-        """
+        self._log, self._application = _Queue(), _Queue()
+        self._fragmenting: _Queue | None = None
+        """The queue whose first frame is partly written."""
+        self._log_written_at = -math.inf
         self.queued_bytes = 0
         self._paused = False
         self._scheduled = False
@@ -111,8 +127,13 @@ class Outbound(asyncio.Protocol):
         if is_urgent:
             self._write(parts[0])
         else:
-            self._enqueue(parts)
+            self._enqueue(self._application if type(message) is Application else self._log, parts)
         return True
+
+    @property
+    def since_backlog_s(self) -> float:
+        """The time since entries or snapshot chunks last waited in the queue, which is 0 while they do."""
+        return 0.0 if self._log.frames else self._loop.time() - self._log_written_at
 
     def _write(self, data: bytes) -> None:
         """Write to the transport. Every write from the event loop goes through this method.
@@ -166,37 +187,60 @@ class Outbound(asyncio.Protocol):
         self._writer.close()
 
     # ------------------------------------------------------------ bulk
-    def _enqueue(self, parts: list[bytes]) -> None:
+    def _enqueue(self, queue: _Queue, parts: list[bytes]) -> None:
         size = frame_bytes(parts)
         self.direct = False
         self.queued_bytes += size
-        self._queue.append((size, fragments(parts) if size > FRAGMENT_BYTES else iter([[*parts]])))
+        queue.frames.append((size, fragments(parts) if size > FRAGMENT_BYTES else iter([[*parts]])))
         if not self._scheduled:
             self._pump()
 
     def _pump(self) -> None:
         """Write as many fragments as the transport accepts, up to the limit for one event loop iteration."""
-        queue, left = self._queue, FRAGMENTS_PER_ITERATION
+        left = FRAGMENTS_PER_ITERATION
         self._scheduled = False
-        while queue and left and not self._paused:
+        while self.queued_bytes and left and not self._paused:
             if self.transport.is_closing():
                 self._drop()
                 return
-            size, rest = queue[0]
-            piece = next(rest, None)
-            if piece is None:
-                queue.popleft()
-                self.queued_bytes -= size
-            else:
-                left -= 1
-                self._write(b"".join(piece))
-        if queue and not self._paused:
+            left -= self._write_next()
+        if self.queued_bytes and not self._paused:
             self._scheduled = True
             self._loop.call_soon(self._pump)
-        self.direct = not queue and not self._paused
+        self.direct = not self.queued_bytes and not self._paused
+
+    def _write_next(self) -> bool:
+        """Write the next fragment or small frame. Return False if a frame that is fully written was removed instead."""
+        queue = self._next_queue()
+        size, rest = queue.frames[0]
+        is_fragmented = size > FRAGMENT_BYTES
+        piece = next(rest, None)
+        if piece is None or not is_fragmented:
+            queue.frames.popleft()
+            self.queued_bytes -= size
+        if is_fragmented:
+            self._fragmenting = None if piece is None else queue
+        if queue is self._log:
+            self._log_written_at = self._loop.time()
+        if piece is None:
+            return False
+        data = b"".join(piece)
+        queue.written_bytes += len(data)
+        self._write(data)
+        return True
+
+    def _next_queue(self) -> _Queue:
+        log, application = self._log, self._application
+        if not (log.frames and application.frames):
+            log.written_bytes = application.written_bytes = 0
+            return log if log.frames else application
+        queue = log if log.written_bytes < application.written_bytes else application
+        if self._fragmenting is not None and queue.frames[0][0] > FRAGMENT_BYTES:
+            return self._fragmenting
+        return queue
 
     def _drop(self) -> None:
-        self._queue.clear()
+        self._log, self._application, self._fragmenting = _Queue(), _Queue(), None
         self.queued_bytes = 0
 
     # ------------------------------------------------------------ transport callbacks

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from types import SimpleNamespace
 
 import pytest
@@ -81,6 +82,10 @@ class Loop:
 
     def __init__(self):
         self.soon = []
+        self.now = 0.0
+
+    def time(self):
+        return self.now
 
     def call_soon(self, work):
         self.soon.append(work)
@@ -122,6 +127,10 @@ def drain(pipe, loop, step=FRAGMENT_BYTES):
     pytest.fail("what is queued never leaves")
 
 
+def is_application(message):
+    return type(message) is Application
+
+
 def append(*payloads):
     entries = [(payload, 8 + at, 3) for at, payload in enumerate(payloads)]
     return AppendEntries(3, 1, 7, 7, 3, entries)
@@ -161,7 +170,7 @@ def test_an_urgent_frame_does_not_wait_for_small_bulk_frames_either(loop):
     assert [item for item in got if item != Vote(1)] == bulk
 
 
-def test_a_small_bulk_frame_never_overtakes_a_large_one(loop):
+def test_a_small_bulk_frame_never_overtakes_a_large_one_of_its_queue(loop):
     link, pipe = outbound(room=1 << 20)
     sent = [
         append(LARGE),
@@ -169,17 +178,53 @@ def test_a_small_bulk_frame_never_overtakes_a_large_one(loop):
         SnapshotChunk(1, 2, 3, 4 + len(LARGE), bytes(20), 4, LARGE),
         append(SMALL),
         Application(LARGE),
+        Application(SMALL * 2),
     ]
     assert all(link.send(message) for message in sent)
     drain(pipe, loop)
-    assert arrived(pipe) == sent
+    assert sorted(arrived(pipe), key=is_application) == sorted(sent, key=is_application)
     assert link.direct
     assert link.queued_bytes == 0
 
 
+def test_the_servers_small_messages_pass_between_the_fragments_of_an_entry(loop):
+    link, pipe = outbound()
+    small = [Application(b"%d" % at) for at in range(1000)]
+    assert all(link.send(message) for message in (append(LARGE), *small))
+    pipe.drain(3 * FRAGMENT_BYTES)
+    while loop.turn():
+        pass
+    assert arrived(pipe) == small
+    drain(pipe, loop)
+    assert arrived(pipe) == [*small, append(LARGE)]
+
+
+@pytest.mark.parametrize("size", [FRAGMENT_BYTES // 8, 2 * FRAGMENT_BYTES])
+def test_the_log_and_the_servers_messages_share_the_link_equally(loop, size):
+    link, pipe = outbound()
+    entries = [append(b"x" * (FRAGMENT_BYTES // 2))] * 80
+    assert all(link.send(message) for message in [Application(b"x" * size)] * (40 * FRAGMENT_BYTES // size) + entries)
+    for _ in range(40):
+        pipe.drain(FRAGMENT_BYTES)
+        loop.turn()
+    assert 36 <= arrived(pipe).count(entries[0]) <= 44
+
+
+def test_only_the_log_and_snapshots_count_as_a_backlog(loop):
+    link, pipe = outbound()
+    assert link.send(Application(LARGE))
+    assert link.since_backlog_s == math.inf
+    assert link.send(append(SMALL))
+    loop.now += 1
+    assert link.since_backlog_s == 0
+    drain(pipe, loop)
+    loop.now += 2
+    assert link.since_backlog_s == 2
+
+
 @settings(deadline=None, max_examples=examples(60))
 @given(
-    st.lists(st.sampled_from(["vote", "small", "large", "read", "turn"]), max_size=60),
+    st.lists(st.sampled_from(["vote", "small", "large", "small entry", "large entry", "read", "turn"]), max_size=60),
     st.integers(1, 3 * FRAGMENT_BYTES),
 )
 def test_each_lane_keeps_its_order_whatever_happens(steps, read_bytes):
@@ -194,13 +239,15 @@ def test_each_lane_keeps_its_order_whatever_happens(steps, read_bytes):
         elif step == "turn":
             loop.turn()
         else:
-            message = Vote(at) if step == "vote" else Application(b"%d" % at + (LARGE if step == "large" else SMALL))
+            data = b"%d" % at + (LARGE if "large" in step else SMALL)
+            message = Vote(at) if step == "vote" else append(data) if "entry" in step else Application(data)
             (urgent if step == "vote" else bulk).append(message)
             assert link.send(message)
     drain(pipe, loop)
     got = arrived(pipe)
     assert [vote for vote in got if type(vote) is Vote] == urgent
-    assert [application for application in got if type(application) is Application] == bulk
+    got_bulk = [message for message in got if type(message) is not Vote]
+    assert sorted(got_bulk, key=is_application) == sorted(bulk, key=is_application)
     assert link.queued_bytes == 0
     assert link.direct
 
