@@ -137,6 +137,8 @@ class ReplicationStatus:
     """A description of the peers that belong to another incarnation; empty if there are none."""
     bootstrapping: str = ""
     """A description of the founders that a new cluster is waiting for; empty if there are none."""
+    timeout_warning: str = ""
+    """Which timeouts are too short for the measured round-trip times, and values for them; empty if all suit."""
     configuration_index: int = 0
     """The log index of the latest configuration; 0 for the bootstrap configuration."""
     changing: bool = False

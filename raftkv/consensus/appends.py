@@ -69,6 +69,14 @@ class AppendGuard:
     def _heartbeat_reply(self, term: int, sequence: int) -> AppendReply:
         return AppendReply(term, sequence, self._core.committed + 1, reset=False, success=False)
 
+    def repeat_reply(self, peer: str) -> bool:
+        """Repeat the heartbeat reply to ``peer``. Return False, without sending, unless it leads the current term."""
+        leader, term, sequence = self._last_accepted
+        if (leader, term) != (peer, self._core.term):
+            return False
+        self._core.wire.send(peer, self._heartbeat_reply(term, sequence))
+        return True
+
     def repeatable_reply(self) -> tuple[tuple[str, AppendReply], ...]:
         """Return ``((leader, heartbeat reply),)``, or ``()`` if this follower has lost contact with the leader.
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
+from raftkv.consensus.pacing import pipeline_depth
+
 if TYPE_CHECKING:
     from raftkv.consensus.engine import Engine, EngineMessage, EngineTransport
     from raftkv.consensus.journal import JournalAdapter, WriteAheadLog
@@ -122,6 +124,10 @@ class Core:
         changed = peers != self.peers
         self.peers = peers
         return changed
+
+    def is_distant(self, peer: str) -> bool:
+        """Return whether the round trip to ``peer`` is long enough for several batches to be in flight."""
+        return pipeline_depth(self.round_trips.get(peer, 0.0)) > 1
 
     def is_own_disk(self, disk: str) -> bool:
         """Return whether ``disk`` is the id of this node's current data directory.

@@ -52,6 +52,11 @@ class ElectionGuard:
         self.leader_timed_out = False
         self._pre_vote_term = 0
 
+    def postpone(self) -> None:
+        """Restart the election timers, because a message from the leader may be on its way. Votes are not affected."""
+        self._silent_since = now = self._core.monotonic()
+        self._deadline = now + self._timeout_s
+
     def discount_pause(self, seconds: float, now: float) -> None:
         """Extend the election timers by ``seconds``, during which this node was paused and could not receive
         messages.
@@ -75,11 +80,16 @@ class ElectionGuard:
         return self._deadline or 0.0
 
     @property
+    def since_contact_s(self) -> float:
+        """The time since the last message from the leader."""
+        return self._core.monotonic() - self._contact
+
+    @property
     def has_leader_contact(self) -> bool:
         """Whether the leader sent a message within the minimum election timeout. If so, other candidates get
         no vote.
         """
-        return self._core.monotonic() - self._contact < self._core.timing.election_min_s
+        return self.since_contact_s < self._core.timing.election_min_s
 
     def tick(self, now: float) -> None:
         """Start a pre-vote if the election timer had expired at ``now``."""
@@ -111,8 +121,13 @@ class ElectionGuard:
         if core.engine.is_leader or self.has_leader_contact:
             core.count("pre_vote_refused")
             return
-        if (message.last_term, message.last_index) >= (core.log.last_term, core.log.last_index):
+        theirs, ours = (message.last_term, message.last_index), (core.log.last_term, core.log.last_index)
+        if theirs >= ours:
             core.wire.send(peer, PreVoteGranted(message.term))
+            if core.is_distant(peer) and (theirs > ours or peer < core.node_id):
+                # The pre-votes of distant nodes often overlap. If both went on, they would split the vote,
+                # so the node with the shorter log or the higher id gives up its own.
+                self._pre_vote_term = 0
         elif core.is_majority(1) and peer in core.peers:
             # The candidate lags, as a spare follower does under load, and its vote is enough to elect this node. So
             # campaign now instead of when this node's own timer expires. In a larger group that could split the vote.

@@ -8,7 +8,7 @@ resumes. A leader that cannot commit because its disk is stalled leaves committi
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.transport.messages import TimeoutNow
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from raftkv.consensus.replication import Replication
 
 Done = Callable[[RaftKVError | None], None]
+
+TRANSFER_ROUND_TRIPS: Final = 3
+"""A transfer takes one round trip for the last entries, one for the election, and one to start and announce it."""
 
 
 class LeadershipTransfer:
@@ -70,6 +73,7 @@ class LeadershipTransfer:
                 # A leader with a stalled disk cannot learn of its successor, so it holds back writes until check-quorum
                 # makes it step down.
                 self._deadline = core.monotonic() + core.timing.election_max_s * (1 if committed else 2)
+                self._deadline += TRANSFER_ROUND_TRIPS * core.round_trips.get(target, 0.0)
                 self._timeout_now_sent_at = -1e9
             core.changed = True
 

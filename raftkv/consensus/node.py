@@ -24,6 +24,7 @@ from raftkv.consensus.replication import TIMER_SLACK_S
 from raftkv.consensus.snapshots.compaction import CompactionPolicy
 from raftkv.consensus.snapshots.manager import Store, Writer
 from raftkv.consensus.snapshots.sender import Info
+from raftkv.consensus.timeout_check import TimeoutCheck
 from raftkv.consensus.transport.links import Links, NodeIdentity, PeerInfo
 from raftkv.consensus.transport.messages import Application
 from raftkv.consensus.zones import zone_warning
@@ -128,6 +129,8 @@ class RaftNode:
             background=lambda work: run_in_background(work, self._wake_from_thread),
             progress=progress,
         )
+        self.replica.replication.since_backlog_s = self.links.since_backlog_s
+        self._timeouts = TimeoutCheck(self.replica.core, report.warning)
         self._connect()
         self.on_leader_change: list[Callable[[str], None]] = []
         self.on_snapshot: list[Callable[[int, int, float], None]] = []
@@ -153,6 +156,7 @@ class RaftNode:
         self.links.on_link = self._on_link
         self.links.on_inbound = self._notify_link
         self.links.on_bytes = self.replica.replication.record_contact
+        self.links.on_partial_frame = self.replica.partial_frames.on_received
         membership.on_change = self._on_configuration
         membership.on_peer_rejected = self.links.drop
         membership.on_readmission_blocked = self._on_readmission_blocked
@@ -222,8 +226,10 @@ class RaftNode:
             return
         self._timer = None
         try:
+            self.replica.partial_frames.poll(self.links.is_recovering)
             if not self.replica.rest():
                 self._tick()
+                self._timeouts.tick()
         finally:
             self._start_timer(self.replica.sleep_s() + TIMER_SLACK_S)
 
@@ -518,6 +524,7 @@ class RaftNode:
             incarnation=replica.membership.incarnation,
             incarnation_conflict=replica.membership.incarnation_conflict,
             bootstrapping=self._bootstrapping(),
+            timeout_warning=self._timeouts.warning,
             configuration_index=configuration.index,
             changing=replica.membership.busy,
             cut=self.links.severed,

@@ -36,6 +36,7 @@ from raftkv.consensus.leadership import LeadershipTransfer
 from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration, unwrap
 from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.outcomes import Cause
+from raftkv.consensus.partial_frames import PartialFrames
 from raftkv.consensus.placement import Placement
 from raftkv.consensus.reads.read_index import ReadIndex
 from raftkv.consensus.repair.aborts import ABORT
@@ -167,6 +168,7 @@ class Replica:
         self.stall = StallGuard(core, self.replication, self.transfer)
         self.placement = Placement(core, self.election, self.replication, self.membership, self.transfer, self.stall)
         self.heartbeat = HeartbeatThread(core, self.election, self.replication, self.appends)
+        self.partial_frames = PartialFrames(core, self.election, self.replication, self.appends)
         self.isolation = IsolationDetector(core, self.replication)
         self.idle = IdleDetector(core, self.election, self.replication)
         self._make_recovery(progress or ApplyProgress())

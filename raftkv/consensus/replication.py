@@ -37,6 +37,8 @@ APPEND_BYTES_MAX: Final = 4 * 1024 * 1024
 """The size limit of one append, unless a single entry is larger."""
 SLOWEST_LINK_BYTES_S: Final = 1024 * 1024
 """The slowest assumed link speed. Data in flight is not considered lost while such a link could still be sending it."""
+SLOW_START_ROUND_TRIPS: Final = 8
+"""The round trips that TCP may need in addition, to open its congestion window and to recover lost packets."""
 
 COMMIT_NOTICE_S: Final = 0.002
 """The delay before the leader announces a new commit index that no append has carried to the followers."""
@@ -75,6 +77,9 @@ class Progress:
     """(last index, bytes) of each unacknowledged append."""
     in_flight_bytes: int = 0
     last_sent: float = -1e9
+    backlog_check_due: float = 0.0
+    """When to check again whether appends wait in the link's queue, where they do not count as heartbeats."""
+    last_reply: float = -1e9
     last_progress: float = 0.0
     sent_commit: int = 0
     needs_snapshot: bool = False
@@ -117,6 +122,8 @@ class Replication:
         """The voters that form a majority with this leader and get each entry at once."""
         self.on_flush_due: Callable[[float], object] = _noop
         """Arranges one call of :meth:`flush` after the given number of seconds."""
+        self.since_backlog_s: Callable[[str], float] = lambda _peer: math.inf
+        """Returns the time since entries or snapshot chunks last waited in the link to a peer; 0 while they do."""
         self.is_flush_planned = False
         self.commit_when_planned = 0
         """The commit index when the last call of :meth:`flush` was planned."""
@@ -215,7 +222,7 @@ class Replication:
         due = now - progress.last_sent >= core.timing.heartbeat_s
         if peer in self._down and not due:
             return
-        if progress.in_flight and now - progress.last_progress > self.retransmit_timeout_s(progress.in_flight_bytes):
+        if progress.in_flight and self.is_lost(peer, progress.in_flight_bytes, now - progress.last_progress):
             # An append or reply was lost: go back to the match index, which may have been compacted.
             progress.restart(progress.match_index + 1)
             core.count("flight_restarts")
@@ -235,6 +242,9 @@ class Replication:
             if not self._append(peer, progress, entries, now):
                 return
             due = False
+        if progress.in_flight and now >= progress.backlog_check_due:
+            progress.backlog_check_due = now + core.timing.heartbeat_s
+            due = due or not self.since_backlog_s(peer)
         if due and progress.in_flight:
             self._heartbeat(peer, progress, now)
         elif due:
@@ -244,9 +254,17 @@ class Replication:
         """Return the monotonic time since which some follower has been sent nothing."""
         return min(map(_last_sent, self.progress.values()), default=math.inf)
 
-    def retransmit_timeout_s(self, size: int) -> float:
-        """Return how long ``size`` bytes may stay unacknowledged before they are resent."""
-        return self._core.timing.election_max_s + size / SLOWEST_LINK_BYTES_S
+    def is_lost(self, peer: str, size: int, waited_s: float) -> bool:
+        """Return whether to resend ``size`` bytes that ``peer`` has not acknowledged for ``waited_s``.
+
+        The time counts only once the data has left this process. A copy would otherwise queue behind the original, and
+        make a slow link slower still.
+        """
+        timeout_s = self._core.timing.election_max_s + size / SLOWEST_LINK_BYTES_S
+        if waited_s <= timeout_s:
+            return False
+        timeout_s += SLOW_START_ROUND_TRIPS * self._core.round_trips.get(peer, 0.0)
+        return min(waited_s, self.since_backlog_s(peer)) > timeout_s
 
     def _heartbeat(self, peer: str, progress: Progress, now: float) -> None:
         """Send a Heartbeat message. Unlike an empty AppendEntries, it has no previous log index to match, so it can
@@ -338,7 +356,7 @@ class Replication:
                     self._send(peer, progress, now)
                 if progress.hold_until - now > TIMER_SLACK_S:
                     entries_due = min(entries_due, progress.hold_until)
-            elif not progress.in_flight:
+            elif self._may_notify(peer, progress):
                 has_paused = now - progress.last_sent >= COMMIT_NOTICE_S
                 if progress.sent_commit < (core.committed if has_paused else self.commit_when_planned):
                     self._append(peer, progress, [], now)
@@ -360,8 +378,16 @@ class Replication:
         progress.hold_until, progress.reading_until = 0.0, now + core.timing.heartbeat_s
         if self._accepts_entries(peer, progress):
             self._send(peer, progress, now)
-            if progress.sent_commit < core.committed and not (progress.in_flight or progress.probing):
+            if progress.sent_commit < core.committed and not progress.probing and self._may_notify(peer, progress):
                 self._append(peer, progress, [], now)
+
+    def _may_notify(self, peer: str, progress: Progress) -> bool:
+        """Return whether an empty append may carry the commit index to ``peer`` now.
+
+        On a fast network it waits for the replies to the appends in flight, because the commit index is about to rise
+        again. It also waits while appends are queued in the link: it would overtake them, and be rejected.
+        """
+        return not progress.in_flight or (self._core.is_distant(peer) and self.since_backlog_s(peer) > 0)
 
     def _accepts_entries(self, peer: str, progress: Progress) -> bool:
         is_behind = progress.needs_snapshot or progress.next_index <= self._core.log.first_index
@@ -386,7 +412,7 @@ class Replication:
             self._forget(peer)
             return
         if peer in core.peers:
-            core.engine.last_response[peer] = core.monotonic()
+            core.engine.last_response[peer] = progress.last_reply = core.monotonic()
         if message.success:
             self._advance(peer, progress, message.next_index - 1)
         elif message.reset:

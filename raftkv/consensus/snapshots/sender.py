@@ -159,7 +159,7 @@ class SnapshotSender:
             self._end(peer)
             return
         total = info.size_bytes
-        if now - sending.last_ack > self._replication.retransmit_timeout_s(sending.sent - sending.acked):
+        if self._replication.is_lost(peer, sending.sent - sending.acked, now - sending.last_ack):
             # A chunk or the final ack was lost. Resend at least the last byte, so that the follower reports its offset.
             sending.sent, sending.last_ack = min(sending.acked, total - 1), now
         for _ in range(CHUNKS_AT_ONCE):

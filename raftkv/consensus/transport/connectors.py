@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import sys
 from collections.abc import Callable
 from typing import Final
 
@@ -19,6 +20,8 @@ KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT"
 """TCP keepalive options in seconds (the last in milliseconds). A machine that loses power never closes its connections.
 Without these options, the restarted node would be refused as a duplicate id until the old connection timed out.
 """
+_OUT_OF_ORDER: Final = slice(224, 228)
+"""The field ``tcpi_rcv_ooopack`` in the ``tcp_info`` of Linux 5.4 and later."""
 
 
 def set_socket_options(writer: asyncio.StreamWriter) -> None:
@@ -30,6 +33,18 @@ def set_socket_options(writer: asyncio.StreamWriter) -> None:
         for name, value in KEEPALIVE_OPTIONS.items():
             if hasattr(socket, name):  # Linux
                 raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def out_of_order_packets(writer: asyncio.StreamWriter) -> int:
+    """Return how many packets have arrived on the connection behind a missing one, or 0 if the system does not tell."""
+    raw = writer.get_extra_info("socket")
+    if raw is None or sys.platform != "linux":
+        return 0
+    try:
+        info = raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _OUT_OF_ORDER.stop)
+    except OSError:  # the connection has closed
+        return 0
+    return int.from_bytes(info[_OUT_OF_ORDER], sys.byteorder)
 
 
 class Connector:

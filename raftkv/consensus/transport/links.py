@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import math
 import re
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -27,7 +28,7 @@ from random import Random
 from typing import Any, Final, Protocol, cast
 
 from raftkv.consensus.membership.incarnation import Ancestry
-from raftkv.consensus.transport.connectors import Connector, set_socket_options
+from raftkv.consensus.transport.connectors import Connector, out_of_order_packets, set_socket_options
 from raftkv.consensus.transport.handshake import (
     HANDSHAKE_S,
     V3_FLAGS,
@@ -114,6 +115,8 @@ class _InboundProtocol(asyncio.Protocol):
         self._peer = peer
         self._frames = FrameReader()
         self._transport: asyncio.Transport | None = None
+        self.out_of_order = 0
+        """The number of packets that had arrived out of order when :meth:`Links.is_recovering` last looked."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -134,6 +137,8 @@ class _InboundProtocol(asyncio.Protocol):
                     links.on_pong(peer, message)
                 else:
                     links.on_message(peer, message)
+            if self._frames.is_within_frame:
+                links.on_partial_frame(peer)
         except ProtocolError as error:
             links.report.warning("peer sent a bad frame", peer=peer, error=error.message)
             if self._transport is not None:
@@ -208,6 +213,8 @@ class Links:
         """Called when a peer sends data other than a complete consensus message: a partial frame or
         application data.
         """
+        self.on_partial_frame: Callable[[str], None] = _ignore
+        """Called when a read ends in the middle of a message, so that more of the peer's data is on its way."""
 
     # ------------------------------------------------------------ lifecycle
     async def start(self, host: str, port: int) -> None:
@@ -307,6 +314,21 @@ class Links:
         """Write a small message from another thread. Return False if the event loop must send it instead."""
         link = self._out.get(peer)
         return link is not None and link.send_threadsafe(message)
+
+    def since_backlog_s(self, peer: str) -> float:
+        """Return the time since entries or snapshot chunks for ``peer`` last waited in this process; 0 while they do."""
+        link = self._out.get(peer)
+        return math.inf if link is None else link.since_backlog_s
+
+    def is_recovering(self, peer: str) -> bool:
+        """Return whether packets from ``peer`` have arrived since the last call that TCP had to hold back, because an
+        earlier one was lost.
+        """
+        if peer not in self._inbound:
+            return False
+        _, protocol, writer = self._inbound[peer]
+        before, protocol.out_of_order = protocol.out_of_order, out_of_order_packets(writer)
+        return protocol.out_of_order > before
 
     def addresses(self, peer: str) -> list[str]:
         """Return the known addresses of ``peer`` in order of preference: the one that the peer reported in its
@@ -419,8 +441,10 @@ class Links:
             raise HandshakeError(msg)
         address = addresses[attempt % len(addresses)]
         host, port = split_address(address)
+        # TCP with TLS takes two round trips, and so does the handshake. Each gets the full timeout.
         async with asyncio.timeout(HANDSHAKE_S):
             reader, writer = await self.connector.dial(host, port)
+        async with asyncio.timeout(HANDSHAKE_S):
             try:
                 await self._handshake_outbound(peer, purpose, address, reader, writer)
                 set_socket_options(writer)

@@ -521,6 +521,11 @@ class FrameReader:
         copied.
         """
 
+    @property
+    def is_within_frame(self) -> bool:
+        """Whether the data so far ends in the middle of a message."""
+        return bool(self._need or self._buffer or self._shape)
+
     def feed(self, data: bytes) -> list[Message]:
         """Return the messages that ``data`` completes.
 

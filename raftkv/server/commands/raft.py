@@ -99,6 +99,7 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"incarnation": status.incarnation.encode(),
         b"incarnation_conflict": status.incarnation_conflict.encode(),
         b"bootstrapping": status.bootstrapping.encode(),
+        b"timeout_warning": status.timeout_warning.encode(),
         b"state_repair": int(node.integrity.repairing),
         b"digest_conflict": node.integrity.unresolved.encode(),
         b"bad_values": [value.encode() for value in node.integrity.bad_values],

@@ -1,9 +1,12 @@
-"""When a node considers its leader timed out."""
+"""When a node considers its leader timed out, and which of two candidates goes on."""
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.consensus.election import ElectionGuard
 from raftkv.consensus.membership.configuration import Configuration, Member
+from raftkv.consensus.transport.messages import PreVote, PreVoteGranted
 from tests.unit.consensus.fake_core import TIMING, FakeCore
 
 
@@ -34,3 +37,19 @@ def test_a_learner_detects_the_timeout_but_never_campaigns():
     election.on_leader_contact()
     assert silence(fake, election, TIMING.election_max_s)
     assert fake.sent == []
+
+
+@pytest.mark.parametrize(("other", "entries", "campaigns"), [("n3", 1, True), ("n0", 1, False), ("n3", 2, False)])
+def test_of_two_overlapping_pre_votes_only_one_leads_to_a_campaign(other, entries, campaigns):
+    fake = FakeCore(("n0", "n3"), leads=False)
+    fake.core.engine._getLeader = lambda: None
+    fake.core.round_trips = {other: 0.15}
+    fake.write(1)
+    election = ElectionGuard(fake.core)
+    election.restart_timer()
+    silence(fake, election, TIMING.election_max_s)
+    assert fake.take(other) == [PreVote(2, 1, 1)]
+    election.on_pre_vote(other, PreVote(2, entries, 1))
+    assert fake.take(other) == [PreVoteGranted(2)]
+    election.on_pre_vote_granted(other, PreVoteGranted(2))
+    assert election.elections == campaigns

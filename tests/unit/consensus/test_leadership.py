@@ -56,6 +56,16 @@ class Leader(FakeCore):
         return [result and result.code for result in self.results]
 
 
+def test_a_distant_target_gets_time_for_its_round_trips():
+    leader = Leader()
+    leader.core.round_trips = {"n2": 0.25}
+    leader.start("n2")
+    leader.tick(TIMING.election_max_s + 0.75)
+    assert leader.results == []
+    leader.tick(1 / 64)
+    assert leader.codes == ["ERR"]
+
+
 @pytest.fixture
 def leader():
     return Leader()

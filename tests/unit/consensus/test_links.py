@@ -64,6 +64,20 @@ async def test_only_peers_that_know_pings_get_them_and_a_ping_is_no_sign_of_life
 
 
 @on_loop
+async def test_part_of_a_frame_and_packets_out_of_order_are_reported(monkeypatch):
+    async with pair() as (one, other, _):
+        await asyncio.gather(one.linked("n2"), other.changes.until(lambda: other.links.both_ways("n1")))
+        assert not other.links.is_recovering("n1")
+        assert not other.links.is_recovering("n9")
+        monkeypatch.setattr("raftkv.consensus.transport.links.out_of_order_packets", lambda _writer: 3)
+        assert [other.links.is_recovering("n1") for _ in range(2)] == [True, False]
+        partial = asyncio.get_running_loop().create_future()
+        other.links.on_partial_frame = lambda peer: partial.done() or partial.set_result(peer)
+        assert one.links.send("n2", Application(b"x" * LARGE_BYTES))
+        assert await partial == "n1"
+
+
+@on_loop
 async def test_a_broken_link_is_reported_and_redialled():
     async with pair() as (one, other, _):
         await one.linked("n2")

@@ -68,7 +68,9 @@ class Leader:
         self.progress = {
             peer: SimpleNamespace(needs_snapshot=True, next_index=2, restart=self.restart) for peer in peers
         }
-        replication = SimpleNamespace(progress=self.progress, retransmit_timeout_s=lambda size: 1.0 + size / 1e6)
+        replication = SimpleNamespace(
+            progress=self.progress, is_lost=lambda _peer, size, waited_s: waited_s > 1.0 + size / 1e6
+        )
         self.asked = 0
         self.restarted = []
         self.sender = SnapshotSender(

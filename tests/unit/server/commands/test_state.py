@@ -236,6 +236,7 @@ class TestRaft:
             b"incarnation": b"",
             b"incarnation_conflict": b"",
             b"bootstrapping": b"",
+            b"timeout_warning": b"",
             b"bad_values": [],
             b"apply_paused": b"",
             b"failed_index": 0,
