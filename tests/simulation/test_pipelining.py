@@ -25,6 +25,8 @@ def test_a_profile_passes_with_deep_pipelines(monkeypatch, name, seed):
     distant = {"latency_s": 0.02, "round_trip_s": 0.04, "pipelines": 6, "think_s": 0.02, "clients": 1}
     # A node that has lost its data knows no cluster version, so its clients may notice a broken link.
     faults = {kind: weight for kind, weight in PROFILES[name].faults.items() if kind not in {"wipe", "replace"}}
+    # Writes are forwarded without numbers until the first entry has raised the cluster version, which relies on TCP.
+    distant |= {"duplicates": 0.0, "reorder": 0.0}
     result = simulate(seed, replace(PROFILES[name], faults=faults, storm_s=2.0, calm_s=0.5, **distant), 3)
     assert not result.violation, "\n".join([result.violation, *result.tail[-60:]])
     assert 10 <= max(depths) <= DEPTH_MAX

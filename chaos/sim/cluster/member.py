@@ -303,6 +303,8 @@ class SimMember:
         )
         self.replica.replication.on_flush_due = lambda delay_s: self.later(delay_s, self.replica.flush)
         self.replica.membership.on_peer_rejected = self._on_peer_rejected
+        if profile.bandwidth:
+            self.replica.replication.since_backlog_s = lambda peer: world.network.since_backlog_s(self.id, peer)
         self.replica.placement.stable_s = profile.stable_s
         self.replica.placement.configure("", dict(zip(self.peers, profile.priorities, strict=False)).get(self.id, 0))
         if profile.round_trip_s:

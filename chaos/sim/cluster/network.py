@@ -27,6 +27,8 @@ HELD_MAX: Final = 20_000
 """The number of messages that a cut connection holds. Further sends fail, as with a full buffer."""
 JAMMED_S: Final = 0.3
 """A connection with a backlog this long when the network heals is reset."""
+ESTABLISHED_S: Final = 1.0
+"""After this long, the receiver has accepted a connection in place of the previous one."""
 LOST_WITH_BREAK: Final = 0.6
 """Share of broken connections whose messages in flight are lost; the others deliver them late."""
 
@@ -164,6 +166,10 @@ class Network:
         link.bulk_until = departure + waiting + payload_bytes(message) / bandwidth
         return link.bulk_until, False
 
+    def since_backlog_s(self, source: str, target: str) -> float:
+        """Return the time since the link was last busy with bulk data, which is 0 while it is."""
+        return max(0.0, self._scheduler.now - self.links[source, target].bulk_until)
+
     @staticmethod
     def _urgent(message: Message) -> bool:
         """Return whether ``message`` may overtake queued bulk data, which it may if it carries no log or snapshot
@@ -259,8 +265,10 @@ class Network:
         )
 
     def is_quiet(self, target: str, source: str) -> bool:
-        """Return whether no message from ``source`` to ``target`` is still in flight."""
-        return self._scheduler.now > self.links[source, target].last_arrival
+        """Return whether no message from an earlier process of ``source`` can still reach ``target``."""
+        link, now = self.links[source, target], self._scheduler.now
+        # A long link is never empty under load, but an established connection has replaced the earlier ones.
+        return now > link.last_arrival or (link.up and now > link.connected_since + ESTABLISHED_S)
 
     # -- partitions
     def cut(self, source: str, target: str) -> None:
