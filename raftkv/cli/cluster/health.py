@@ -52,7 +52,7 @@ class Health:
     recovering: bool
     """Whether an election may end the outage: a quorum of voters is up, or may still be starting."""
     warnings: list[str]
-    """What is wrong with the members' zones or the leader's place. It does not affect the verdict."""
+    """What is wrong with the members' zones, their timeouts or the leader's place. It does not affect the verdict."""
     round_trips_us: dict[str, dict[str, int]]
     """The round-trip times that each responding member has measured to the others."""
 
@@ -94,6 +94,7 @@ def assess(reports: Sequence[Report]) -> Health:
     eventual_at = running if outage and view.membership.get("eventual_databases") else []
     recovering = bool(outage) and not view.status.get("apply_paused") and _quorum_expected(members)
     warnings = [text for name in ("zone_warning", "leader_preference") if (text := view.status.get(name))]
+    warnings += [f"{item.node}: {text}" for item in reports if (text := item.status.get("timeout_warning"))]
     round_trips = {report.node: times for report in reports if report.node and (times := _round_trips(report))}
     membership = view.membership | {"members": members}
     return Health(verdict, reasons, membership, eventual_at, recovering, warnings, round_trips)

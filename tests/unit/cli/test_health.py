@@ -57,6 +57,11 @@ def placed(round_trip_us, **fields):
     return Report("n1", "db1:1", group(members=members), {"zone_warning": "losing zone a"}, confirmed=True)
 
 
+def test_every_member_can_warn_about_its_timeouts():
+    text = health_text(assess([leader(), replace(follower("n2"), status={"timeout_warning": "set it to 1600"})]))
+    assert "\nwarning: n2: set it to 1600\n" in text
+
+
 def test_a_warning_about_zones_leaves_the_cluster_healthy():
     lines = health_text(assess([placed(300, zone="a", leader_priority=2)])).splitlines()
     assert lines[:2] == ["healthy: all members are up", "warning: losing zone a"]

@@ -32,6 +32,13 @@ def test_a_healthy_cluster_reports_each_members_lag():
     assert [member.state.lag for member in cluster.members] == [0, 0, 6]
 
 
+def test_a_followers_advice_on_timeouts_is_a_warning_of_a_healthy_cluster():
+    distant = report()
+    distant.state.timeout_warning = "set it to 1600"
+    cluster = overview(report("leader"), report(), distant)
+    assert (cluster.health, cluster.warnings) == ("healthy", ["n3: set it to 1600"])
+
+
 def test_a_dead_leader_does_not_lead_although_its_followers_still_name_it():
     cluster = overview(report("leader", error="refused"), report(lost=["n1"]), report(lost=["n1"]))
     assert (cluster.health, cluster.leader, links(cluster)) == ("unavailable", None, ["down", "down", "up"])

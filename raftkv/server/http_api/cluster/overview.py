@@ -56,7 +56,7 @@ class Cluster(Struct):
     quorum: int
     members: list[Member]
     links: list[Link]
-    warnings: Annotated[list[str], Meta(description="Risks in the zones, and why a preferred member does not lead.")]
+    warnings: Annotated[list[str], Meta(description="Problems with zones, timeouts and the preferred leader.")]
 
 
 def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: int) -> Cluster:
@@ -78,6 +78,7 @@ def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: in
     complete = len(current) == len(names) and all(link.state == "up" for link in links)
     healthy = complete and not any(state.alarms for state in current.values())
     view = current.get(leader or node) or current.get(node)
+    timeouts = [f"{name}: {state.timeout_warning}" for name, state in current.items() if state.timeout_warning]
     return Cluster(
         node=node,
         time_ms=time_ms,
@@ -89,7 +90,7 @@ def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: in
         quorum=quorum,
         members=members,
         links=links,
-        warnings=view.warnings if view else [],
+        warnings=[*(view.warnings if view else ()), *timeouts],
     )
 
 

@@ -30,6 +30,7 @@ class MemberState(Struct):
     warnings: Annotated[list[str], Meta(description="Its zone_warning and leader_preference, if set.")] = field(
         default_factory=list
     )
+    timeout_warning: Annotated[str | None, Meta(description="Its timeouts that are too short for the network.")] = None
 
 
 class Tier(Struct):
@@ -113,6 +114,7 @@ def parse_state(status: dict[bytes, Any]) -> MemberState:
         zone=_text(status.get(b"zone", b"")) or None,
         leader_priority=status.get(b"leader_priority", 0),
         warnings=[_text(status[name]) for name in (b"zone_warning", b"leader_preference") if status.get(name)],
+        timeout_warning=_text(status.get(b"timeout_warning", b"")) or None,
     )
 
 
