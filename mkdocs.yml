@@ -55,6 +55,7 @@ nav:
       - operations/security.md
       - operations/tls.md
       - operations/cluster.md
+      - operations/zones.md
       - operations/sharding.md
       - operations/upgrades.md
       - operations/backup.md
