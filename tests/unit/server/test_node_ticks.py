@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -81,6 +82,7 @@ def idle_node():
 
     node._loop = SimpleNamespace(call_later=call_later, call_soon=lambda _callback: None)
     node._timer = None
+    node.links, node._timeouts, node.replica.partial_frames = Mock(), Mock(), Mock()
     node.replica.sleep_s, node.replica.rest = lambda: TIMING.heartbeat_s, lambda: False
     node._on_timer()
     assert delays == [TIMING.heartbeat_s + TIMER_SLACK_S]
