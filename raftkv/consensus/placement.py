@@ -11,7 +11,8 @@ These rules keep leadership from flapping:
 * The target must have been *ready* for the whole stable period, within this leader's term: reachable, healthy by its
   own report, and applying entries within about a second of their commit.
 * That period doubles with each failure of the target: a transfer that it does not complete, or the early loss of
-  leadership to a lower priority. Every member counts the latter, because the target may forget it in a crash.
+  leadership to a lower priority, except in a graceful shutdown. Every member counts the latter, because the target may
+  forget it in a crash.
 * A leader that an operator chose is *pinned* until its term ends or a priority changes.
 """
 
@@ -285,7 +286,7 @@ class Placement:
         if (previous := self._peers.get(self._leader)) is not None:
             if now - self._leader_since >= PROBATION_S:
                 previous.failures = 0
-            elif previous.priority > self.priority_of(leader):
+            elif previous.priority > self.priority_of(leader) and previous.health != DRAINING:
                 self._count_failure(previous)
         self._leader, self._leader_since = leader, now
 

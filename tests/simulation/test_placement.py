@@ -155,6 +155,19 @@ def test_a_member_that_crashes_as_the_leader_waits_twice_as_long_each_time():
         assert world.until_leads("n3", period_s + 5) >= period_s
 
 
+def test_a_graceful_restart_of_the_preferred_leader_is_no_failure():
+    world = World(0, 0, 1)
+    world.until_leads("n3")
+    for _ in range(2):
+        leader = world.leader()
+        leader.call(leader.replica.placement.drain)
+        leader.call(leader.replica.transfer.start, "", lambda _error: None)
+        world.until(lambda: world.leader_id in {"n1", "n2"}, 1)
+        world.kill("n3")
+        world.members["n3"].start()
+        assert STABLE_S <= world.until_leads("n3") < 2 * STABLE_S
+
+
 def test_a_long_time_as_the_leader_clears_the_failures(monkeypatch):
     monkeypatch.setattr("raftkv.consensus.placement.PROBATION_S", 5.0)
     world = World(0, 0, 1)
