@@ -37,6 +37,7 @@ class _Setting:
     name: str
     consequence: str
     warning: str = ""
+    value_s: float = 0.0
     recommended_ms: int = 0
     changing_since: float | None = None
     """Since when the measurements have contradicted ``warning``."""
@@ -79,6 +80,8 @@ class TimeoutCheck:
 
     def _check(self, setting: _Setting, value_s: float, round_trips: float, round_trip_s: float, peer: str) -> None:
         now, needed_s = self._core.monotonic(), round_trips * round_trip_s
+        if value_s != setting.value_s:  # the warning describes the former value
+            setting.value_s, setting.warning, setting.changing_since = value_s, "", None
         is_short = value_s < needed_s * (MARGIN if setting.warning else 1.0)
         is_outdated = is_short and setting.recommended_ms < needed_s * 1000
         if is_short == bool(setting.warning) and not is_outdated:

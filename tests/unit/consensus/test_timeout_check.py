@@ -51,7 +51,7 @@ def test_a_request_timeout_that_is_changed_at_runtime_ends_its_warning():
     assert node.measure(0.125).startswith("request_timeout_ms is 250, but")
     assert node.check.warning.endswith("set it to 1300 on every member")
     node.core.timing = Timing(request_s=1.3)
-    assert node.measure(0.125) == ""
+    assert node.measure(0.125, 1) == ""
 
 
 def test_neither_a_slow_start_nor_a_long_transfer_nor_a_distant_learner_causes_a_warning():
