@@ -63,6 +63,7 @@ INTEGERS = [
 def running(folder: Path, program: str = "redis-server", **settings: str) -> Iterator[redis.Redis]:
     (port,) = free_ports(1)
     words = ["--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", ""]
+    words += ["--appendfsync", "no"]  # by default, a slow sync postpones writes to the AOF, which the kill would lose
     words += [word for name, value in settings.items() for word in (f"--{name.replace('_', '-')}", value)]
     with (folder / "redis.log").open("ab") as log:
         process = subprocess.Popen([program, *words], stdout=log, stderr=subprocess.STDOUT)
