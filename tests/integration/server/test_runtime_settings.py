@@ -224,6 +224,19 @@ def cluster_masters(node):
 
 
 @check
+def zone(node):
+    node.set(zone="eu-1a")
+    assert node.info("availability_zone") == "eu-1a"
+
+
+@check
+def leader_priority(node):
+    """``tests/integration/consensus/test_placement.py`` waits for the transfer that follows."""
+    node.set(leader_priority=7)
+    assert node.do("RAFT.STATUS", "leader_priority")[1][1] == ("integer", 7)
+
+
+@check
 def request_timeout_ms(node):
     """The nodes start with a one-hour timeout, so a component that keeps the old value hangs or reports
     another cause.
