@@ -10,7 +10,7 @@ from chaos.fuzz.checks import CheckError, check_equal
 from chaos.tier import MemoryEngine
 from raftkv.fast import KeyTable
 from raftkv.machine.machine import StateMachine
-from raftkv.store.cold import ColdStore, Placement, is_cold
+from raftkv.store.cold import CHECKSUM_BYTES, ColdStore, Placement, is_cold
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 
@@ -31,8 +31,9 @@ def _index_all_sizes(usage: MemoryUsage) -> None:
     usage.ledger.spill_bytes_min = 1
 
 
-def _cold_keys(buckets: Iterable[KeyTable]) -> dict[int, bytes]:
-    return {value.record: key for bucket in buckets for key, value in bucket.items() if is_cold(value)}
+def _cold_items(buckets: Iterable[KeyTable]) -> dict[int, tuple[bytes, int]]:
+    """Return the key and the kind of value of each record."""
+    return {value.record: (key, value.kind) for bucket in buckets for key, value in bucket.items() if is_cold(value)}
 
 
 class EagerTier:
@@ -72,20 +73,22 @@ class EagerTier:
         databases = [database for database in keyspace.databases if database.size or database.family]
         for database in databases:
             database.spill(self.store, [key for bucket in self._buckets(database) for key in bucket])
-        self._keys = {}
+        items: dict[int, tuple[bytes, int]] = {}
         for database in databases:
             # A branch also keeps the values that it began with, and accounts only for those that it does not share.
-            self._keys |= _cold_keys(bucket for slot in self._slots for bucket in database.held_buckets(slot))
+            items |= _cold_items(bucket for slot in self._slots for bucket in database.held_buckets(slot))
             if database.ledger is not None and self._usage is not None and not database.is_copy:
                 resident = sum(not is_cold(value) for bucket in self._buckets(database) for value in bucket.values())
                 check_equal("memory accounting has other keys", resident, len(database.ledger))
+        self._keys = {record: key for record, (key, _) in items.items()}
         self.store.collect(_ALL)
         self.forget_reads()
         if lost := self._keys.keys() - self.engine.records.keys():
             raise CheckError("a record was deleted while its key was cold", repr(self._keys[min(lost)]))
         if leaked := self.engine.records.keys() - self._keys.keys():
             raise CheckError("a record outlives its key", repr(self.engine.records[min(leaked)][:100]))
-        if (self.store.count, self.store.size) != (len(self._keys), sum(map(len, self.engine.records.values()))):
+        stored_bytes = self.store.size + CHECKSUM_BYTES * sum(kind != 0 for _, kind in items.values())
+        if (self.store.count, stored_bytes) != (len(self._keys), sum(map(len, self.engine.records.values()))):
             raise CheckError("the totals of cold values are wrong")
 
     def _buckets(self, database: Database) -> list[KeyTable]:

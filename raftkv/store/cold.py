@@ -4,6 +4,9 @@ A record is the packed value under a new id, and never changes. Loading a value 
 a stub queues its record for deletion. Neither spilling nor loading is a change to the key, and each replica decides on
 its own which values are cold. So no logged result may depend on where a value is.
 
+Every read is verified, because snapshots copy records without decoding them. A string's digest is that of its record.
+The record of any other value is stored with a checksum at its end.
+
 The store is disposable. The log and the snapshots are the only durable state, and a restart refills it from them.
 """
 
@@ -17,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from raftkv.errors import ColdReadError
 from raftkv.fast import ColdTotals, ColdValue
@@ -32,6 +35,7 @@ RECORD_BYTES_MAX: Final = 64 * 1024 * 1024
 """A larger value stays in memory, because copying it would stall the node."""
 KEY_BYTES_MAX: Final = 4000
 """The value of a longer key stays in memory, because a stub cannot account for such a name."""
+CHECKSUM_BYTES: Final = 8
 BATCH_BYTES: Final = 1024 * 1024
 BATCH_RECORDS: Final = 1024
 """The size of one read when many values are read in turn."""
@@ -129,7 +133,7 @@ class ColdStore(ColdTotals):
 
     def write(self, values: Sequence[Packed]) -> list[ColdValue]:
         """Store the values and return their stubs. Raises the engine's OSError, with nothing stored."""
-        records = [(next(self._ids), value.record) for value in values]
+        records = [(next(self._ids), _with_checksum(value)) for value in values]
         self.engine.write(records)
         self.writes += len(records)
         return [
@@ -143,8 +147,13 @@ class ColdStore(ColdTotals):
             records = self.engine.read([stub.record for stub in stubs])
         except OSError as error:
             self._fail(error)
-        for stub, record in zip(stubs, records, strict=True):
-            if len(record) != stub.size or (not stub.kind and xxh3_64_intdigest(record) != stub.digest):
+        for at, (stub, stored) in enumerate(zip(stubs, records, strict=True)):
+            if stub.kind:
+                records[at] = stored[: stub.size]
+                is_intact = stored[stub.size :] == xxh3_64_digest(records[at], stub.digest)
+            else:
+                is_intact = len(stored) == stub.size and xxh3_64_intdigest(stored) == stub.digest
+            if not is_intact:
                 self._fail(_mismatch(stub))
         self.reads += len(records)
         return records
@@ -188,6 +197,11 @@ class ColdStore(ColdTotals):
     def _fail(self, error: OSError) -> NoReturn:
         self.on_failure(error)
         raise ColdReadError(f"a value cannot be read from the disk tier: {error}") from error
+
+
+def _with_checksum(value: Packed) -> bytes:
+    # The seed ties the record to its stub, so that another value's record does not pass.
+    return value.record + xxh3_64_digest(value.record, value.digest) if value.kind else value.record
 
 
 def _mismatch(stub: ColdValue) -> OSError:

@@ -133,6 +133,16 @@ def test_a_changed_record_is_never_a_value(keyspace, key):
     assert [failure.errno for failure in failures] == [errno.EIO]
 
 
+@pytest.mark.parametrize("key", KEYS)
+def test_a_changed_record_never_reaches_a_snapshot(keyspace, key):
+    """A snapshot copies records without decoding them, and would keep the damage after the log is gone."""
+    store = ColdStore(MemoryEngine())
+    keyspace[0].spill(store, [key])
+    store.engine.records[1] = store.engine.records[1].replace(b"x", b"y", 1)
+    with pytest.raises(ColdReadError):
+        list(dump(keyspace))
+
+
 @pytest.mark.skipif(FORM != "c", reason="only the C type is compact")
 def test_a_stub_is_small_and_untracked(keyspace, store):
     keyspace[0].spill(store, KEYS)
