@@ -5,7 +5,10 @@ from __future__ import annotations
 from chaos.fuzz.checks import check_equal
 from raftkv.indexes.collection import Build, Collection
 from raftkv.indexes.definitions import JsonCollection
-from raftkv.indexes.fields import FieldIndex, NumericIndex, TermIndex, VectorIndex
+from raftkv.indexes.fields.base import FieldIndex
+from raftkv.indexes.fields.numeric import NumericIndex
+from raftkv.indexes.fields.terms import TermIndex
+from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.machine.machine import StateMachine
 from raftkv.store.index_builds import advance_build, unfinished

@@ -9,7 +9,8 @@ from msgspec import Struct
 from xxhash import xxh3_64_intdigest
 
 from raftkv.indexes.collection import Collection
-from raftkv.indexes.fields import InvalidValueError, field_index, source_of
+from raftkv.indexes.fields import field_index
+from raftkv.indexes.fields.base import InvalidValueError, source_of
 from raftkv.indexes.schema import parse_schema
 from raftkv.serialization import encode_msgpack
 

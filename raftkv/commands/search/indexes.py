@@ -14,7 +14,7 @@ from raftkv.commands.search.lookup import find_index, open_index, search_indexes
 from raftkv.commands.traits import Growth, KeyPrefix, always
 from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.errors import CommandError
-from raftkv.indexes.fields import TextIndex
+from raftkv.indexes.fields.terms import TextIndex
 from raftkv.indexes.schema import FLAGS, TAG, TEXT, Field
 from raftkv.indexes.search_index import SearchDefinition, SearchIndex
 from raftkv.indexes.tokens import DEFAULT_STOPWORDS

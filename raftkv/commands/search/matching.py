@@ -17,7 +17,10 @@ from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
 from raftkv.errors import CommandError
-from raftkv.indexes.fields import FieldIndex, NumericIndex, TagIndex, TermIndex, TextIndex, VectorIndex
+from raftkv.indexes.fields.base import FieldIndex
+from raftkv.indexes.fields.numeric import NumericIndex
+from raftkv.indexes.fields.terms import TagIndex, TermIndex, TextIndex
+from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import fold, tokenize
 from raftkv.vectors.distances import distances, is_valid

@@ -15,6 +15,8 @@ class Pattern(NamedTuple):
     text: bytes
     any_start: bool = False
     any_end: bool = False
+    is_wildcard: bool = False
+    """Whether it is ``w'...'``, whose text keeps its escapes and may have ``*`` and ``?`` anywhere."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +61,32 @@ class Weighted:
 
 
 @dataclass(frozen=True, slots=True)
+class Proximity:
+    """``(a b) => {$slop: 1; $inorder: true}``. The children of an intersection must be near each other in a text."""
+
+    child: Clause
+    slop: int | None
+    """The most words between the children, or None for any number."""
+    in_order: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Fuzzy:
+    """``%word%``, with one pair of ``%`` for each edit."""
+
+    scope: Scope
+    text: bytes
+    distance: int
+
+
+@dataclass(frozen=True, slots=True)
 class Phrase:
     """One word, or consecutive words in quotes. The text keeps its escapes, which the tokenizer resolves."""
 
     scope: Scope
     text: bytes
+    is_exact: bool = False
+    """Whether it is in quotes, so that its words are not expanded to their stems and synonyms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +115,29 @@ class Range:
 
 
 @dataclass(frozen=True, slots=True)
+class GeoRadius:
+    """``@name:[longitude latitude radius unit]``."""
+
+    name: bytes
+    longitude: float
+    latitude: float
+    radius: float
+    unit: str
+    """One of m, km, mi and ft."""
+
+
+@dataclass(frozen=True, slots=True)
+class GeoRelation:
+    """``@name:[WITHIN $shape]``."""
+
+    name: bytes
+    relation: str
+    """One of WITHIN, CONTAINS, INTERSECTS and DISJOINT."""
+    shape: bytes
+    """The shape as well-known text."""
+
+
+@dataclass(frozen=True, slots=True)
 class Missing:
     """``ismissing(@name)``."""
 
@@ -106,6 +152,7 @@ class VectorRange:
     vector: bytes
     radius: float
     alias: bytes | None = None
+    epsilon: float | None = None
 
 
 Clause: TypeAlias = (
@@ -115,10 +162,14 @@ Clause: TypeAlias = (
     | Negation
     | Preference
     | Weighted
+    | Proximity
+    | Fuzzy
     | Phrase
     | Affix
     | Tags
     | Range
+    | GeoRadius
+    | GeoRelation
     | Missing
     | VectorRange
 )
@@ -131,6 +182,10 @@ class Nearest(NamedTuple):
     vector: bytes
     k: int
     alias: bytes
+    effort: int | None = None
+    """``EF_RUNTIME``."""
+    is_exact: bool = False
+    """Whether ``HYBRID_POLICY ADHOC_BF`` asks to compare every candidate."""
 
 
 class Query(NamedTuple):

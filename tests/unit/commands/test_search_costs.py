@@ -9,7 +9,7 @@ import pytest
 from raftkv.commands.search.query import ft_search
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError
-from raftkv.indexes import fields
+from raftkv.indexes.fields import terms as fields
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.index_builds import advance_build, estimated_bytes, finish_builds, unfinished
 from tests.unit.commands.json_nodes import Node, to_argv

@@ -12,7 +12,7 @@ from chaos.fuzz.indexes import advance_builds, contents
 from chaos.tier import MemoryEngine
 from raftkv.commands.search.lookup import open_index
 from raftkv.errors import CommandError
-from raftkv.indexes.fields import GAP, TEXT_BYTES_MAX
+from raftkv.indexes.fields.terms import GAP, TEXT_BYTES_MAX
 from raftkv.indexes.tokens import DEFAULT_STOPWORDS, fold, tokenize
 from raftkv.machine.batch import TXN
 from raftkv.protocol.encoder import encode_command

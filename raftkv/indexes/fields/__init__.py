@@ -1,0 +1,21 @@
+"""The index of each field type of a search index.
+
+Replicas reach the same contents in different orders, so a query must not reveal the order of any dict here.
+"""
+
+from __future__ import annotations
+
+from raftkv.indexes.fields.base import FieldIndex
+from raftkv.indexes.fields.numeric import NumericIndex
+from raftkv.indexes.fields.terms import TagIndex, TextIndex
+from raftkv.indexes.fields.vectors import VectorIndex
+from raftkv.indexes.schema import NUMERIC, TAG, TEXT, Field, Schema
+
+
+def field_index(field: Field, schema: Schema) -> FieldIndex:
+    """Return an empty index for a field of ``schema``."""
+    if field.kind == TEXT:
+        return TextIndex(field, schema.stopwords)
+    if field.kind == TAG:
+        return TagIndex(field)
+    return NumericIndex(field) if field.kind == NUMERIC else VectorIndex(field)
