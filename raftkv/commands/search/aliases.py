@@ -1,0 +1,1 @@
+"""Aliases and synonyms of search indexes."""

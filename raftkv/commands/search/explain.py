@@ -1,0 +1,1 @@
+"""FT.EXPLAIN and FT.EXPLAINCLI."""
