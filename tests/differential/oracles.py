@@ -31,3 +31,7 @@ def _find(variable: str, path: str) -> str | None:
 REDIS_7 = Oracle("redis-server", shutil.which("redis-server"))
 REDIS_8 = Oracle("Redis 8.8", _find("REDIS8_SERVER", "redis8/bin/redis-server"))
 VALKEY = Oracle("Valkey 9.1", _find("VALKEY_SERVER", "valkey/bin/valkey-server"))
+REDIS_STACK = Oracle("Redis Stack (REDIS_STACK_SERVER)", os.environ.get("REDIS_STACK_SERVER"))
+"""A program that takes redis-server's arguments, and loads the search, JSON, time series and Bloom modules. ``make setup``
+does not install one.
+"""
