@@ -16,6 +16,7 @@ from typing import Final
 from raftkv.commands.args import parse_float, parse_int, printable_arg
 from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
+from raftkv.commands.search.query_values import parse_range, unsupported
 from raftkv.errors import CommandError
 
 QUERY_BYTES_MAX: Final = 128 * 1024
@@ -55,23 +56,8 @@ _ESCAPE: Final = _pattern(rb"\\(.)")
 _HYBRID_POLICIES: Final = (b"BATCHES", b"ADHOC_BF")
 
 
-def unsupported(what: str) -> CommandError:
-    """Return the error for a feature of Redis' search that raftkv lacks."""
-    return CommandError(f"FT.SEARCH does not support {what}")
-
-
 def _unescaped(text: bytes) -> bytes:
     return _ESCAPE.sub(rb"\1", text)
-
-
-def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
-    """Parse the bounds of a numeric range. A bound that starts with ``(`` is exclusive."""
-    bounds, is_empty = [], False
-    for word, inward in ((low, math.inf), (high, -math.inf)):
-        number = parse_float(word.removeprefix(b"("), f"Syntax error: '{printable_arg(word)}' is not a number")
-        bounds.append(math.nextafter(number, inward) if word.startswith(b"(") else number)
-        is_empty |= word.startswith(b"(") and number == inward  # no number lies beyond infinity
-    return tree.Range(name, math.inf, -math.inf) if is_empty else tree.Range(name, *bounds)
 
 
 def _size(word: bytes, what: str) -> float:

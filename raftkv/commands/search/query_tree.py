@@ -195,3 +195,24 @@ class Query(NamedTuple):
     nearest: Nearest | None
     parameter_bytes: int = 0
     """The size of the substituted parameters, other than vectors."""
+
+
+class Selection(NamedTuple):
+    """The options that decide which documents match, and how they score."""
+
+    dialect: int = 1
+    filters: tuple[Clause, ...] = ()
+    keys: tuple[bytes, ...] | None = None
+    verbatim: bool = False
+    keeps_stopwords: bool = False
+    language: str | None = None
+    """The language in lower case, or None for that of the index."""
+    scorer: str = "BM25STD"
+    slop: int | None = None
+    in_order: bool = False
+    expander: str = "DEFAULT"
+    """What a word also matches: its stem (SBSTEM), its synonyms (SYNONYM) or both (DEFAULT)."""
+    payload: bytes | None = None
+    """What the HAMMING scorer compares with the payloads of documents."""
+    tanh_factor: int = 4
+    """What the BM25STD.TANH scorer divides by."""

@@ -1,43 +1,190 @@
-"""The arguments of FT.SEARCH."""
+"""The arguments of FT.SEARCH, and those that all query commands share."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import islice
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv
-from raftkv.commands.search.query_syntax import (
-    RESULTS_MAX,
-    TERMS_MAX,
-    parse_query,
-    parse_range,
-    unsupported,
-)
-from raftkv.commands.search.query_tree import Clause, Query, Scope
+from raftkv.commands.search.query_syntax import TERMS_MAX, parse_query
+from raftkv.commands.search.query_tree import Clause, Query, Scope, Selection
+from raftkv.commands.search.query_values import parse_radius, parse_range, unsupported
 from raftkv.errors import CommandError
 
-OFFSET_MAX: Final = 1_000_000
+LIMIT_MAX: Final = 1_000_000
+"""The largest offset and the largest count of LIMIT. The work budget bounds the reply itself."""
 RETURNED_MAX: Final = 1024
 ARGUMENTS_MAX: Final = 100_000
 PARTIAL: Final = b"_PARTIAL"
 """The option with which the proxy asks a shard for its part of the result (:mod:`raftkv.commands.search.results`)."""
 
-_FLAGS: Final = frozenset(
-    {b"NOCONTENT", b"WITHSCORES", b"WITHSORTKEYS", b"NOSTOPWORDS", b"VERBATIM", b"WITHCOUNT", PARTIAL}
+_SCORERS: Final = frozenset(
+    b"BM25STD BM25STD.NORM BM25STD.TANH BM25 TFIDF TFIDF.DOCNORM DISMAX DOCSCORE HAMMING".split()
 )
-"""VERBATIM and WITHCOUNT ask for what always holds: words are not stemmed, and the total is exact."""
-_UNSUPPORTED: Final = frozenset(
-    b"EXPANDER EXPLAINSCORE FORMAT GEOFILTER HIGHLIGHT INORDER LANGUAGE PAYLOAD SLOP SUMMARIZE TIMEOUT "
-    b"WITHOUTCOUNT WITHPAYLOADS".split()
-)
+_EXPANDERS: Final = (b"DEFAULT", b"SBSTEM", b"SYNONYM")
+_SWITCHES: Final = {b"VERBATIM": "verbatim", b"NOSTOPWORDS": "keeps_stopwords", b"INORDER": "in_order"}
+_FLAGS: Final = frozenset({b"NOCONTENT", b"WITHSCORES", b"WITHSORTKEYS", b"WITHPAYLOADS", PARTIAL})
+_UNSUPPORTED: Final = frozenset({b"EXPLAINSCORE", b"WITHRAWIDS", b"WITHCURSOR", b"ADDSCORES"})
+
+
+class Arguments:
+    """The arguments of a query command that remain to be parsed. The methods raise CommandError with Redis' texts."""
+
+    def __init__(self, words: Sequence[bytes]) -> None:
+        if len(words) > ARGUMENTS_MAX:
+            raise CommandError(f"a query command takes at most {ARGUMENTS_MAX} arguments; split it into several")
+        self._words, self._at = words, 0
+
+    def __bool__(self) -> bool:
+        return self._at < len(self._words)
+
+    def keyword(self) -> bytes:
+        """Take the next argument in upper case, or nothing at the end."""
+        return self.take(b"")[0].upper() if self else b""
+
+    def skip(self, keyword: bytes) -> bool:
+        """Take the next argument if it is ``keyword`` in any case."""
+        found = bool(self) and self._words[self._at].upper() == keyword
+        self._at += found
+        return found
+
+    def take(self, option: bytes, count: int = 1) -> list[bytes]:
+        """Take ``count`` arguments of ``option``."""
+        if self._at + count > len(self._words):
+            raise CommandError(f"Bad arguments for {option.decode()}: Expected an argument, but none provided")
+        self._at += count
+        return list(self._words[self._at - count : self._at])
+
+    def integer(self, option: bytes, low: int = 0, high: int = (1 << 63) - 1) -> int:
+        """Take a whole number."""
+        name, (word,) = option.decode(), self.take(option)
+        number = parse_int(word, f"Bad arguments for {name}: Could not convert argument to expected type")
+        if not low <= number <= high:
+            raise CommandError(f"Bad arguments for {name}: Value is outside acceptable bounds, {low} to {high}")
+        return number
+
+    def counted(self, option: bytes, most: int = ARGUMENTS_MAX) -> list[bytes]:
+        """Take a count, and that many arguments."""
+        return self.take(option, self.integer(option, 0, most))
+
+    def limit(self) -> tuple[int, int]:
+        """Take the offset and the count of LIMIT."""
+        if self._at + 2 > len(self._words):
+            raise CommandError("LIMIT requires two arguments")
+        offset, count = [parse_int(word, "LIMIT needs two numeric arguments", low=0) for word in self.take(b"LIMIT", 2)]
+        if max(offset, count) > LIMIT_MAX:
+            raise CommandError(f"{'LIMIT' if count > LIMIT_MAX else 'OFFSET'} exceeds maximum of {LIMIT_MAX}")
+        return offset, count
+
+    def unknown(self) -> CommandError:
+        """Return the error for the argument that was taken last. Redis counts the query as position 0."""
+        word = printable_arg(self._words[self._at - 1])
+        return CommandError(f"Unknown argument `{word}` at position {self._at} for <main>")
 
 
 @dataclass(slots=True)
-class Options:
-    """Everything after the query."""
+class QueryOptions:
+    """The options that all query commands share."""
+
+    selection: Selection = field(default_factory=Selection)
+    params: dict[bytes, bytes] = field(default_factory=dict)
+    scope: Scope = None
+    timeout_ms: int = 0
+    """TIMEOUT, where 0 means none."""
+
+    @property
+    def dialect(self) -> int:
+        """The dialect, from 1 to 4."""
+        return self.selection.dialect
+
+    def read(self, option: bytes, words: Arguments) -> bool:
+        """Take the arguments of ``option``, which is in upper case. Return False if it is no shared option."""
+        match option:
+            case b"PARAMS":
+                self.params = _params(words.counted(option, 2 * TERMS_MAX))
+            case b"INFIELDS":
+                self.scope = tuple(words.counted(option, RETURNED_MAX)) or None
+            case b"TIMEOUT":
+                self.timeout_ms = parse_int(words.keyword(), "TIMEOUT requires a non negative integer", low=0)
+            case b"FORMAT":
+                if (name := words.take(option)[0]).upper() != b"STRING":
+                    raise CommandError(f"FORMAT {printable_arg(name)} is not supported; the only format is STRING")
+            case b"WITHCOUNT" | b"WITHOUTCOUNT":
+                pass  # WITHOUTCOUNT permits an inexact total, and ours is always exact
+            case _:
+                change = _selection_change(option, words)
+                self.selection = self.selection._replace(**change)
+                return bool(change)
+        return True
+
+    def query(self, text: bytes) -> Query:
+        """Parse a query, once all options are read. Raises CommandError."""
+        return parse_query(text, self.params, self.dialect, self.scope)
+
+
+def _params(words: list[bytes]) -> dict[bytes, bytes]:
+    if len(words) % 2:
+        raise CommandError("Parameters must be specified in PARAM VALUE pairs")
+    params: dict[bytes, bytes] = {}
+    for name, value in zip(words[::2], words[1::2], strict=True):
+        if name in params:
+            raise CommandError(f"Duplicate parameter `{printable_arg(name)}`")
+        params[name] = value
+    return params
+
+
+def _selection_change(option: bytes, words: Arguments) -> dict[str, Any]:
+    """Return the members of :class:`Selection` that ``option`` sets."""
+    match option:
+        case b"DIALECT":
+            message = "DIALECT requires a non negative integer >=1 and <= 4"
+            return {"dialect": parse_int(words.keyword(), message, low=1, high=4)}
+        case b"INKEYS":
+            return {"keys": tuple(words.counted(option))}
+        case b"LANGUAGE":
+            return {"language": printable_arg(words.take(option)[0].lower())}
+        case b"SCORER":
+            if (name := words.take(option)[0]).upper() not in _SCORERS:
+                raise CommandError(f"No such scorer {printable_arg(name)}")
+            return {"scorer": name.upper().decode()}
+        case b"BM25STD_TANH_FACTOR":
+            return {"tanh_factor": words.integer(option, 1, 10_000)}
+        case b"EXPANDER":
+            if (name := words.take(option)[0]).upper() not in _EXPANDERS:
+                raise unsupported(f"EXPANDER {printable_arg(name)}; use SBSTEM or SYNONYM")
+            return {"expander": name.upper().decode()}
+        case b"PAYLOAD":
+            return {"payload": words.take(option)[0]}
+        case b"SLOP":
+            slop = words.integer(option, -(1 << 31), (1 << 31) - 1)
+            return {"slop": None if slop < 0 else slop}
+    return {_SWITCHES[option]: True} if option in _SWITCHES else {}
+
+
+class Highlight(NamedTuple):
+    """The HIGHLIGHT option."""
+
+    fields: tuple[bytes, ...] = ()
+    """The attributes to change, or none for all."""
+    opening: bytes = b"<b>"
+    closing: bytes = b"</b>"
+
+
+class Summary(NamedTuple):
+    """The SUMMARIZE option."""
+
+    fields: tuple[bytes, ...] = ()
+    """The attributes to change, or none for all."""
+    fragments: int = 3
+    words: int = 20
+    separator: bytes = b"... "
+
+
+@dataclass(slots=True)
+class Options(QueryOptions):
+    """Everything after the query of FT.SEARCH."""
 
     flags: set[bytes] = field(default_factory=set)
     offset: int = 0
@@ -46,11 +193,18 @@ class Options:
     descending: bool = False
     returned: dict[bytes, bytes] | None = None
     """The attribute, hash field or path to return under each name, or None for the whole document."""
-    keys: list[bytes] | None = None
-    scope: Scope = None
-    filters: list[Clause] = field(default_factory=list)
-    params: dict[bytes, bytes] = field(default_factory=dict)
-    dialect: int = 1
+    highlight: Highlight | None = None
+    summary: Summary | None = None
+
+    @property
+    def filters(self) -> tuple[Clause, ...]:
+        """The clauses of FILTER and GEOFILTER."""
+        return self.selection.filters
+
+    @property
+    def keys(self) -> tuple[bytes, ...] | None:
+        """The keys of INKEYS."""
+        return self.selection.keys
 
     @property
     def has_content(self) -> bool:
@@ -58,81 +212,72 @@ class Options:
         return b"NOCONTENT" not in self.flags and self.returned != {}
 
 
-def _take(words: Iterator[bytes], count: int, option: bytes) -> list[bytes]:
-    taken = list(islice(words, count))
-    if len(taken) < count:
-        raise CommandError(f"Bad arguments for {option.decode()}: expected {count}, but got {len(taken)}")
-    return taken
-
-
-def _counted(words: Iterator[bytes], option: bytes, most: int) -> list[bytes]:
-    message = f"Bad arguments for {option.decode()}: expected a count from 0 to {most}"
-    return _take(words, parse_int(next(words, b""), message, low=0, high=most), option)
-
-
 def _returned(words: list[bytes]) -> dict[bytes, bytes]:
     returned, at = {}, 0
     while at < len(words):
         renamed = at + 1 < len(words) and words[at + 1].upper() == b"AS"
         if renamed and at + 2 == len(words):
-            raise CommandError("Bad arguments for RETURN: AS needs a name, and both count as arguments")
+            raise CommandError("RETURN path AS name - must be accompanied with NAME")
         returned[words[at + 2 * renamed]] = words[at]
         at += 3 if renamed else 1
     return returned
 
 
-def _params(words: list[bytes]) -> dict[bytes, bytes]:
-    params = dict(zip(words[::2], words[1::2], strict=False))
-    if 2 * len(params) != len(words):
-        raise CommandError("Bad arguments for PARAMS: expected pairs of a unique name and a value")
-    return params
+def _highlight(words: Arguments) -> Highlight:
+    fields = tuple(words.counted(b"HIGHLIGHT", RETURNED_MAX)) if words.skip(b"FIELDS") else ()
+    return Highlight(fields, *(words.take(b"HIGHLIGHT", 2) if words.skip(b"TAGS") else ()))
 
 
-def _parse_selection(options: Options, option: bytes, words: Iterator[bytes]) -> None:
-    """Parse an option that affects which documents match, or how they score."""
-    match option:
-        case b"PARAMS":
-            options.params = _params(_counted(words, option, 2 * TERMS_MAX))
-        case b"DIALECT":
-            options.dialect = parse_int(next(words, b""), "FT.SEARCH supports only DIALECT 1 and 2", low=1, high=2)
-        case b"INKEYS":
-            options.keys = _counted(words, option, ARGUMENTS_MAX)
-        case b"INFIELDS":
-            options.scope = tuple(_counted(words, option, RETURNED_MAX)) or None
-        case b"FILTER":
-            options.filters.append(parse_range(*_take(words, 3, option)))
-        case b"SCORER":
-            (scorer,) = _take(words, 1, option)
-            if scorer.upper() != b"BM25STD":
-                raise unsupported(f"SCORER {printable_arg(scorer)}; the only scorer is BM25STD")
-        case _ if option in _UNSUPPORTED:
-            raise unsupported(option.decode())
-        case _:
-            raise CommandError(f"Unknown argument '{printable_arg(option)}' for FT.SEARCH")
+def _summary(words: Arguments) -> Summary:
+    option = b"SUMMARIZE"
+    summary = Summary(tuple(words.counted(option, RETURNED_MAX)) if words.skip(b"FIELDS") else ())
+    while True:
+        if words.skip(b"FRAGS"):
+            summary = summary._replace(fragments=words.integer(option, 0, (1 << 32) - 1))
+        elif words.skip(b"LEN"):
+            summary = summary._replace(words=words.integer(option, 0, (1 << 32) - 1))
+        elif words.skip(b"SEPARATOR"):
+            summary = summary._replace(separator=words.take(option)[0])
+        else:
+            return summary
+
+
+def _read_order(options: Options, words: Arguments) -> None:
+    if options.sort_by is not None:
+        raise CommandError("Multiple SORTBY steps are not allowed")
+    options.sort_by = words.take(b"SORTBY")[0].removeprefix(b"@")
+    options.descending = not words.skip(b"ASC") and words.skip(b"DESC")
+
+
+def parse_options(words: Arguments) -> Options:
+    """Parse the options of FT.SEARCH. Raises CommandError."""
+    options = Options()
+    filters: list[Clause] = []
+    while words:
+        match option := words.keyword():
+            case b"LIMIT":
+                options.offset, options.count = words.limit()
+            case b"SORTBY":
+                _read_order(options, words)
+            case b"RETURN":
+                options.returned = (options.returned or {}) | _returned(words.counted(option, RETURNED_MAX))
+            case b"FILTER":
+                filters.append(parse_range(*words.take(option, 3)))
+            case b"GEOFILTER":
+                filters.append(parse_radius(*words.take(option, 5)))
+            case b"HIGHLIGHT":
+                options.highlight = _highlight(words)
+            case b"SUMMARIZE":
+                options.summary = _summary(words)
+            case _ if option in _FLAGS:
+                options.flags.add(option)
+            case _ if not options.read(option, words):
+                raise unsupported(f"{option.decode()} in FT.SEARCH") if option in _UNSUPPORTED else words.unknown()
+    options.selection = options.selection._replace(filters=tuple(filters))
+    return options
 
 
 def parse_request(argv: Argv) -> tuple[Query, Options]:
     """Parse the query and the options of an FT.SEARCH command. Raises CommandError."""
-    if len(argv) > ARGUMENTS_MAX:
-        raise CommandError(f"FT.SEARCH takes at most {ARGUMENTS_MAX} arguments; split it into several")
-    options, words, previous = Options(), iter(argv[3:]), b""
-    for option in map(bytes.upper, words):
-        if option in _FLAGS:
-            options.flags.add(option)
-        elif option == b"LIMIT":
-            offset, count = _take(words, 2, option)
-            message = f"LIMIT takes an offset from 0 to {OFFSET_MAX} and a count from 0 to {RESULTS_MAX}"
-            options.offset = parse_int(offset, message, low=0, high=OFFSET_MAX)
-            options.count = parse_int(count, message, low=0, high=RESULTS_MAX)
-        elif option == b"SORTBY":
-            if options.sort_by is not None:
-                raise unsupported("more than one SORTBY")
-            options.sort_by = _take(words, 1, option)[0].removeprefix(b"@")
-        elif option in (b"ASC", b"DESC") and previous == b"SORTBY":
-            options.descending = option == b"DESC"
-        elif option == b"RETURN":
-            options.returned = (options.returned or {}) | _returned(_counted(words, option, RETURNED_MAX))
-        else:
-            _parse_selection(options, option, words)
-        previous = option
-    return parse_query(argv[2], options.params, options.dialect, options.scope), options
+    options = parse_options(Arguments(argv[3:]))
+    return options.query(argv[2]), options

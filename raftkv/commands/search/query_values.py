@@ -1,0 +1,43 @@
+"""The numbers and other values that a query shares with the options of its command."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from raftkv.commands.args import parse_float, printable_arg
+from raftkv.commands.search import query_tree as tree
+from raftkv.errors import CommandError
+
+_UNITS: Final = (b"m", b"km", b"mi", b"ft")
+
+
+def unsupported(what: str) -> CommandError:
+    """Return the error for a feature of Redis' search that raftkv lacks."""
+    return CommandError(f"raftkv does not support {what}")
+
+
+def _number(word: bytes) -> float:
+    return parse_float(word, f"Syntax error: '{printable_arg(word)}' is not a number")
+
+
+def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
+    """Parse the bounds of a numeric range. A bound that starts with ``(`` is exclusive."""
+    bounds, is_empty = [], False
+    for word, inward in ((low, math.inf), (high, -math.inf)):
+        number = _number(word.removeprefix(b"("))
+        bounds.append(math.nextafter(number, inward) if word.startswith(b"(") else number)
+        is_empty |= word.startswith(b"(") and number == inward  # no number lies beyond infinity
+    return tree.Range(name, math.inf, -math.inf) if is_empty else tree.Range(name, *bounds)
+
+
+def parse_radius(name: bytes, longitude: bytes, latitude: bytes, radius: bytes, unit: bytes) -> tree.GeoRadius:
+    """Parse a circle on the earth."""
+    circle = tree.GeoRadius(name, _number(longitude), _number(latitude), _number(radius), printable_arg(unit.lower()))
+    if unit.lower() not in _UNITS:
+        raise CommandError(f"Invalid GeoFilter unit '{printable_arg(unit)}'; use m, km, mi or ft")
+    if not (abs(circle.longitude) <= 180 and abs(circle.latitude) <= 90):
+        raise CommandError("Invalid GeoFilter lat/lon")
+    if circle.radius <= 0:
+        raise CommandError("Invalid GeoFilter radius")
+    return circle
