@@ -1,13 +1,13 @@
 """Splits text into the terms of a search index.
 
 Python's Unicode tables change between versions, and replicas must agree on every term. So only ASCII characters
-separate words, and case is folded with the table below. Words are not stemmed. Any change here changes how the log
-replays.
+separate words, and case is folded with the table below. Any change here changes how the log replays.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Final
 
 DEFAULT_STOPWORDS: Final = frozenset(
@@ -18,6 +18,11 @@ DEFAULT_STOPWORDS: Final = frozenset(
 _WORD: Final = re.compile(rb"[0-9a-z_\x80-\xff]+")
 _ESCAPED_WORD: Final = re.compile(rb"(?:[0-9a-z_\x80-\xff]|\\.)+", re.DOTALL)
 _ESCAPE: Final = re.compile(rb"\\(.)", re.DOTALL)
+
+_SEPARATORS: Final = b" \t!\"#$%&'()*+,-./:;<=>?@[]^`{|}~"
+_CONTROLS: Final = bytes([*range(9), *range(10, 32), 127])
+_TO_SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
+_REDIS_WORD: Final = re.compile(rb"(?:[^%b\\]|\\.)++" % re.escape(_SEPARATORS), re.DOTALL)
 
 _SHIFTED: Final = (
     *((0xC0, 0xD6, 32), (0xD8, 0xDE, 32), (0x130, 0x130, -199), (0x178, 0x178, -121)),
@@ -46,13 +51,27 @@ def fold(text: bytes) -> bytes:
     return text.decode(errors="surrogateescape").translate(_FOLDED).encode(errors="surrogateescape")
 
 
-def tokenize(text: bytes, stopwords: frozenset[bytes] = frozenset()) -> list[bytes]:
+def tokenize(text: bytes, stopwords: frozenset[bytes] = frozenset(), index_format: int = 1) -> list[bytes]:
     """Return the folded words of ``text`` in order, without ``stopwords``.
 
-    Every ASCII character except letters, digits and ``_`` ends a word, unless a backslash precedes it.
+    In format 1, every ASCII character except letters, digits and ``_`` ends a word, unless a backslash precedes it.
+    Format 2 follows Redis: a null byte ends the text, and other control characters, except the tab, are dropped.
     """
     text = fold(text)
-    words = (
-        [_ESCAPE.sub(rb"\1", word) for word in _ESCAPED_WORD.findall(text)] if b"\\" in text else _WORD.findall(text)
-    )
+    if index_format == 1:
+        escaped = b"\\" in text
+        words = [_ESCAPE.sub(rb"\1", word) for word in _ESCAPED_WORD.findall(text)] if escaped else _WORD.findall(text)
+    elif b"\\" in text:
+        words = [word for _, _, word in word_spans(text, index_format)]
+    else:
+        words = text.partition(b"\0")[0].translate(_TO_SPACES, _CONTROLS).split()
     return [word for word in words if word not in stopwords]
+
+
+def word_spans(text: bytes, index_format: int) -> Iterator[tuple[int, int, bytes]]:
+    """Return each word of ``text`` as its start, its end and its term. Stop words are included."""
+    pattern, text = (_ESCAPED_WORD, text.lower()) if index_format == 1 else (_REDIS_WORD, text.partition(b"\0")[0])
+    for found in pattern.finditer(text):
+        word = _ESCAPE.sub(rb"\1", found[0]) if b"\\" in found[0] else found[0]
+        if word := word if index_format == 1 else word.translate(None, _CONTROLS + b"\t"):
+            yield found.start(), found.end(), fold(word)
