@@ -17,10 +17,10 @@ from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError
 from raftkv.fast import ZSet, decode_score, within_bounds
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES, STEPS
+from raftkv.geo import geohash
+from raftkv.geo.geohash import EXACT, FAST, WHOLE_MAP, Shape
+from raftkv.geo.polygons import VERTICES_MAX, Polygon
 from raftkv.protocol.replies import NIL_ARRAY, Coordinate, Reply
-from raftkv.store import geohash
-from raftkv.store.geohash import EXACT, FAST, WHOLE_MAP, Shape
-from raftkv.store.polygons import VERTICES_MAX, Polygon
 from raftkv.versions import V8, V10
 
 Location = tuple[float, float]
@@ -28,7 +28,6 @@ Location = tuple[float, float]
 DistanceFunction = Callable[[Location], float | None]
 """A function that returns a location's distance from the center of the search, or None if it is outside the area."""
 
-_UNITS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
 _BASE32: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
 _GEOHASH_LENGTH: Final = 11
 _READ_MEMBERS: Final = 128
@@ -47,7 +46,7 @@ def _parse_location(longitude: bytes, latitude: bytes) -> Location:
 
 
 def _parse_unit(word: bytes) -> float:
-    found = _UNITS.get(word.lower())
+    found = geohash.UNITS.get(word.lower())
     if found is None:
         raise CommandError("unsupported unit provided. please use M, KM, FT, MI")
     return found

@@ -1,4 +1,4 @@
-"""Builds the search graphs of vector sets in the background."""
+"""Builds the search graphs of vector sets and search indexes in the background."""
 
 from __future__ import annotations
 
@@ -9,18 +9,17 @@ from weakref import WeakSet
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import containment
 from raftkv.vectors import indexing
-from raftkv.vectors.vector_set import VectorSet
 
 
 class VectorIndexer(Component):
-    """Inserts pending elements into the graphs on one thread at a time, taking a batch from each set in turn."""
+    """Inserts pending elements into the graphs on one thread at a time, taking a batch from each graph in turn."""
 
     def __init__(self) -> None:
-        # NumPy's BLAS is never used, but would start a thread per core when NumPy is imported.
+        # NumPy's BLAS would start a thread per core, and wait for them in a search even when the cores are busy.
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
         self._task: asyncio.Task[None] | None = None
-        self._failed: WeakSet[VectorSet] = WeakSet()
-        """The sets whose graph could not be built. They are searched exactly."""
+        self._failed: WeakSet[indexing.Vectors] = WeakSet()
+        """The vectors whose graph could not be built. They are searched exactly."""
 
     def step(self) -> None:
         if indexing.searched and (self._task is None or self._task.done()) and indexing.is_available():
@@ -44,12 +43,12 @@ class VectorIndexer(Component):
                 worked |= await self._index_batch(vectors)
         return worked
 
-    async def _index_batch(self, vectors: VectorSet) -> bool:
+    async def _index_batch(self, vectors: indexing.Vectors) -> bool:
         try:
             graph = indexing.next_graph(vectors)
             if graph is None:
                 return False
-            graph.begin_batch()
+            graph.begin_batch(vectors.graph_rows)
             await asyncio.to_thread(graph.insert)
             graph.end_batch()
         except Exception as error:  # noqa: BLE001 -- a graph is only a cache

@@ -1,7 +1,7 @@
-"""An approximate nearest-neighbour index (HNSW, from usearch) over the records of one vector set.
+"""An approximate nearest-neighbour index (HNSW, from usearch) over a vector set, or a field of a search index.
 
 A graph is a cache on one node, and is never stored or used in apply. Writes only note elements as *pending*; a search
-compares those exactly, so it sees every write at once. Entries are never removed. An entry is stale if the set no
+compares those exactly, so it sees every write at once. Entries are never removed. An entry is stale if its owner no
 longer holds the very record object for which it was made.
 
 :meth:`Graph.insert` runs on a thread, where usearch releases the GIL, and everything else on the event loop. A forked
@@ -10,14 +10,15 @@ child must not use a graph, because it may have inherited the locks in a held st
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from itertools import islice
 from threading import Lock
 from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
-from raftkv.vectors import records
-from raftkv.vectors.layout import Layout
+from raftkv.vectors.layout import Space
 
 BATCH_ELEMENTS: Final = 512
 _BATCH_BYTES: Final = 256 * 1024
@@ -25,22 +26,20 @@ _LOCKED_BYTES: Final = 4096
 """The size of the records that are inserted while a search may be waiting, which takes a few milliseconds."""
 _LOCKED_ELEMENTS_MAX: Final = 16
 _BUILD_EFFORT: Final = 128
-_KINDS: Final = (("cos", "f32"), ("cos", "i8"), ("hamming", "b1"))
-"""The metric and the scalar type in usearch, by quantization."""
 
 
 class Graph:
     """Call :meth:`begin_batch`, :meth:`insert` and :meth:`end_batch` in turn to index the pending elements."""
 
-    def __init__(self, layout: Layout, links: int, elements: dict[bytes, bytes]) -> None:
+    def __init__(self, space: Space, elements: dict[Any, Any]) -> None:
         self.pending = elements.copy()
         """The current records that may not be in the graph yet, by name."""
-        self._layout = layout
-        self._links = links
+        self._space = space
         self._index: Any = None
-        self._names: list[bytes] = []
-        self._records: list[bytes] = []
+        self._names: list[Any] = []
+        self._records: list[Any] = []
         """The name and record of each entry. An entry's position is its key in usearch."""
+        self._batch: NDArray[Any] = np.empty(0)
         self._inserted = 0
         self._lock = Lock()
         """Guards the index, which moves in memory when it grows."""
@@ -51,20 +50,20 @@ class Graph:
         """Return the number of entries, including stale ones."""
         return self._inserted
 
-    def begin_batch(self) -> None:
-        """Choose the pending elements that :meth:`insert` will add."""
-        count = max(1, min(BATCH_ELEMENTS, _BATCH_BYTES // self._layout.record_bytes))
+    def begin_batch(self, rows_of: Callable[[Sequence[Any]], NDArray[Any]]) -> None:
+        """Choose the pending elements that :meth:`insert` will add. ``rows_of`` returns the vectors of records."""
+        count = max(1, min(BATCH_ELEMENTS, _BATCH_BYTES // self._space.row_bytes))
         self._names += islice(self.pending, count)
         self._records += islice(self.pending.values(), count)
+        self._batch = np.ascontiguousarray(rows_of(self._records[self._inserted :]))
 
     def insert(self) -> None:
         """Add the current batch to the index."""
-        layout = self._layout
         if self._index is None:
             self._index = self._new_index()
-        rows = np.ascontiguousarray(records.components(layout, self._records[self._inserted :]))
+        rows, self._batch = self._batch, np.empty(0)
         keys = np.arange(self._inserted, len(self._records), dtype=np.uint64)
-        step = max(1, min(_LOCKED_ELEMENTS_MAX, _LOCKED_BYTES // layout.component_bytes))
+        step = max(1, min(_LOCKED_ELEMENTS_MAX, _LOCKED_BYTES // self._space.row_bytes))
         for start in range(0, len(rows), step):
             with self._turnstile:
                 self._lock.acquire()
@@ -82,17 +81,16 @@ class Graph:
         if len(self.pending) < BATCH_ELEMENTS:  # iterating over a dict takes as long as when it was largest
             self.pending = dict(self.pending.items())
 
-    def nearest(self, query: bytes, effort: int, count: int, current: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    def nearest(self, row: NDArray[Any], effort: int, count: int, current: dict[Any, Any]) -> dict[Any, Any]:
         """Find about the ``effort`` nearest entries, and return the first ``count`` that are still in ``current``."""
-        row = records.components(self._layout, [query])[0]
         with self._turnstile, self._lock:
             self._index.expansion_search = effort
             keys = self._index.search(row, effort, threads=1).keys.tolist()
-        found: dict[bytes, bytes] = {}
+        found = {}
         for key in keys:
             name, record = self._names[key], self._records[key]
             if current.get(name) is record:
-                found[name] = current[name]
+                found[name] = record
                 if len(found) == count:
                     break
         return found
@@ -100,13 +98,11 @@ class Graph:
     def _new_index(self) -> Any:
         from usearch.index import Index
 
-        layout = self._layout
-        metric, scalar = _KINDS[layout.quantization]
         return Index(
-            ndim=8 * layout.component_bytes if scalar == "b1" else layout.dimensions,
-            metric=metric,
-            dtype=scalar,
-            connectivity=self._links,
+            ndim=self._space.dimensions,
+            metric=self._space.metric,
+            dtype=self._space.scalar,
+            connectivity=self._space.links,
             expansion_add=_BUILD_EFFORT,
             enable_key_lookups=False,
         )

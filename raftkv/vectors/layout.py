@@ -29,6 +29,19 @@ class Quantization(IntEnum):
         return ("f32", "int8", "bin")[self]
 
 
+class Space(NamedTuple):
+    """How a search graph stores and compares vectors. The metric and the scalar type have their names in usearch."""
+
+    metric: str
+    scalar: str
+    dimensions: int
+    links: int
+
+    @property
+    def row_bytes(self) -> int:
+        return self.dimensions * int(self.scalar[1:]) // 8
+
+
 class Layout(NamedTuple):
     """What the first VADD fixes for a set."""
 
@@ -48,6 +61,12 @@ class Layout(NamedTuple):
     def component_bytes(self) -> int:
         """The size of a record without its trailer. Bits are padded to whole 64-bit words."""
         return (4 * self.dimensions, self.dimensions, (self.dimensions + 63) // 64 * 8)[self.quantization]
+
+    @property
+    def space(self) -> Space:
+        if self.quantization is Quantization.BIN:
+            return Space("hamming", "b1", 8 * self.component_bytes, self.links)
+        return Space("cos", "i8" if self.quantization is Quantization.Q8 else "f32", self.dimensions, self.links)
 
     @property
     def record_bytes(self) -> int:

@@ -22,6 +22,7 @@ Match: TypeAlias = tuple[float, bytes]
 
 _WIDENING: Final = 8
 """The factor by which a search increases its candidates if too few of them match."""
+_PENDING_SHARE_MAX: Final = 0.5
 _GRAPH_SHARE_MAX: Final = 0.02
 """Beyond this share of a set, finding candidates in the graph is not much faster than an exact search."""
 
@@ -52,15 +53,14 @@ def exact(vectors: VectorSet, query: Query) -> list[Match]:
 
 def approximate(vectors: VectorSet, query: Query) -> list[Match]:
     """Like :func:`exact`, but use this node's graph where that is faster. The result may miss some elements."""
-    if not vectors.graphs or len(vectors.graphs[0].pending) > len(vectors) // 2:
-        if len(vectors) >= indexing.ELEMENTS_MIN:
-            indexing.searched.add(vectors)
+    graph = indexing.usable_graph(vectors, _PENDING_SHARE_MAX)
+    if graph is None:
         return exact(vectors, query)
-    graph, effort = vectors.graphs[0], max(query.effort, query.count)
+    row, effort = vectors.graph_rows([query.record])[0], max(query.effort, query.count)
     while effort <= _GRAPH_SHARE_MAX * max(len(vectors), indexing.ELEMENTS_MIN):
         # The graph's distances differ slightly from ours, so its order is not final.
         wanted = 2 * query.count if query.condition is None else effort
-        if found := graph.nearest(query.record, effort, wanted, vectors.records):
+        if found := graph.nearest(row, effort, wanted, vectors.records):
             candidates = found | graph.pending
             distances = records.distances(vectors.layout, query.record, list(candidates.values()))
             # A pending element beyond the graph's last candidate may be further away than others in the graph.

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 from sortedcontainers import SortedList
 
-from raftkv.vectors.layout import Layout
+from raftkv.vectors.layout import Layout, Space
 
 if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
     from raftkv.vectors.graph import Graph
 
 ATTRIBUTE_BYTES_MAX: Final = 1024 * 1024
@@ -34,6 +37,16 @@ class VectorSet:
 
     def __len__(self) -> int:
         return len(self.records)
+
+    @property
+    def space(self) -> Space:
+        return self.layout.space
+
+    def graph_rows(self, records: Sequence[bytes]) -> NDArray[Any]:
+        """Return the components of some records, as the graph takes them."""
+        from raftkv.vectors.records import components
+
+        return components(self.layout, records)
 
     def copy(self) -> VectorSet:
         """Return a copy without the search graph."""

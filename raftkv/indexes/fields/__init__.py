@@ -18,4 +18,4 @@ def field_index(field: Field, schema: Schema) -> FieldIndex:
         return TextIndex(field, schema.stopwords)
     if field.kind == TAG:
         return TagIndex(field)
-    return NumericIndex(field) if field.kind == NUMERIC else VectorIndex(field)
+    return NumericIndex(field) if field.kind == NUMERIC else VectorIndex(field, 1)

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from raftkv.commands.registry import Context, lookup
 from raftkv.fast import decode_score
-from raftkv.store import geohash, trigonometry
-from raftkv.store.geohash import EXACT, FAST, LATITUDES, LONGITUDES, Shape, Sphere
+from raftkv.geo import geohash, trigonometry
+from raftkv.geo.geohash import EXACT, FAST, LATITUDES, LONGITUDES, Shape, Sphere
 from raftkv.store.keyspace import Keyspace
 from tests.differential.harness import Subject, redis_server
 from tests.differential.resp import Connection

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from raftkv.commands.registry import TABLE
+from raftkv.geo import polygons
+from raftkv.geo.polygons import VERTICES_MAX
 from raftkv.machine.required_versions import command_requirement
-from raftkv.store import polygons
-from raftkv.store.polygons import VERTICES_MAX
 from raftkv.versions import V7, V8
 from tests.unit.commands.json_nodes import Node, to_argv
 

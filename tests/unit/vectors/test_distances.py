@@ -1,4 +1,4 @@
-"""Distances between float vectors."""
+"""Distances between vectors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ def expected(metric, one, other):
 @pytest.mark.parametrize("dimensions", [1, 7, 1000])
 def test_distances_follow_their_definitions(kind, metric, dimensions):
     rng = Random(dimensions)
-    query, *vectors = ([rng.randrange(1, 99) / rng.choice((-8, 8)) for _ in range(dimensions)] for _ in range(60))
+    units = {"INT8": (-1, 1), "UINT8": (1, 2)}.get(kind, (-0.125, 0.125))
+    query, *vectors = ([rng.randrange(1, 99) * rng.choice(units) for _ in range(dimensions)] for _ in range(30))
     found = distances(pack(query, kind), [pack(vector, kind) for vector in vectors], kind, metric)
     assert found == pytest.approx([expected(metric, query, vector) for vector in vectors], rel=1e-6)
 
@@ -37,3 +38,17 @@ def test_only_finite_vectors_of_the_right_length_are_valid():
     assert [pack([number], "FLOAT32") for number in (1e39, math.nan, math.inf, 10**400, "1")] == [None] * 5
     blobs = (bytes(8), bytes(7), bytes(4), b"\xff" * 8)
     assert [is_valid(blob, "FLOAT32", 2) for blob in blobs] == [True, False, False, False]
+
+
+def test_numbers_that_a_narrow_type_cannot_hold_are_refused():
+    cases = [
+        (70000, "FLOAT16"),
+        (3.4e38, "BFLOAT16"),
+        (math.nan, "BFLOAT16"),
+        (128, "INT8"),
+        (-1, "UINT8"),
+        (0.5, "INT8"),
+    ]
+    assert [pack([number], kind) for number, kind in cases] == [None] * len(cases)
+    assert not is_valid(b"\x00\x7c", "FLOAT16", 1)
+    assert not is_valid(b"\x80\x7f", "BFLOAT16", 1)

@@ -96,7 +96,7 @@ def test_an_element_that_changes_during_its_batch_stays_pending():
     node = Indexed()
     node.add([1, 2, 3])
     (graph,) = node.vectors.graphs
-    graph.begin_batch()
+    graph.begin_batch(node.vectors.graph_rows)
     node.add([1])
     node("VREM k 2")
     graph.insert()

@@ -11,23 +11,28 @@ Redis 7.0 (geohash.c and geohash_helper.c).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
-from raftkv.fast import interleave
+from raftkv.fast import decode_score, interleave
 from raftkv.fast.plain_numbers import EVEN_BITS, LATITUDES, LONGITUDES, STEPS
-from raftkv.store import trigonometry
+from raftkv.geo import trigonometry
 
 _WEST: Final = LONGITUDES[0]
 _SOUTH: Final = LATITUDES[0]
 _WIDTH: Final = LONGITUDES[1] - _WEST
 _HEIGHT: Final = LATITUDES[1] - _SOUTH
 RADIUS_M: Final = 6372797.560856
+UNITS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
+"""The metres in each unit of length."""
 _MERCATOR_MAX_M: Final = 20037726.37
 _MERCATOR_FRACTION, _MERCATOR_EXPONENT = math.frexp(_MERCATOR_MAX_M)
 _RADIAN: Final = math.pi / 180.0
 _BOUNDARY_MARGIN: Final = 1e-9
 """The relative distance from a shape's boundary within which containment is decided with exact math."""
+_ESTIMATE_MARGIN: Final = 1e-7
+"""Exceeds the relative error of a distance from NumPy, even near the antipode, where the arcsine magnifies it."""
 _MARGIN_DEGREES: Final = 1e-5
 _NARROW_DEGREES: Final = 5.0
 """Up to this difference in longitude, a parallel is less than 1% longer than the great circle."""
@@ -126,6 +131,22 @@ class Shape(NamedTuple):
         if inner.distance_to(location, FAST) is not None:
             return True
         return outer.distance_to(location, FAST) is not None and self.distance_to(location, EXACT) is not None
+
+    def positions_inside(self, scores: Sequence[int]) -> list[int]:
+        """Return the positions of the geohashes that are inside a circle. It is :meth:`contains` for many at once."""
+        import numpy as np
+
+        angles = np.fromiter(chain.from_iterable(map(decode_score, scores)), float).reshape(-1, 2) * _RADIAN
+        longitude, latitude = self.center[0] * _RADIAN, self.center[1] * _RADIAN
+        u, v = np.sin((angles[:, 1] - latitude) / 2), np.sin((angles[:, 0] - longitude) / 2)
+        haversines = u * u + math.cos(latitude) * np.cos(angles[:, 1]) * v * v
+        estimates, radius = 2 * RADIUS_M * np.arcsin(np.sqrt(np.minimum(haversines, 1))), self.width * self.unit
+        is_inside = estimates < radius * (1 - _ESTIMATE_MARGIN)
+        close = np.flatnonzero(~is_inside & (estimates <= radius * (1 + _ESTIMATE_MARGIN))).tolist()
+        verdicts = {
+            score: self.distance_to(decode_score(score), EXACT) is not None for score in {scores[at] for at in close}
+        }
+        return [*np.flatnonzero(is_inside).tolist(), *[at for at in close if verdicts[scores[at]]]]
 
     def _bounds(self, sphere: Sphere) -> tuple[float, float, float, float]:
         """Return the bounding box as (west, south, east, north)."""

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv.errors import CommandError
 from raftkv.fast.plain_numbers import STEPS
-from raftkv.store.geohash import EXACT, FAST, Sphere, cell_at, scores_of_cell
+from raftkv.geo.geohash import EXACT, FAST, Sphere, cell_at, scores_of_cell
 
 VERTICES_MAX: Final = 1000
 EDGE_TESTS_MAX: Final = 10_000_000
@@ -43,7 +43,7 @@ def _centroid(vertices: Sequence[tuple[float, float]]) -> tuple[float, float]:
 
 
 class Polygon:
-    """A search area with the methods of :class:`raftkv.store.geohash.Shape`. Distances are from its centroid."""
+    """A search area with the methods of :class:`raftkv.geo.geohash.Shape`. Distances are from its centroid."""
 
     def __init__(self, vertices: Sequence[tuple[float, float]]) -> None:
         self.center = _centroid(vertices)
