@@ -302,3 +302,25 @@ def test_time_series(console):
     value.get_by_role("searchbox").press("Enter")
     expect(value.get_by_role("row").nth(1)).to_contain_text(str(start + 7))
     assert [time for time, _ in ask(console.cluster, "TS.RANGE", "k", start + 148, "+")] == [start + 148, start + 200]
+
+
+def test_a_time_series_is_plotted(console):
+    start = 1_700_000_000_000
+    ask(console.cluster, "TS.ADD", "k", start, -2.5)
+    value = open_key(console)
+    plot = value.get_by_role("group", name="Plot of the samples")
+    expect(plot.locator(".chart-legend [data-series=value] b")).to_have_text("-2.5")
+
+    # A long series comes as buckets, whose maximum still shows a single spike.
+    samples = {start + 1000 * n: n % 700 / 100 for n in range(1, 4000)} | {start + 3_999_500: 12, start + 3_999_900: 1}
+    ask(console.cluster, "TS.MADD", *(word for sample in samples.items() for word in ("k", *sample)))
+    expect(plot).to_contain_text("Buckets of 10 s")
+    expect(plot.locator(".chart-legend [data-series=max] b")).to_have_text("12")
+    assert plot.locator("path[data-series=avg]").get_attribute("d").count("L") == 399
+    console.screenshot("values-time-series-plot")
+    plot.hover(position={"x": 10, "y": 60})
+    expect(plot.locator(".chart-legend [data-series=min] b")).to_have_text("-2.5")
+
+    plot.get_by_label("Range").select_option(label="Last minute")
+    expect(plot).not_to_contain_text("Buckets")
+    assert plot.locator("path[data-series=value]").get_attribute("d").count("L") == 61

@@ -10,6 +10,7 @@ export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
   { id: "shards", title: "Shards", key: "s", scope: () => "All shards", allowed: (session) => session.shard !== null },
   { id: "data", title: "Data", key: "d", scope: () => "All shards" },
+  { id: "search", title: "Search", key: "q", scope: () => "All shards", allowed: (session) => session.may("FT._LIST") },
   { id: "eventual", title: "Eventual", key: "e" },
   { id: "commands", title: "Commands", key: "p", scope: (shard) => `Keys of all shards, nodes of shard ${shard}` },
   { id: "diagnostics", title: "Diagnostics", key: "i" },

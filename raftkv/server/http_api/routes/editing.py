@@ -77,7 +77,7 @@ class Outcome(Struct):
 @route("POST", "/preview")
 async def preview_replies(caller: Caller, query: ReadParams, body: Reads) -> Previews:
     """Run read-only commands, and clip the long strings in their replies."""
-    commands = [_data_command(words, read_only=True) for words in body.commands]
+    commands = [_data_command(words, read_only=True, may_search=True) for words in body.commands]
     connection = await caller.connect(db=query.db)
     connection.elements_max = REPLY_ELEMENTS_MAX
     if query.consistency is not None:
@@ -115,7 +115,8 @@ async def compare_and_set(caller: Caller, query: QueryParams, body: Transaction)
     )
 
 
-def _data_command(words: Texts, *, read_only: bool) -> Argv:
+def _data_command(words: Texts, *, read_only: bool, may_search: bool = False) -> Argv:
+    """Return a command that names keys, which a transaction can watch, or with ``may_search`` also FT.SEARCH."""
     argv = [*map(to_bytes, words)]
     try:
         command = lookup(argv)
@@ -123,7 +124,8 @@ def _data_command(words: Texts, *, read_only: bool) -> Argv:
         keys = command.keys_of(argv)
     except CommandError as error:
         raise to_problem(error) from None
-    if not keys or command.blocking is not None or command.full_name in UNAVAILABLE:
+    is_search = may_search and command.full_name == "FT.SEARCH"
+    if not (keys or is_search) or command.blocking is not None or command.full_name in UNAVAILABLE:
         raise ProblemError("INVALID", f"{command.full_name} names no key, or can block; use POST /commands")
     if read_only and "readonly" not in command.flags:
         raise ProblemError("INVALID", f"{command.full_name} is not read-only; send it in the commands of a transaction")

@@ -15,8 +15,6 @@ const CHARTS = [
 ];
 const KEY = { election: "Election", fault: "Link cut", heal: "Healed", snapshot: "Snapshot", start: "Node started" };
 
-document.head.append(h("link", { rel: "stylesheet", href: new URL("charts.css", import.meta.url) }));
-
 /**
  * Append the charts to `container`, until `signal` aborts. The caller feeds them from a stream of history.
  * @param {HTMLElement} container @param {AbortSignal} signal @param {{minutes?: 1 | 5 | 15}} options the first range

@@ -1,6 +1,6 @@
 /** Draws one line chart, or the lane of events, as SVG. All of them share the margins, and so the time axis. */
 
-import { svg } from "../lib/dom.js";
+import { h, svg } from "../lib/dom.js";
 import * as format from "../lib/format.js";
 
 /** @typedef {import("./timeline.js").Point} Point */
@@ -27,6 +27,8 @@ const SHAPES = {
   start: "M-4 0a4 4 0 1 0 8 0a4 4 0 1 0 -8 0",
 };
 
+document.head.append(h("link", { rel: "stylesheet", href: new URL("charts.css", import.meta.url) }));
+
 /** @param {Frame} frame @param {number} time */
 export function xOf({ width, from, until }, time) {
   return LEFT + Math.min(1, Math.max(0, (time - from) / (until - from))) * (width - LEFT - RIGHT);
@@ -41,6 +43,19 @@ export function linearScale(values) {
   const unit = 10 ** Math.floor(Math.log10(half));
   const step = unit * [1, 2, 3, 4, 5, 10].find((factor) => factor * unit >= half);
   return { ticks: [0, step, 2 * step], label: format.compact, position: (value) => value / (2 * step) };
+}
+
+/** For values of any sign and size: it spans them, and need not include zero. @param {number[]} values @returns {Scale} */
+export function spanScale(values) {
+  const [least, most] = values.length ? [Math.min(...values), Math.max(...values)] : [0, 0];
+  const half = most / 2 - least / 2 || Math.abs(most) / 2 || 1;
+  const unit = 10 ** Math.floor(Math.log10(half));
+  const step = unit * ([1, 2, 5].find((factor) => factor * unit >= half) ?? 10);
+  const first = Math.floor(least / step);
+  const steps = Math.max(1, Math.ceil(most / step) - first);
+  const ticks = Array.from({ length: steps + 1 }, (_, at) => (first + at) * step);
+  const position = (value) => (value / step - first) / steps;
+  return { ticks: ticks.filter(Number.isFinite), label: (value) => format.axis(value, step), position };
 }
 
 /** Latency spans from microseconds to the request timeout. @param {number[]} values @returns {Scale} */

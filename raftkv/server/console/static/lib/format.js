@@ -11,6 +11,14 @@ export const count = (number) => (number == null ? NONE : WHOLE.format(number));
 /** 1.23M @param {?number} number */
 export const compact = (number) => (number == null ? NONE : SHORT.format(number));
 
+/** 1.25M, with enough digits to tell it from the ticks that are `step` away. @param {number} number @param {number} step */
+export function axis(number, step) {
+  const size = Math.abs(number) || step;
+  const digits = Math.min(15, Math.max(1, Math.floor(Math.log10(size)) - Math.floor(Math.log10(step)) + 1));
+  const notation = number !== 0 && (size < 1e-4 || size >= 1e15) ? "scientific" : "compact";
+  return number.toLocaleString("en", { maximumSignificantDigits: digits, notation });
+}
+
 /** 1 key, 2 keys @param {number} number @param {string} noun */
 export const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;
 

@@ -1,8 +1,9 @@
-/** Time series, as a table of samples. */
+/** Time series, as a plot above a table of samples. */
 
 import { h } from "../../../lib/dom.js";
 import { collectionView } from "../collection.js";
 import { TEXT } from "../formats.js";
+import { seriesPlot } from "../series-plot.js";
 
 const FIELDS = [
   { label: "Timestamp in ms (* is now)", format: TEXT, value: "*" },
@@ -16,7 +17,10 @@ export const timeseries = {
   eventual: false,
   fields: FIELDS,
   create: (key, timestamp, number) => ["TS.ADD", key, timestamp, number],
-  view: (value) => collectionView(value, samples(value)),
+  view(value) {
+    const [plot, table] = [seriesPlot(value), collectionView(value, samples(value))];
+    return { element: h("div.stack", plot.element, table.element), refresh: () => table.refresh().then(plot.refresh) };
+  },
 };
 
 function sampleTime(timestamp) {
