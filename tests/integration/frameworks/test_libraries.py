@@ -11,6 +11,7 @@ from tests.integration.frameworks.installing import command
 
 pytestmark = pytest.mark.soak
 
+LANGGRAPH_TURNS = 500
 ALL_MODES = ("follower", "sentinel", "cluster")
 MODES = {
     "with_django.py": ("follower", "sentinel"),
@@ -56,6 +57,20 @@ def test_redis_py(make_cluster, tmp_path, major, door, protocol):
     words = command("with_redis_py.py", major)
     with closing(AppHost(make_cluster(), door, tmp_path, PROTOCOL=protocol)) as site:
         _survives_a_failover(site, Program(site, *words))
+
+
+@pytest.mark.timeout(1800)
+def test_langgraph_keeps_a_long_conversation(make_cluster, tmp_path):
+    """Each checkpoint holds the conversation so far, so 500 turns store and return hundreds of megabytes."""
+    words = command("with_langgraph.py")
+    with closing(AppHost(make_cluster(), "follower", tmp_path)) as site:
+        program = Program(site, *words)
+        while len(program.acknowledged) < LANGGRAPH_TURNS // 2:
+            assert program.put()
+        _survives_a_failover(site, program)
+        while len(program.acknowledged) < LANGGRAPH_TURNS:
+            assert program.put()
+        assert program.ask("history", LANGGRAPH_TURNS) == "ok"
 
 
 def test_redis_rs_rejects_a_node_as_a_sentinel(make_cluster, tmp_path):

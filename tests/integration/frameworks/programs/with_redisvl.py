@@ -1,4 +1,4 @@
-"""RedisVL: search indexes on hashes and JSON, and the semantic cache."""
+"""RedisVL: search indexes on hashes and JSON, hybrid queries, the semantic cache and the semantic router."""
 
 import functools
 import time
@@ -6,8 +6,17 @@ from zlib import crc32
 
 from common import WITHIN_S, connect, serve
 from redisvl.extensions.cache.llm import SemanticCache
+from redisvl.extensions.router import Route, SemanticRouter
 from redisvl.index import SearchIndex
-from redisvl.query import CountQuery, FilterQuery, TextQuery, VectorQuery, VectorRangeQuery
+from redisvl.query import (
+    AggregateHybridQuery,
+    CountQuery,
+    FilterQuery,
+    HybridQuery,
+    TextQuery,
+    VectorQuery,
+    VectorRangeQuery,
+)
 from redisvl.query.filter import Num, Tag, Text
 from redisvl.redis.utils import array_to_buffer
 from redisvl.utils.vectorize import CustomVectorizer
@@ -70,6 +79,20 @@ def tour_index(name, storage):
     assert index.query(CountQuery(science)) == 2
     assert [len(page) for page in index.paginate(FilterQuery(return_fields=["year"]), page_size=3)] == [3, 1]
     assert index.batch_query([CountQuery(science), CountQuery(Num("year") > 0)]) == [2, 4]
+    assert found(TextQuery("worm", "blurb", return_fields=["year"], stopwords=None)) == ["dune"]
+
+    # Odes and Ubik have the word, and Emma and Ubik are near.
+    both = {"text": "time", "text_field_name": "blurb", "vector": [0, 1], "vector_field_name": "vector"}
+    both |= {"return_fields": ["year"], "stopwords": None}
+
+    def years(query):
+        return [int(row["year"]) for row in index.query(query)]
+
+    assert years(HybridQuery(**both, combination_method="RRF"))[:2] == [1969, 1819]
+    assert years(HybridQuery(**both, combination_method="LINEAR", linear_alpha=0))[:2] == [1815, 1969]
+    assert years(HybridQuery(**both, filter_expression=science)) == [1969, 1965]
+    assert years(AggregateHybridQuery(**both, alpha=0.7))[0] == 1969
+    assert years(AggregateHybridQuery(**both, alpha=1))[:2] == [1815, 1969]
     index.delete(drop=True)
     assert (index.exists(), db.keys(f"{name}:*")) == (False, [])
 
@@ -94,13 +117,35 @@ def tour_cache(answers):
     answers.delete()
 
 
+@functools.cache
+def router(name):
+    routes = [
+        Route(name="weather", references=["will it rain", "how warm is it"], distance_threshold=0.5),
+        Route(name="food", references=["what is for dinner", "is it tasty"], distance_threshold=0.5),
+    ]
+    return SemanticRouter(name, routes, CustomVectorizer(embed), redis_client=db)
+
+
+def tour_router(routes):
+    assert routes("will it rain today").name == "weather"
+    assert routes("height of Everest").name is None
+    assert [match.name for match in routes.route_many("is it warm", max_k=2)] == ["weather", "food"]
+    routes.add_route_references("food", ["bake a cake"])
+    assert routes("bake a lemon cake").name == "food"
+    routes.remove_route("food")
+    assert routes("bake a cake").name is None
+    routes.delete()
+
+
 def tour(number):
     tour_index(f"hashes{number}", "hash")
     tour_index(f"documents{number}", "json")
     tour_cache(cache(f"answers{number}"))
+    tour_router(router(f"routes{number}"))
 
 
 def put(number):
+    assert router("topics")("what is for dinner").name == "food"
     cache("squares").store(f"square of {number}", str(number * number), filters={"user": f"u{number}"})
 
 
