@@ -26,11 +26,15 @@ _BY_REASON: Final = {
     ),
     "RAFT.SESSION, which the Python client uses, makes any write idempotent": "XCFGSET XIDMPRECORD",
     "raftkv shards moves slots and shows their sizes": "CLUSTER|MIGRATION CLUSTER|SYNCSLOTS CLUSTER|SLOT-STATS TRIMSLOTS",
-    "search is limited to FT.CREATE, FT.SEARCH, FT.INFO, FT.DROPINDEX and FT._LIST": "FT.AGGREGATE FT.CURSOR FT.HYBRID "
-    "FT.EXPLAIN FT.EXPLAINCLI FT.PROFILE FT.CONFIG FT.TAGVALS FT.SPELLCHECK FT.ALIASADD FT.ALIASDEL FT.ALIASLIST "
-    "FT.ALIASUPDATE FT.DICTADD FT.DICTDEL FT.DICTDUMP FT.SUGADD FT.SUGDEL FT.SUGGET FT.SUGLEN FT.SYNDUMP FT.SYNUPDATE",
-    "use the commands of hashes and JSON documents, and FT.DROPINDEX": "FT.ADD FT.DEL FT.DROP FT.GET FT.MGET",
-    "drop the index with FT.DROPINDEX, and create it again": "FT.ALTER",
+    "search has no settings; give DIALECT and the other options with each query": "FT.CONFIG",
+    "search has no spelling dictionaries; a fuzzy term such as %word% finds misspelled words": (
+        "FT.SPELLCHECK FT.DICTADD FT.DICTDEL FT.DICTDUMP"
+    ),
+    "search has no suggestion lists; use a prefix query such as wor*, or ZRANGE BYLEX": (
+        "FT.SUGADD FT.SUGDEL FT.SUGGET FT.SUGLEN"
+    ),
+    "FT.INFO with an alias shows the index that it names": "FT.ALIASLIST",
+    "use the commands of hashes and JSON documents, and FT.DROPINDEX": "FT.ADD FT.DEL FT.GET FT.MGET",
 }
 UNSUPPORTED: Final = {name.replace("|", " "): reason for reason, names in _BY_REASON.items() for name in names.split()}
 """Maps an upper-case command name to the advice shown in its error message and in the command reference."""

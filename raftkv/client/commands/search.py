@@ -5,10 +5,14 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final, TypeAlias
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.conversion import Word, flatten_items, is_ok, named, report, text
+from raftkv.client.conversion import Word, flatten_items, is_ok, members, named, report, text
+
+Params: TypeAlias = Mapping[str, Word | Sequence[float]]
+"""The values of a query's parameters. A list of numbers is sent as a FLOAT32 vector."""
+_VECTOR: Final = "_hybrid_vector"
 
 
 class SearchDocument:
@@ -45,6 +49,24 @@ class SearchResult:
     docs: list[SearchDocument]
 
 
+@dataclass(frozen=True, slots=True)
+class Rows:
+    """The rows of an aggregation or a hybrid search, each a dict by property name."""
+
+    rows: list[dict[str, Any]]
+    cursor: int = 0
+    """The ID to give to ``read_cursor`` for the next rows, or 0 if there are no more."""
+
+
+def _rows(reply: Any) -> Rows:
+    page, cursor = reply if isinstance(reply, list) else (reply, 0)
+    return Rows([named(named(row).get("extra_attributes", {})) for row in named(page)["results"]], cursor)
+
+
+def _hybrid_rows(reply: Mapping[Any, Any]) -> Rows:
+    return Rows([*map(named, named(reply)["results"])])
+
+
 def _result(reply: Mapping[Any, Any]) -> SearchResult:
     parts = named(reply)
     return SearchResult(parts["total_results"], list(map(SearchDocument, parts["results"])))
@@ -60,8 +82,20 @@ def _parameter(value: Word | Sequence[float]) -> Word:
     return struct.pack(f"<{len(value)}f", *value)
 
 
+def _params(params: Params | None) -> list[Word]:
+    return _counted(
+        "PARAMS", flatten_items({name: _parameter(value) for name, value in (params or {}).items()}) or None
+    )
+
+
+def _words(parts: Iterable[Any]) -> list[Word]:
+    """Join fields or steps, each of which is a string to split at blanks, a list of words, or a ``Field`` of redis-py."""
+    given = [part.redis_args() if hasattr(part, "redis_args") else part for part in parts]
+    return [word for part in given for word in (part.split() if isinstance(part, str) else part)]
+
+
 class Search:
-    """The commands of one search index. They also accept redis-py's ``Field``, ``IndexDefinition`` and ``Query`` objects.
+    """The commands of one search index. They also accept redis-py's objects, such as ``Field`` and ``Query``.
 
     Like the client's own methods, each method returns the result, an awaitable or the pipeline.
     """
@@ -77,15 +111,42 @@ class Search:
         prefix: Sequence[Word] | None = None,
         on: str | None = None,
         stopwords: Sequence[Word] | None = None,
+        language: str | None = None,
         definition: Any = None,
     ) -> Any:
         """Create the index, ``on`` HASH or JSON. A field is a string such as ``"price NUMERIC"``, or a list of words."""
         words = [*option("ON", on), *_counted("PREFIX", prefix), *(definition.args if definition else ())]
-        words += [*_counted("STOPWORDS", stopwords), "SCHEMA"]
-        for field in fields:
-            given = field.redis_args() if hasattr(field, "redis_args") else field
-            words += given.split() if isinstance(given, str) else given
-        return self._client._call("FT.CREATE", self._name, *words, shape=is_ok)
+        words += [*option("LANGUAGE", language), *_counted("STOPWORDS", stopwords)]
+        return self._client._call("FT.CREATE", self._name, *words, "SCHEMA", *_words(fields), shape=is_ok)
+
+    def alter_schema_add(self, fields: Iterable[Any]) -> Any:
+        """Add fields, given as for ``create_index``."""
+        return self._client._call("FT.ALTER", self._name, "SCHEMA", "ADD", *_words(fields), shape=is_ok)
+
+    def aliasadd(self, alias: Word) -> Any:
+        """Give the index another name."""
+        return self._client._call("FT.ALIASADD", alias, self._name, shape=is_ok)
+
+    def aliasupdate(self, alias: Word) -> Any:
+        """Point an alias at this index, whether or not it exists."""
+        return self._client._call("FT.ALIASUPDATE", alias, self._name, shape=is_ok)
+
+    def aliasdel(self, alias: Word) -> Any:
+        """Remove an alias."""
+        return self._client._call("FT.ALIASDEL", alias, shape=is_ok)
+
+    def synupdate(self, groupid: Word, skipinitial: bool = False, *terms: Word) -> Any:
+        """Add words to a group of synonyms."""
+        options = flags(skipinitialscan=skipinitial)
+        return self._client._call("FT.SYNUPDATE", self._name, groupid, *options, *terms, shape=is_ok)
+
+    def syndump(self) -> Any:
+        """Return the groups of each word that has synonyms."""
+        return self._client._call("FT.SYNDUMP", self._name)
+
+    def tagvals(self, tagfield: Word) -> Any:
+        """Return the set of tags in a field."""
+        return self._client._call("FT.TAGVALS", self._name, tagfield, shape=members)
 
     def dropindex(self, delete_documents: bool = False) -> Any:
         """Drop the index, and optionally delete its documents."""
@@ -98,7 +159,7 @@ class Search:
     def search(
         self,
         query: Any,
-        query_params: Mapping[str, Word | Sequence[float]] | None = None,
+        query_params: Params | None = None,
         *,
         return_fields: Sequence[Word] | None = None,
         sort_by: Word | None = None,
@@ -115,8 +176,49 @@ class Search:
             words += [*flags(withscores=with_scores), "LIMIT", offset, num, "DIALECT", 2]
         else:
             words = query.get_args()
-        params = flatten_items({name: _parameter(value) for name, value in (query_params or {}).items()})
-        return self._client._call("FT.SEARCH", self._name, *words, *_counted("PARAMS", params or None), shape=_result)
+        return self._client._call("FT.SEARCH", self._name, *words, *_params(query_params), shape=_result)
+
+    def aggregate(
+        self, query: Any, query_params: Params | None = None, *, steps: Iterable[Any] = (), count: int | None = None
+    ) -> Any:
+        """Run a query in dialect 2 and then ``steps``, such as ``"GROUPBY 1 @genre REDUCE COUNT 0 AS books"``, and return
+        ``Rows``. A step with blanks inside a word is a list of words. With ``count``, return that many rows and a cursor.
+        An ``AggregateRequest`` carries its own steps and cursor.
+        """
+        if isinstance(query, str | bytes):
+            cursor = [] if count is None else ["WITHCURSOR", "COUNT", count]
+            words = [query, *_words(steps), *cursor, "DIALECT", 2]
+        else:
+            words = query.build_args()
+        return self._client._call("FT.AGGREGATE", self._name, *words, *_params(query_params), shape=_rows)
+
+    def read_cursor(self, cursor: int, count: int | None = None) -> Any:
+        """Return the next ``Rows`` of an aggregation. A cursor is lost if the client moves to another node."""
+        return self._client._call("FT.CURSOR", "READ", self._name, cursor, *option("COUNT", count), shape=_rows)
+
+    def delete_cursor(self, cursor: int) -> Any:
+        """Free a cursor that has not been read to its end."""
+        return self._client._call("FT.CURSOR", "DEL", self._name, cursor, shape=is_ok)
+
+    def hybrid_search(
+        self,
+        query: Word,
+        field: str,
+        vector: Word | Sequence[float],
+        query_params: Params | None = None,
+        *,
+        steps: Iterable[Any] = (),
+    ) -> Any:
+        """Combine the ranks of a text query and of a search for ``vector`` in ``field``, and return ``Rows``. ``steps`` are
+        the clauses of FT.HYBRID after the vector, such as ``"KNN 2 K 20"`` and ``"LOAD 1 @title"``.
+        """
+        words = ["SEARCH", query, "VSIM", f"@{field}", f"${_VECTOR}", *_words(steps)]
+        params = _params({**(query_params or {}), _VECTOR: vector})
+        return self._client._call("FT.HYBRID", self._name, *words, *params, shape=_hybrid_rows)
+
+    def explain(self, query: Word, query_params: Params | None = None) -> Any:
+        """Return how a query is parsed in dialect 2, as text."""
+        return self._client._call("FT.EXPLAIN", self._name, query, *_params(query_params), "DIALECT", 2, shape=text)
 
 
 class HasSearch:

@@ -6,11 +6,14 @@ import json
 
 import pytest
 import redis
+from redis.commands.search import reducers
+from redis.commands.search.aggregation import AggregateRequest
 from redis.commands.search.field import NumericField
 from redis.commands.search.index_definition import IndexDefinition
 from redis.commands.search.query import Query
 
 from raftkv.client import RaftKV
+from raftkv.client.commands.search import Rows
 
 
 def test_an_index_from_creation_to_removal(shared_cluster):
@@ -53,3 +56,35 @@ def test_redis_py_objects_are_accepted_and_key_patterns_apply(shared_cluster):
             restricted.ft("own").dropindex()
         db.execute_command("ACL", "DELUSER", "searcher")
         db.ft("ages").dropindex(delete_documents=True)
+
+
+def test_aggregations_aliases_and_hybrid_search(shared_cluster):
+    with RaftKV(shared_cluster.addresses, decode_responses=True) as db:
+        films = db.ft("films")
+        films.create_index(
+            ["$.plot AS plot TEXT", "$.genre AS genre TAG"], prefix=["film:"], on="JSON", language="english"
+        )
+        for at, (plot, genre) in enumerate([("sharks", "horror"), ("a ghost ship", "horror"), ("ships", "comedy")]):
+            db.set_json(f"film:{at}", {"plot": plot, "genre": genre, "mood": [at]})
+        assert films.alter_schema_add(["$.mood AS mood VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"])
+        assert (films.aliasadd("movies"), films.aliasupdate("movies")) == (True, True)
+        assert db.ft("movies").tagvals("genre") == {"horror", "comedy"}
+        assert films.synupdate("vessels", False, "ship", "boat")
+        assert films.syndump() == {"boat": ["vessels"], "ship": ["vessels"]}
+        assert "+ship" in films.explain("ships")
+
+        steps = ["GROUPBY 1 @genre REDUCE COUNT 0 AS films", ["APPLY", "@films * 10", "AS", "score"], "SORTBY 1 @genre"]
+        comedy, horror = (
+            {"genre": "comedy", "films": "1", "score": "10"},
+            {"genre": "horror", "films": "2", "score": "20"},
+        )
+        assert films.aggregate("*", steps=steps).rows == [comedy, horror]
+        first = films.aggregate("*", steps=steps, count=1)
+        assert (first.rows, films.read_cursor(first.cursor, 5)) == ([comedy], Rows([horror], 0))
+        assert films.delete_cursor(films.aggregate("*", steps=steps, count=1).cursor)
+        request = AggregateRequest("$word").group_by("@genre", reducers.count().alias("films")).sort_by("@genre")
+        assert [row["films"] for row in films.aggregate(request, {"word": "ghost"}).rows] == ["1"]
+
+        best = films.hybrid_search("$word", "mood", [2], {"word": "ship"}, steps=["KNN 2 K 1", "LIMIT 0 2"]).rows
+        assert [row["__key"] for row in best] == ["film:2", "film:1"]
+        assert (films.aliasdel("movies"), films.dropindex(delete_documents=True)) == (True, True)
