@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, TypeAlias
 
 Scope: TypeAlias = tuple[bytes, ...] | None
-"""The text attributes in which to look for words, or None for all of them."""
+"""The text attributes in which to look for words, or None for all of them.
+
+An operator records the scope in which it is written, but only that of a term affects what matches.
+"""
 
 
 class Pattern(NamedTuple):
@@ -29,6 +32,7 @@ class Intersection:
     """``a b``."""
 
     children: tuple[Clause, ...]
+    scope: Scope = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +40,7 @@ class Union:
     """``a | b``."""
 
     children: tuple[Clause, ...]
+    scope: Scope = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +48,7 @@ class Negation:
     """``-a``."""
 
     child: Clause
+    scope: Scope = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +56,7 @@ class Preference:
     """``~a``, which matches every document and raises the score of those that match ``a``."""
 
     child: Clause
+    scope: Scope = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +119,8 @@ class Range:
     name: bytes
     low: float
     high: float
+    bounds: tuple[bytes, bytes] = field(default=(b"", b""), compare=False)
+    """The bounds as they are written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +162,8 @@ class VectorRange:
     radius: float
     alias: bytes | None = None
     epsilon: float | None = None
+    parameter: bytes = b""
+    """The ``$name`` of the vector."""
 
 
 Clause: TypeAlias = (
@@ -175,6 +186,31 @@ Clause: TypeAlias = (
 )
 
 
+class Attributes(NamedTuple):
+    """What :class:`Weighted` and :class:`Proximity` add to a clause."""
+
+    weight: float | None = None
+    slop: int | None = None
+    in_order: bool = False
+
+
+def without_attributes(clause: Clause) -> tuple[Clause, Attributes]:
+    """Split a clause into its core and its attributes."""
+    attributes = Attributes()
+    if isinstance(clause, Weighted):
+        clause, attributes = clause.child, Attributes(clause.weight)
+    if isinstance(clause, Proximity):
+        clause, attributes = clause.child, Attributes(attributes.weight, clause.slop, clause.in_order)
+    return clause, attributes
+
+
+def with_attributes(clause: Clause, attributes: Attributes) -> Clause:
+    """Reverse :func:`without_attributes`. As in Redis, slop and order affect only an intersection."""
+    if isinstance(clause, Intersection) and (attributes.slop is not None or attributes.in_order):
+        clause = Proximity(clause, attributes.slop, attributes.in_order)
+    return clause if attributes.weight is None else Weighted(clause, attributes.weight)
+
+
 class Nearest(NamedTuple):
     """``=>[KNN k @name $vector AS alias]``."""
 
@@ -186,6 +222,10 @@ class Nearest(NamedTuple):
     """``EF_RUNTIME``."""
     is_exact: bool = False
     """Whether ``HYBRID_POLICY ADHOC_BF`` asks to compare every candidate."""
+    parameter: bytes = b""
+    """The ``$name`` of the vector."""
+    tuning: tuple[tuple[bytes, bytes], ...] = ()
+    """The names and values of the other parameters, as they are written."""
 
 
 class Query(NamedTuple):

@@ -28,7 +28,8 @@ def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
         number = _number(word.removeprefix(b"("))
         bounds.append(math.nextafter(number, inward) if word.startswith(b"(") else number)
         is_empty |= word.startswith(b"(") and number == inward  # no number lies beyond infinity
-    return tree.Range(name, math.inf, -math.inf) if is_empty else tree.Range(name, *bounds)
+    least, most = (math.inf, -math.inf) if is_empty else bounds
+    return tree.Range(name, least, most, (low, high))
 
 
 def parse_radius(name: bytes, longitude: bytes, latitude: bytes, radius: bytes, unit: bytes) -> tree.GeoRadius:

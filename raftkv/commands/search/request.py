@@ -8,10 +8,13 @@ from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv
-from raftkv.commands.search.query_syntax import TERMS_MAX, parse_query
+from raftkv.commands.search.query_scanner import TERMS_MAX, Syntax
+from raftkv.commands.search.query_syntax import parse_query
 from raftkv.commands.search.query_tree import Clause, Query, Scope, Selection
 from raftkv.commands.search.query_values import parse_radius, parse_range, unsupported
 from raftkv.errors import CommandError
+from raftkv.indexes.schema import Schema
+from raftkv.indexes.stemming import LANGUAGES
 
 LIMIT_MAX: Final = 1_000_000
 """The largest offset and the largest count of LIMIT. The work budget bounds the reply itself."""
@@ -119,9 +122,14 @@ class QueryOptions:
                 return bool(change)
         return True
 
-    def query(self, text: bytes) -> Query:
-        """Parse a query, once all options are read. Raises CommandError."""
-        return parse_query(text, self.params, self.dialect, self.scope)
+    def query(self, text: bytes, schema: Schema | None = None, *, is_strict: bool = False) -> Query:
+        """Parse a query, once all options are read. Raises CommandError.
+
+        Without the schema of the index, only the result's ``nearest`` is reliable, because stop words affect the rest.
+        """
+        stopwords = frozenset() if schema is None or self.selection.keeps_stopwords else schema.stopwords
+        syntax = Syntax(self.dialect, stopwords, schema is not None and schema.format == 1, is_strict)
+        return parse_query(text, self.params, syntax, self.scope)
 
 
 def _params(words: list[bytes]) -> dict[bytes, bytes]:
@@ -144,7 +152,9 @@ def _selection_change(option: bytes, words: Arguments) -> dict[str, Any]:
         case b"INKEYS":
             return {"keys": tuple(words.counted(option))}
         case b"LANGUAGE":
-            return {"language": printable_arg(words.take(option)[0].lower())}
+            if (language := words.take(option)[0].lower().decode("latin-1")) not in LANGUAGES:
+                raise CommandError("No such language")
+            return {"language": language}
         case b"SCORER":
             if (name := words.take(option)[0]).upper() not in _SCORERS:
                 raise CommandError(f"No such scorer {printable_arg(name)}")
