@@ -39,18 +39,6 @@ services:
     tmpfs: [/tmp, /var/lib/raftkv]
     volumes: [secrets:/etc/raftkv:ro]
 
-  n1:
-    environment: {RAFTKV_PROXY_LISTEN: "0.0.0.0:10379"}
-    ports: ["${BIND:-127.0.0.1}:${N1_PROXY_PORT:-10379}:10379"]
-
-  n2:
-    environment: {RAFTKV_PROXY_LISTEN: "0.0.0.0:10379"}
-    ports: ["${BIND:-127.0.0.1}:${N2_PROXY_PORT:-10380}:10379"]
-
-  n3:
-    environment: {RAFTKV_PROXY_LISTEN: "0.0.0.0:10379"}
-    ports: ["${BIND:-127.0.0.1}:${N3_PROXY_PORT:-10381}:10379"]
-
   s1-n1:
     <<: *node
     environment:

@@ -2,7 +2,7 @@
 #
 #   docker compose -f docker/compose.yaml up
 #
-# The web console is then at http://localhost:9479/console.
+# Redis applications then connect to localhost:10379, and the web console is at http://localhost:9479/console.
 # The variables, listed in docker.md, come from the environment or from a .env file in this directory.
 x-node: &node
   image: ${IMAGE:-raftkv}
@@ -20,6 +20,7 @@ x-node: &node
 x-settings: &settings
   RAFTKV_PEERS: n1=n1:17379,n2=n2:17379,n3=n3:17379
   RAFTKV_PEER_LISTEN: 0.0.0.0:17379
+  RAFTKV_PROXY_LISTEN: 0.0.0.0:10379
   RAFTKV_BOOTSTRAP: all  # nodes that lost their volumes must not found an empty cluster
   RAFTKV_CLUSTER_ID:  # needed only for a restored cluster
   RAFTKV_MAXMEMORY:
@@ -54,6 +55,7 @@ services:
       RAFTKV_ADVERTISE: ${CLIENT_HOST:-127.0.0.1}:${N1_PORT:-7379}
     ports:
       - ${BIND:-127.0.0.1}:${N1_PORT:-7379}:7379
+      - ${BIND:-127.0.0.1}:${N1_PROXY_PORT:-10379}:10379
       - 127.0.0.1:${N1_HTTP_PORT:-8379}:8379
       - 127.0.0.1:${N1_CONSOLE_PORT:-9479}:9379
     volumes: [n1:/var/lib/raftkv, secrets:/etc/raftkv:ro]
@@ -68,6 +70,7 @@ services:
       RAFTKV_ADVERTISE: ${CLIENT_HOST:-127.0.0.1}:${N2_PORT:-7380}
     ports:
       - ${BIND:-127.0.0.1}:${N2_PORT:-7380}:7379
+      - ${BIND:-127.0.0.1}:${N2_PROXY_PORT:-10380}:10379
       - 127.0.0.1:${N2_HTTP_PORT:-8380}:8379
       - 127.0.0.1:${N2_CONSOLE_PORT:-9480}:9379
     volumes: [n2:/var/lib/raftkv, secrets:/etc/raftkv:ro]
@@ -82,6 +85,7 @@ services:
       RAFTKV_ADVERTISE: ${CLIENT_HOST:-127.0.0.1}:${N3_PORT:-7381}
     ports:
       - ${BIND:-127.0.0.1}:${N3_PORT:-7381}:7379
+      - ${BIND:-127.0.0.1}:${N3_PROXY_PORT:-10381}:10379
       - 127.0.0.1:${N3_HTTP_PORT:-8381}:8379
       - 127.0.0.1:${N3_CONSOLE_PORT:-9481}:9379
     volumes: [n3:/var/lib/raftkv, secrets:/etc/raftkv:ro]

@@ -139,14 +139,15 @@ def _dev(
         int | None,
         typer.Option(
             "--shards",
-            help="Number of shards. Each uses ports 10 higher than the one before, and each node gets a proxy port at "
-            "its client port+3000. Default: as many as DATA holds, or 1.",
+            help="Number of shards. Each uses ports 10 higher than the one before. Default: as many as DATA holds, or 1.",
         ),
     ] = None,
     port: Annotated[
         int,
         typer.Option(
-            "--port", help="Node i listens for clients at PORT+i-1, for HTTP 1000 higher, for its peers 10000 higher."
+            "--port",
+            help="Node i listens for clients at PORT+i-1, for HTTP 1000 higher, for Redis applications 3000 higher (the "
+            "proxy port, if free) and for its peers 10000 higher.",
         ),
     ] = 7379,
     api_port: Annotated[
@@ -200,7 +201,9 @@ def _dev(
     tls_flags = dev.TlsFlags.of(settings, tls.arguments())
     api_ports = topology.api_ports(members, api_port)
     grpc_ports = topology.ports_from(members, grpc_port, "--grpc-port", api_ports.values()) if grpc_port else {}
-    reserved = [*api_ports.values(), *grpc_ports.values()]
+    proxy_ports = topology.ports_at(members, topology.PROXY_OFFSET, [*api_ports.values(), *grpc_ports.values()])
+    if settings.proxy_listen and len(members) == 1:  # only a single node can use an address from the settings
+        proxy_ports = {}
     cluster = dev.Cluster(
         members,
         extra=[
@@ -216,7 +219,7 @@ def _dev(
         tls_flags=tls_flags,
         api_ports=api_ports,
         grpc_ports=grpc_ports,
-        proxy_ports=topology.ports_at(members, topology.PROXY_OFFSET, reserved) if members[-1].shard else {},
+        proxy_ports=proxy_ports,
     )
     raise typer.Exit(cluster.run())
 

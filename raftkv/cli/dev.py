@@ -253,6 +253,7 @@ class Cluster:
         own_cli = f"{raftkv} cli{flags}"
         cli, redirects = (f"redis-cli{flags}", " -c") if shutil.which("redis-cli") else (own_cli, "")
         proxy = next(iter(self.proxy_ports.values()), None)
+        prompt_port = proxy if proxy and len(self.shards) > 1 else first.client_port
         if len(self.shards) > 1:
             examples = [(f"{cli}{redirects} -p {first.client_port} set greeting hello", "follows redirects")]
             if proxy:
@@ -263,11 +264,13 @@ class Cluster:
                 (f"{cli} -p {first.client_port} set greeting hello", ""),
                 (f"{cli} -p {last.client_port} get greeting", ""),
             ]
+            if proxy:
+                examples.append((f"{cli} -p {proxy} get greeting", "the proxy port, for Redis applications"))
         if api := self._api_url(first):
             examples.append((f"curl{for_api} {api}/kv/greeting", "the HTTP API, described at /openapi.json"))
         return [
             *examples,
-            (f"{own_cli} -p {proxy or first.client_port}", "a prompt with completion; try RAFT.STATUS"),
+            (f"{own_cli} -p {prompt_port}", "a prompt with completion; try RAFT.STATUS"),
             (f"{curl}://{LOOPBACK}:{first.http_port}/ready", "also /health and /metrics"),
             (f"kill -9 $(cat {_shell_path(leader_member.pid_file)})", "kill the leader; acknowledged writes survive"),
         ]

@@ -152,7 +152,7 @@ class SettingsSchema:
     proxy_listen: str = _setting(
         "",
         Address(optional=True),
-        "Address for clients without cluster support, which see all shards as one Redis. The proxy is off if unset.",
+        "Address for Redis applications, which see one standalone Redis there, sharded or not. Off if unset.",
     )
     advertise: str = _setting(
         "",

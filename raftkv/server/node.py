@@ -93,9 +93,10 @@ class ServerNode:
         )
         self.group = group = RaftGroup(settings, process, directory, disk, eventual, recovery, bootstrap_users)
         self._expose(group)
+        self.supervisor.is_sharded = lambda: group.shards.enabled
         group.events.eventual_opened.subscribe(partial(self._expose, group))
         self.routing = Routing(
-            settings, clock, group.raft, group.machine, group.client_address, group.shards.data_refusal
+            settings, clock, group.raft, group.machine, group.client_address, group.shards.data_refusal, clients
         )
         self.redirector = Redirector(
             group.machine,

@@ -106,7 +106,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     access.replace_users(bootstrap_users.cached.users | bootstrap_users.initial_users)
     tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
     listener = ClientListener(settings, clients, metrics, progress, access, tls.port("clients"))
-    proxy_listener = ClientListener(settings, clients, metrics, progress, access, tls.port("clients"))
+    proxy_listener = ClientListener(settings, clients, metrics, progress, access, tls.port("clients"), standalone=True)
     http = HttpServer(settings.http_listen, tls.port("http"))
     # The API shares the client port's TLS settings, so it cannot be used to bypass client certificates.
     api_server = HttpServer(

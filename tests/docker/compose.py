@@ -67,14 +67,15 @@ class Compose:
     """An isolated Compose project, whose names, ports and image do not clash with a real cluster."""
 
     def __init__(self) -> None:
-        ports = free_ports(4 * len(NODES))
+        ports = free_ports(5 * len(NODES))
         self.ports = dict(zip(NODES, ports, strict=False))
         self.env = {name: value for name, value in os.environ.items() if name not in OWN_VARIABLES}
         self.env = dict.fromkeys(BUILD_ARGUMENTS, "") | self.env
         self.env |= {"IMAGE": "raftkv-test"} | {f"{name.upper()}_PORT": str(port) for name, port in self.ports.items()}
         self.env |= {f"{name.upper()}_HTTP_PORT": str(port) for name, port in zip(NODES, ports[3:6], strict=True)}
         self.env |= {f"{name.upper()}_API_PORT": str(port) for name, port in zip(NODES, ports[6:9], strict=True)}
-        self.env |= {f"{name.upper()}_CONSOLE_PORT": str(port) for name, port in zip(NODES, ports[9:], strict=True)}
+        self.env |= {f"{name.upper()}_CONSOLE_PORT": str(port) for name, port in zip(NODES, ports[9:12], strict=True)}
+        self.env |= {f"{name.upper()}_PROXY_PORT": str(port) for name, port in zip(NODES, ports[12:], strict=True)}
         self.env |= {"RAFTKV_CONSOLE": "yes"}  # compose.api.yaml turns it off otherwise
         self._words = [*compose_command(), "-p", f"raftkv-test-{os.getpid()}", "-f", "docker/compose.yaml"]
         self._words += ["-f", "docker/compose.api.yaml"]
@@ -130,6 +131,15 @@ def test_http_api_serves_volt_style_requests(compose):
     assert json.loads(run(*curl, first, "-d", '{"value": "v"}')) == {"success": True}
     assert json.loads(run(*curl, second)) == {"value": "v"}
     assert json.loads(run(*curl[:-2], second))["code"] == "NOAUTH"
+
+
+def test_proxy_port_of_each_node_is_a_standalone_master(compose):
+    for node in NODES:
+        port = int(compose.env[f"{node.upper()}_PROXY_PORT"])
+        with Redis(port=port, password=compose.password, socket_timeout=10) as client:
+            info = client.info()
+            assert (info["cluster_enabled"], info["role"]) == (0, "master")
+            assert client.mset({"a": node, "b": node})
 
 
 def console_request(port: str, path: str, *options: str) -> str:

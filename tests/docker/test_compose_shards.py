@@ -23,8 +23,7 @@ def compose():
     if not (shutil.which("docker") and succeeds("docker", "version")):
         pytest.skip("no Docker engine answers")
     compose = Compose()
-    names = [f"{node.upper()}_PROXY_PORT" for node in NODES]
-    names += [f"S{shard}_{node.upper()}{kind}_PORT" for shard in (1, 2) for node in NODES for kind in ("", "_HTTP")]
+    names = [f"S{shard}_{node.upper()}{kind}_PORT" for shard in (1, 2) for node in NODES for kind in ("", "_HTTP")]
     compose.env |= dict(zip(names, map(str, free_ports(len(names))), strict=True))
     try:
         compose("build", **builder())

@@ -6,9 +6,9 @@ founders: 3
 # highest shards with `raftkv shards remove`: see docs/operations/sharding.md.
 shards: 1
 
-# Port 10379 of the Service, on which clients without cluster support see all shards as one Redis.
+# Port 10379 of the Service, on which Redis applications see one standalone Redis, sharded or not.
 proxy:
-  enabled: false
+  enabled: true
 
 image:
   repository: raftkv

@@ -130,6 +130,10 @@ class Client:
     no_evict: bool = False
     consistency: Consistency = LINEARIZABLE
     """The read consistency level, set with READ."""
+    standalone: bool = False
+    """Whether the client came through the proxy port, where the node appears as a master without cluster mode. Any node
+    accepts writes there, and a client that saw a cluster or a replica would look for another address.
+    """
     readonly: bool = False
     """READONLY was sent by a cluster client."""
     asking: bool = False

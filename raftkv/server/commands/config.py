@@ -42,10 +42,12 @@ def config_get(context: ServerContext, argv: Argv) -> Reply:
     matches = [compile_glob(pattern.lower()) for pattern in argv[2:]]
     secret = {setting.config_name for setting in SETTINGS.values() if setting.secret}
     node = context.node
-    databases = {"databases": str(max(node.settings.database_count, node.machine.database_count))}
+    actual = {"databases": str(max(node.settings.database_count, node.machine.database_count))}
+    if context.client.standalone:
+        actual["cluster-enabled"] = "no"
     return {
         name.encode(): b"" if name in secret else value.encode()
-        for name, value in (view(node.settings) | shared_view(node) | databases).items()
+        for name, value in (view(node.settings) | shared_view(node) | actual).items()
         if any(match(name.encode()) for match in matches)
     }
 

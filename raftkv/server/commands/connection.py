@@ -312,13 +312,13 @@ def _greet(context: ServerContext, options: _HelloOptions) -> Reply:
         client.name = options.name
     if options.proto:
         client.proto = options.proto
-    leads = node.replicator.status().role == "leader"
+    leads = client.standalone or node.replicator.status().role == "leader"
     return {
         b"server": b"redis",
         b"version": redis_version(node.machine.cluster_version).encode(),
         b"proto": client.proto,
         b"id": client.id,
-        b"mode": b"cluster" if is_cluster_node(node) else b"standalone",
+        b"mode": b"cluster" if not client.standalone and is_cluster_node(node) else b"standalone",
         b"role": b"master" if leads else b"replica",
         b"modules": module_descriptions(node),
         **({b"availability_zone": node.settings.zone.encode()} if node.settings.zone else {}),  # as in Valkey

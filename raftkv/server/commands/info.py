@@ -22,6 +22,7 @@ from raftkv.server.client_state import CHANNEL, PATTERN, SHARD
 from raftkv.server.commands.common import host_port, text
 from raftkv.server.commands.modules import module_versions
 from raftkv.server.commands.persistence import last_save_s
+from raftkv.server.client_state import Client
 from raftkv.server.commands.topology import cluster_name, is_cluster_node, leader, members
 from raftkv.server.context import Node, ServerContext, databases_of, hot_keys
 from raftkv.server.telemetry import CommandStatistics, human_bytes
@@ -414,6 +415,8 @@ SECTIONS: Final[dict[str, Callable[[Node, ReplicationStatus], Fields]]] = {
 """Maps each section's title to the function that fills it, in reply order."""
 
 _ONLY_ON_REQUEST: Final = frozenset({"Commandstats", "Latencystats"})
+_OF_A_REPLICA: Final = ("master_host", "master_port", "master_link_", "master_last_io_", "master_sync_", "slave_")
+"""The prefixes of the fields that only a replica has."""
 
 
 def chosen_sections(words: list[bytes]) -> list[str]:
@@ -430,12 +433,21 @@ def chosen_sections(words: list[bytes]) -> list[str]:
     ]
 
 
-def render_info(node: Node, titles: list[str]) -> str:
+def _as_standalone(fields: Fields, client: Client) -> Fields:
+    """Return the fields of a section as the proxy port shows them."""
+    port = host_port(client.local_address)[1]
+    shown: Fields = {"redis_mode": "standalone", "tcp_port": port, "role": "master", "cluster_enabled": 0}
+    return {name: shown.get(name, value) for name, value in fields.items() if not name.startswith(_OF_A_REPLICA)}
+
+
+def render_info(node: Node, client: Client, titles: list[str]) -> str:
     """Render the given INFO sections as text."""
     status = node.replicator.status()
     parts = []
     for title in titles:
         fields = SECTIONS[title](node, status)
+        if client.standalone:
+            fields = _as_standalone(fields, client)
         parts.append(f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items()))
     return "\r\n".join(parts)
 
@@ -452,4 +464,4 @@ def render_info(node: Node, titles: list[str]) -> str:
     complexity="O(N) with N the number of connections and commands",
 )
 def info(context: ServerContext, argv: Argv) -> Reply:
-    return text(render_info(context.node, chosen_sections(argv[1:])))
+    return text(render_info(context.node, context.client, chosen_sections(argv[1:])))

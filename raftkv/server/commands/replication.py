@@ -54,6 +54,8 @@ def role(context: ServerContext, _argv: Argv) -> Reply:
             status.commit_index,
             [[member.host.encode(), str(member.port).encode(), str(member.offset).encode()] for member in replicas],
         ]
+    if context.client.standalone:
+        return [b"master", status.applied_index, []]
     head = leader(found)
     if head is None:
         return [b"slave", b"", 0, b"connect", status.applied_index]

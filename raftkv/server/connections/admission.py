@@ -59,7 +59,7 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
         raise CommandError("Command not allowed inside a transaction")
     if client.transaction is not None and is_cluster_wide(node, client, command):
         raise not_alone_error(command)
-    if command.group == "cluster" and not is_cluster_node(node):
+    if command.group == "cluster" and (client.standalone or not is_cluster_node(node)):
         raise CommandError("This instance has cluster support disabled")
     if command.group == "sentinel" and node.machine.shards.number is not None:
         raise CommandError("a sharded cluster has no single master; use a Redis Cluster client or the proxy port")

@@ -51,9 +51,14 @@ class ClientListener:
         progress: Progress,
         access: AccessControl,
         tls: TlsPort | None = None,
+        *,
+        standalone: bool = False,
     ) -> None:
-        """``clients``, ``metrics`` and ``access`` are shared with the node that is created later."""
+        """``clients``, ``metrics`` and ``access`` are shared with the node that is created later. ``standalone`` marks
+        the proxy port.
+        """
         self.settings = settings
+        self.standalone = standalone
         self.node = StartingNode(settings, metrics, progress, access)
         self._clients = clients
         self._tls = tls

@@ -56,7 +56,9 @@ class StartingNode:
         self.settings = settings
         self.metrics = metrics
         self.progress = progress
-        self.replicator = self.machine = self
+        self.replicator = self.machine = self.shards = self
+        self.number = None
+        """No shard number, because it is not known yet."""
         self.eventual = None
         self.cluster_version = V1
         """The lowest version, because the real one is not known yet."""
@@ -81,9 +83,10 @@ class StartingNode:
             halted="",
         )
 
-    def info(self) -> Reply:
+    def info(self, client: Client) -> Reply:
         """Return the INFO fields that clients poll to decide when to retry."""
-        status, mode = self.progress.status(), "cluster" if self.settings.cluster_enabled else "standalone"
+        status = self.progress.status()
+        mode = "cluster" if self.settings.cluster_enabled and not client.standalone else "standalone"
         share = 100 * status.done / status.total if status.total else 0.0
         fields = {
             "redis_version": redis_version(self.cluster_version),
@@ -103,6 +106,7 @@ class LoadingListener(Protocol):
     """The interface that a :class:`LoadingConnection` needs from :class:`raftkv.server.connections.listener.ClientListener`."""
 
     node: StartingNode
+    standalone: bool
     has_database: Callable[[int], bool]
 
     def register(self, client: LoadingConnection) -> None:
@@ -138,6 +142,7 @@ class LoadingConnection(asyncio.Protocol):
             close=self.transport.close,
             write=self.transport.write,
             certificate_user=certified_user(self._listener.node.settings, transport) or "",
+            standalone=self._listener.standalone,
         )
         self._listener.node.access.init_client(self.client)
         self._listener.register(self)
@@ -205,7 +210,7 @@ class LoadingConnection(asyncio.Protocol):
             command = lookup(argv)
             node.access.check(self.client, command, argv)
             if command.name == "INFO":
-                return node.info()
+                return node.info(self.client)
             if command.full_name in HANDSHAKE_COMMANDS and not _selects_unknown(node, command, argv):
                 reply: Reply = command.function(ServerContext(cast("Node", node), self.client), argv)
                 return reply

@@ -191,6 +191,7 @@ class ReplySequencer(ReplyWriter):
             and not client.deselected
             and (client.tracking is None or client.tracking.broadcast)
             and (self.node.access.up_to_date or client.eventual)
+            and not (self.redirects and self.node.routing.redirects)
         )
         self._lane = client.socket_state.lane = None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import TABLE, Argv, Command
@@ -12,7 +12,7 @@ from raftkv.errors import NoLeaderError, RaftKVError
 from raftkv.fast.plain import READ, STREAM_READS, WRITE, CommandTable
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.machine import StateMachine
-from raftkv.server.client_state import LINEARIZABLE, Consistency
+from raftkv.server.client_state import LINEARIZABLE, Client, Consistency
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.writes import RETURNING_WRITES
 from raftkv.store.slots import key_slot
@@ -55,6 +55,7 @@ class Routing(Component):
         machine: StateMachine,
         client_address: Callable[[str], str],
         data_refusal: Callable[[], str] = lambda: "",
+        clients: Iterable[Client] = (),
     ) -> None:
         """``client_address`` maps a member id to its client-facing host:port. ``data_refusal`` returns why this node
         must serve no data, or an empty string.
@@ -65,6 +66,7 @@ class Routing(Component):
         self._machine = machine
         self._client_address = client_address
         self._data_refusal = data_refusal
+        self._clients = clients
         self._refuses_data = False
         self._paused_until = 0.0
         self._paused_writes_only = False
@@ -94,7 +96,9 @@ class Routing(Component):
         }
         """The blocking commands, and those that may join them in a pop batch."""
         self.slow_path_only = False
-        """Whether the fast path is disabled, because commands are being paused, redirected or rejected."""
+        """Whether the fast path is disabled, because commands are being paused or rejected."""
+        self.redirects = False
+        """Whether this node replies MOVED to the clients that can follow it, which keeps only those off the fast path."""
         self.refresh()
 
     def attach(self, events: GroupEvents) -> None:
@@ -118,10 +122,14 @@ class Routing(Component):
         Call this after a change of leader, alarms or ``settings``.
         """
         self._settings = settings or self._settings
-        redirects = self._settings.redirect == "moved" and not self._raft.is_leader
         self._refuses_data = bool(self._data_refusal())
         rejects = self._refuses_data or self._machine.refusal is not None
-        self.slow_path_only = redirects or bool(self._paused_until) or rejects
+        self.slow_path_only = bool(self._paused_until) or rejects
+        redirects = self._settings.redirect == "moved" and not self._raft.is_leader
+        if redirects != self.redirects:
+            self.redirects = redirects
+            for client in self._clients:
+                client.refresh_dispatch()
 
     def refusal(self, *commands: Command) -> RaftKVError | None:
         """Return the NOSPACE error if a member is out of disk space and any of the commands may add data, CLUSTERDOWN

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Final
 
 from persistence import tier
@@ -32,7 +33,9 @@ class ClientSupervisor(Component):
         self._clock = clock
         self._metrics = metrics
         self._log = log
-        self._files_each = 2 if settings.proxy_listen else 1  # the proxy opens up to one connection for each client
+        self.is_sharded: Callable[[], bool] = lambda: False
+        self._files_each = 2 if settings.proxy_listen else 1
+        """What a client may need once the cluster is sharded, when the proxy opens up to one connection for each."""
         self._files = 0
         """The file descriptors that the clients and the disk tier share."""
         self._raise_file_limit()
@@ -42,7 +45,7 @@ class ClientSupervisor(Component):
     def clients_max(self) -> int:
         """``maxclients``, or fewer if the open file limit requires it."""
         files = max(self._files - tier.reserved_files(), self._files // 2)  # a tiny limit must not lock clients out
-        return max(1, min(self._settings.maxclients, files // self._files_each))
+        return max(1, min(self._settings.maxclients, files // (self._files_each if self.is_sharded() else 1)))
 
     def apply_settings(self, settings: Settings) -> None:
         before, self._settings = self._settings, settings

@@ -28,12 +28,13 @@ from raftkv.server.connections import (
     has_hung_up,
     is_cluster_wide,
 )
+from raftkv.server.connections.state import SUSPENDED
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
 from raftkv.server.proxy.paths import Lanes, ShardPaths
 from raftkv.server.proxy.refusals import REFUSED, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
-from raftkv.server.proxy.server_commands import ACROSS_SHARDS, as_standalone, has_keyspace, with_all_keys
+from raftkv.server.proxy.server_commands import ACROSS_SHARDS, has_keyspace, with_all_keys
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
 from raftkv.server.proxy.transactions import Transactions, check_queued, slots_in
 
@@ -103,6 +104,17 @@ class ProxiedConnection(Connection):
         self.refresh_dispatch()
         if any(self.client.subscriptions or ()):
             self._remote_subscriptions.repair()
+
+    def close_if_unrouted(self) -> None:
+        """Close the connection if a command that started before the cluster was sharded is still in flight. Call this
+        when the shard first lacks slots: the command could now take this shard's keys for all keys.
+        """
+        client = self.client
+        if self._paths is not None and self._paths.is_used:
+            return
+        is_in_transaction = self.state is SUSPENDED and self._task is None and client.socket_state.last_command in _ENDS
+        if self._requests or client.socket_state.in_flight or is_in_transaction:
+            self.close()
 
     def _select_paths(self) -> None:
         super()._select_paths()
@@ -324,11 +336,9 @@ class StandaloneConnection(ProxiedConnection):
 
     __slots__ = ()
 
-    def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
-        error = super()._admit(resolved)
-        if error is None and resolved.command.group == "cluster":
-            return CommandError("This instance has cluster support disabled")
-        return error
+    def _accept(self) -> None:
+        super()._accept()
+        self.client.standalone = True
 
     def _handler_of(self, resolved: ResolvedCommand) -> Callable[[ResolvedCommand], Reply] | None:
         return self._info if resolved.command.full_name == "INFO" else super()._handler_of(resolved)
@@ -336,6 +346,3 @@ class StandaloneConnection(ProxiedConnection):
     def _info(self, resolved: ResolvedCommand) -> Reply:
         info = self.context.run(resolved.command, resolved.argv)
         return with_all_keys(self._router, self._sender, info) if has_keyspace(info) else info
-
-    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
-        super().finish(resolved, started, as_standalone(resolved.command.full_name, value, self.node.machine.index))

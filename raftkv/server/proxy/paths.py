@@ -38,7 +38,7 @@ class ShardPaths:
     Implements :class:`ReadPath` and :class:`WritePath`.
     """
 
-    __slots__ = ("_lanes", "_queue", "_router", "_shared", "consistency", "local", "sender")
+    __slots__ = ("_lanes", "_queue", "_router", "_shared", "consistency", "is_used", "local", "sender")
 
     consistency: Consistency
     sender: Sender
@@ -50,12 +50,15 @@ class ShardPaths:
         self._lanes = lanes
         self._queue: deque[Scatter] = deque()
         self._shared: Sender | None = None
+        self.is_used = False
+        """Whether the client has come to use these paths, which means that its earlier requests have completed."""
 
     def configure(self, sender: Sender, reader: ReadPath, writer: WritePath) -> None:
         """Adopt the client's current state, and the paths that it would use on the client port."""
         self.sender, self.consistency, self.local, self._shared = sender, reader.consistency, (reader, writer), None
 
     def lane(self, database: int, proto: int) -> Lane:
+        self.is_used = True
         return self._lanes.get(self.sender.user, self.consistency, database, proto)
 
     def add(self, request: PendingRequest) -> None:
@@ -73,6 +76,7 @@ class ShardPaths:
             self.local[1].submit(request)
 
     def _start(self, request: PendingRequest, *, writes: bool) -> None:
+        self.is_used = True
         if request.rows is None:
             self._queue.append(scatter := Scatter(self._router, self.sender, request, self._next, writes=writes))
             if len(self._queue) == 1:

@@ -1,4 +1,4 @@
-"""Server commands whose answer depends on several shards, and those that describe the server as a single Redis."""
+"""Server commands whose answer depends on several shards."""
 
 from __future__ import annotations
 
@@ -18,27 +18,6 @@ INFO_WAIT_S: Final = 1.0
 """How long INFO waits for a shard's key counts. Monitoring must go on while a shard is down."""
 _KEYSPACE: Final = re.compile(rb"# Keyspace\r\n(?:db\d+:.*\n)*")
 _DATABASE: Final = re.compile(rb"db(\d+):keys=(\d+),expires=(\d+),avg_ttl=(\d+)")
-_AS_STANDALONE: Final = (
-    (re.compile(rb"(?m)^redis_mode:cluster"), b"redis_mode:standalone"),
-    (re.compile(rb"(?m)^cluster_enabled:1"), b"cluster_enabled:0"),
-    (re.compile(rb"(?m)^role:slave\r\n(?:(?:master_(?!repl|failover)|slave_|replica_).*\n)*"), b"role:master\r\n"),
-)
-
-
-def as_standalone(name: str, reply: Reply, offset: int) -> Reply:
-    """Rewrite a reply so that it describes a master without cluster mode. Any node's proxy accepts writes, and a
-    client that saw a cluster or a replica would look for another address.
-    """
-    match name, reply:
-        case "HELLO", dict():
-            return reply | {b"mode": b"standalone", b"role": b"master"}
-        case "ROLE", [b"slave", *_]:
-            return [b"master", offset, []]
-        case "INFO", Verbatim(text):
-            for pattern, replacement in _AS_STANDALONE:
-                text = pattern.sub(replacement, text)
-            return Verbatim(text)
-    return reply
 
 
 def has_keyspace(info: Verbatim) -> bool:

@@ -12,6 +12,7 @@ from raftkv.server.proxy.context import REQUEST_KEY, sender_of
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.router import Router
 from raftkv.server.runtime import Component
+from raftkv.store.slots import FOREIGN
 
 FINISH_S: Final = 1.0
 """How long a stopping node waits for the proxy to put back the elements of its blocked clients."""
@@ -26,7 +27,17 @@ class Proxy(Component):
         self._clients = Clients(self.router)
         self._seen: object = None
         self._is_stale = True
+        self._has_all_slots = True
         node.shards.changed.subscribe(self._mark_stale)
+        node.machine.shards.listeners.append(self._check_slots)
+
+    def _check_slots(self) -> None:
+        """Act within the apply that takes the first slots away, which a lagging node may reach in one step."""
+        if self._has_all_slots and FOREIGN in (self._node.machine.keyspace.slot_states or b""):
+            self._has_all_slots = False
+            for connection in list(self._clients.by_id.values()):
+                connection.close_if_unrouted()
+                connection.refresh_dispatch()
 
     def _mark_stale(self) -> None:
         if not self._is_stale:

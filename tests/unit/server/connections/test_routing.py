@@ -124,17 +124,18 @@ def test_local_reads_are_not_redirected_but_writes_are():
     assert moved(router, b"SET", b"k", b"v", consistency=LOCAL) is not None
 
 
-def test_the_fast_path_is_off_while_commands_are_redirected():
+def test_only_a_follower_redirects():
     router = Router("moved")
-    assert router.slow_path_only
+    assert router.redirects
+    assert not router.slow_path_only, "the clients of the proxy port keep the fast path"
     router.raft.is_leader = True
     router.refresh()
-    assert not router.slow_path_only
+    assert not router.redirects
     router.raft.is_leader = False
     router.refresh()
-    assert router.slow_path_only
+    assert router.redirects
     router.refresh(settings("forward"))
-    assert not router.slow_path_only
+    assert not router.redirects
 
 
 def holds(router, connection, *argv):
@@ -190,11 +191,11 @@ def test_extending_a_pause_keeps_connections_paused():
     assert held.resumed == 1
 
 
-def test_the_fast_path_stays_off_for_redirection_after_a_pause():
+def test_redirection_outlasts_a_pause():
     router = Router("moved")
     router.pause_clients(101.0, writes_only=False)
     router.release_paused(101.0)
-    assert router.slow_path_only
+    assert router.redirects
 
 
 def test_commands_that_need_space_are_rejected_while_a_member_is_full():
