@@ -1,5 +1,5 @@
 # For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
-# chart e33a85b2d60cd16b
+# chart 24194c3e26a18f6d
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.
@@ -34,6 +34,7 @@ spec:
     app.kubernetes.io/instance: "raftkv"
   ports:
     - {name: redis, port: 7379, targetPort: redis}
+    - {name: proxy, port: 10379, targetPort: proxy}
 ---
 # Source: raftkv/templates/services.yaml
 # A name for each node. The others need it before the node is ready, because only together they become so.
@@ -141,6 +142,7 @@ spec:
             - {name: RAFTKV_HTTP_LISTEN, value: "0.0.0.0:8379"}
             - {name: RAFTKV_ADVERTISE, value: "$(RAFTKV_NODE_ID).raftkv-nodes.$(POD_NAMESPACE).svc:7379"}
             - {name: RAFTKV_PEER_ADVERTISE, value: "$(RAFTKV_NODE_ID).raftkv-nodes.$(POD_NAMESPACE).svc:17379"}
+            - {name: RAFTKV_PROXY_LISTEN, value: "0.0.0.0:10379"}
             # A folder in the volume: next to it are lost+found of the file system, and the file join.
             - {name: RAFTKV_DATA_DIR, value: /var/lib/raftkv/data}
             - {name: RAFTKV_REQUIREPASS_FILE, value: /etc/raftkv/password}
@@ -149,6 +151,7 @@ spec:
             - {name: redis, containerPort: 7379}
             - {name: peers, containerPort: 17379}
             - {name: http, containerPort: 8379}
+            - {name: proxy, containerPort: 10379}
           # It is 200 while a node loads its data, however long; a long command may keep the answer waiting.
           livenessProbe:
             httpGet: {path: /health, port: http}

@@ -10,9 +10,10 @@ from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.relayed import RelayedConnection, connect_as, identity_of
 from raftkv.server.connections.reply_sequencer import ReplySequencer
 from raftkv.server.connections.routing import MovedError, Routing
-from raftkv.server.connections.state import ConnectionState
+from raftkv.server.connections.state import SUSPENDED, ConnectionState
 
 __all__ = [
+    "SUSPENDED",
     "BatchReader",
     "ClientListener",
     "Connection",

@@ -21,6 +21,7 @@ from raftkv.server.client_state import CHANNEL, PATTERN, Client, ResolvedCommand
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
+    SUSPENDED,
     Connection,
     MovedError,
     ReplySequencer,
@@ -28,7 +29,6 @@ from raftkv.server.connections import (
     has_hung_up,
     is_cluster_wide,
 )
-from raftkv.server.connections.state import SUSPENDED
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
 from raftkv.server.proxy.paths import Lanes, ShardPaths
