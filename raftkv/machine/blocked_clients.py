@@ -291,7 +291,7 @@ class BlockedClients:
         blocked = BlockedCommand(origin, client, sequence, (context.index, ordinal), context.db_index, argv, until, run)
         if run is None or not self._resume(context, blocked, run):
             self._register(blocked)
-            (reply,) = self._runner.run_atomically(context, (argv,))
+            reply = self._run_for(context, blocked, argv)
             if reply is None or reply is NIL_ARRAY:
                 self._enqueue(blocked)
                 if _blocking(argv).wakes_by_time(argv):
@@ -504,11 +504,21 @@ class BlockedClients:
             return False
         uses_all_keys = blocking.rereads_all_keys and context.version >= V8
         argv = blocked.argv if uses_all_keys else blocking.for_key(blocked.argv, key)
-        (reply,) = self._runner.run_atomically(context, (argv,))
+        reply = self._run_for(context, blocked, argv)
         if reply is None or reply is NIL_ARRAY:
             return False
         self._complete(blocked, reply, argv)
         return True
+
+    def _run_for(self, context: Context, blocked: BlockedCommand, argv: Argv) -> Reply:
+        """Run a blocking command. Its changes are those of its own client, whoever made it ready."""
+        authors = self._runner.authors
+        outer = authors.current
+        if authors.of_request is not None:
+            authors.current = authors.of_blocked(blocked.origin, blocked.client)
+        (reply,) = self._runner.run_atomically(context, (argv,))
+        authors.current = outer
+        return reply
 
     def _is_ready(self, db_key: tuple[int, bytes], blocked: BlockedCommand, value: object) -> bool:
         """Return whether ``value`` may serve the command now. If it will later, schedule a wake-up."""

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from random import Random
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import raftkv.access.scripts
 import raftkv.branches
@@ -32,6 +32,7 @@ from raftkv.errors import (
 )
 from raftkv.machine.alarms import Alarm, Alarms
 from raftkv.machine.alarms import command_of as alarm_command_of
+from raftkv.machine.authors import NOBODY
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
@@ -63,7 +64,7 @@ from raftkv.machine.modes import make_eventual
 from raftkv.machine.origins import ORIGINS, ForwardingSessions
 from raftkv.machine.plugins import PLUGINS, Plugins
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
-from raftkv.machine.results import Requester
+from raftkv.machine.results import PerRequestResults, Requester
 from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
 from raftkv.machine.sessions import REPLIES_MAX, RESULT, Sessions
@@ -246,7 +247,7 @@ class StateMachine:
         except ColdReadError:
             raise  # not the entry's fault, so it must not be aborted
         except Exception as error:
-            self.index = before
+            self.index, runner.authors.current = before, NOBODY
             raise ApplyFailedError(index, self._locate() if stepper is None else stepper.position, error) from error
         finally:
             runner.stepper = runner.after_command = self._group = None
@@ -351,13 +352,19 @@ class StateMachine:
     ) -> list[GroupResult]:
         runner, databases = self.runner, self.keyspace.databases
         results: list[GroupResult] = []
+        authored = None if runner.authors.of_request is None else owners
         while (at := len(results)) < len(found):
             self._group = group = found[at]
             if group.database >= len(databases):  # every path below relies on this check
                 self._ordinal += 1
                 results.append(MissingDatabaseError(group.database))
                 continue
-            if group.run is not None and group.kind == PLAIN and (done := self._run_new_requests(found, at)):
+            if (
+                group.run is not None
+                and group.kind == PLAIN
+                and not authored
+                and (done := self._run_new_requests(found, at))
+            ):
                 self._ordinal += len(done)
                 results += done
                 continue
@@ -368,6 +375,8 @@ class StateMachine:
                 result = self.origins.run(context, group, None if owners is None else owners[at], needs_replies)
             elif result is not None:
                 pass
+            elif authored and authored[at]:
+                result = self._run_with_authors(context, group, authored[at])
             elif group.kind != PLAIN or group.run is not None or (owners is None and needs_replies):
                 result = self._apply_group(context, group, commands_in(group), self._ordinal)
             elif owners is not None:
@@ -377,6 +386,24 @@ class StateMachine:
                 runner.run_encoded(context, group.data, group.commands, 0, 0)
             results.append(result)
         return results
+
+    def _run_with_authors(self, context: Context, group: Group, requests: Sequence[Requester]) -> GroupResult:
+        """Apply a group request by request, so that listeners can tell whose change they see."""
+        authors = self.runner.authors
+        assert authors.of_request is not None
+        # A command may overwrite an expired key that has yet to be removed, and that one change then stands for both.
+        author_of = (lambda _: NOBODY) if self.keyspace.overdue() else authors.of_request
+        result: GroupResult
+        if group.kind == PLAIN and group.run is None:
+            result = replies = PerRequestResults()
+            for request in requests:
+                authors.current = author_of(request)
+                replies += self.runner.run_requests(context, (request,))
+        else:
+            authors.current = author_of(requests[0])
+            result = self._apply_group(context, group, commands_in(group), self._ordinal)
+        authors.current = NOBODY
+        return result
 
     def _run_new_requests(self, found: list[Group], at: int) -> list[tuple[bytes, bytes]]:
         """Run the session requests from ``found[at]`` on that the fast path can handle, and return their results."""
@@ -565,6 +592,14 @@ class StateMachine:
         others = [change_listener for change_listener in self.watches.listeners if change_listener is not listener]
         self.watches.listeners = [*others, listener] if wanted else others
         self.watches.update_hooks()
+
+    def find_authors(self, of_request: Callable[[Any], int] | None) -> None:
+        """Turn :meth:`author` on, with a function that returns the ID of a request's client, or off with None."""
+        self.runner.authors.of_request = of_request
+
+    def author(self) -> int:
+        """Return the client of this node that made the change that listeners are being told of, or NOBODY."""
+        return self.runner.authors.of_change(self.keyspace)
 
     def observe(self, observer: Observer, *, wanted: bool, removals_only: bool = False) -> None:
         """Add or remove an observer: a listener for some keys that is also notified of the commands that change them.

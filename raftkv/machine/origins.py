@@ -70,6 +70,10 @@ class LocalOrigin(Protocol):
         """Return the batch with this sequence number if it still needs replies, otherwise None."""
         ...
 
+    def stand_ins(self, sequence: int) -> Sequence[Sequence[Requester]] | None:
+        """Return copies of the requests of an answered batch if their authors matter (:mod:`raftkv.machine.authors`)."""
+        ...
+
     def applied(self, sequence: int, results: list[object]) -> None:
         """Receive the results of this node's forwarded batch ``sequence``, after the node has applied the batch from
         its own log.
@@ -112,9 +116,10 @@ class ForwardingSessions:
         if requests is not None:
             return self._run_groups(context, found, cast("Batch", requests[0]).owners, True)
         local = self.local
-        batch = local.unanswered(sequence) if local is not None and local.origin == origin else None
-        if batch is None:
+        if local is None or local.origin != origin:
             return self._run_groups(context, found, None, needs_replies)
+        if (batch := local.unanswered(sequence)) is None:
+            return self._run_groups(context, found, None if needs_replies else local.stand_ins(sequence), needs_replies)
         results = self._run_groups(context, found, batch.owners, True)
         self.local_results.append((sequence, results))
         return results

@@ -14,6 +14,7 @@ from raftkv.commands.registry import TABLE, Argv, Context, lookup, unknown_comma
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space
+from raftkv.machine.authors import NOBODY, Authors
 from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.results import (
     EncodedReplies,
@@ -96,6 +97,7 @@ class Runner:
         """The registered observers. While there are none, observation costs nothing."""
         self.removal_observers: Sequence[Observer] = ()
         """The observers that are told only of expired and evicted keys, and so cost commands nothing."""
+        self.authors = Authors()
         self.serve_blocked: Callable[[Context], None] | None = None
         """Serves the blocked clients that a command has made ready, before the next command. None if no client is
         blocked.
@@ -207,10 +209,12 @@ class Runner:
         """Implement :class:`raftkv.commands.registry.FollowUps`. The script is atomic with the running command."""
         for observer in self.observers:
             observer.end(context, argv)
+        author, self.authors.current = self.authors.current, NOBODY
         if self.growth.ceiling is None:
             script()
         else:
             self.growth.measure_script(context, lambda *_: script(), argv)
+        self.authors.current = author
         for observer in self.observers:
             observer.begin()  # so that the command's own end reports nothing twice
 

@@ -5,6 +5,9 @@ same event loop iteration as the read, so they cannot change between the two. Wh
 invalidates too much rather than too little. It invalidates all keys when it loses its leader. If a transaction both
 reads and writes, the node invalidates the keys that it read immediately.
 
+With NOLOOP, a client is not told of its own changes (:mod:`raftkv.machine.authors`). Unlike in Redis the key stays
+tracked, because the client caches what it wrote, and a follower may apply that write after the client's next read.
+
 Source: https://redis.io/docs/latest/develop/reference/client-side-caching/
 """
 
@@ -12,12 +15,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final, Protocol
 
 from raftkv.errors import CommandError
+from raftkv.machine.authors import NOBODY
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Reply
-from raftkv.server.client_state import CHANNEL, Client, ClientRegistry, TrackingOptions
+from raftkv.server.client_state import CHANNEL, Client, ClientRegistry, PendingRequest, TrackingOptions
 from raftkv.server.runtime import GroupEvents
 from raftkv.server.telemetry import contain, containment
 from raftkv.store.slots import key_slot
@@ -36,6 +41,8 @@ class Changes(Protocol):
     """Reports every key that the log changes to the registered listeners."""
 
     def listen(self, listener: Any, *, wanted: bool) -> None: ...
+    def find_authors(self, of_request: Callable[[PendingRequest], int] | None) -> None: ...
+    def author(self) -> int: ...
 
 
 class Tracking:
@@ -50,6 +57,7 @@ class Tracking:
         self._readers: dict[bytes, dict[int, None]] = {}
         """The clients that have read each key. Keys are ordered by their first read."""
         self._broadcast: dict[int, tuple[bytes, ...]] = {}
+        self._no_loop: set[int] = set()
         self._pending: dict[int, dict[bytes, None] | None] = {}
         """The keys to invalidate for each client at the end of this loop iteration; None means all keys."""
 
@@ -66,6 +74,7 @@ class Tracking:
         client.on_close(self, self.stop, on_reset=True)
         if options.broadcast:
             self._broadcast[client.id] = tuple(options.prefixes)
+        self._set_no_loop(client, wanted=options.no_loop)
         self._changes.listen(self, wanted=True)
 
     def stop(self, client: Client) -> None:
@@ -73,9 +82,19 @@ class Tracking:
         client.tracking = None
         for table in (self.clients, self._broadcast, self._pending):
             table.pop(client.id, None)
+        self._set_no_loop(client, wanted=False)
         if not self.clients:
             self._readers.clear()
             self._changes.listen(self, wanted=False)
+
+    def _set_no_loop(self, client: Client, *, wanted: bool) -> None:
+        if wanted != (client.id in self._no_loop):
+            self._no_loop ^= {client.id}
+            self._changes.find_authors(self._author_of if self._no_loop else None)
+
+    def _author_of(self, request: PendingRequest) -> int:
+        client = request.client
+        return client.id if client is not None and client.id in self._no_loop else NOBODY
 
     # ------------------------------------------------------------ reads
     def read(self, client: Client, keys: Iterable[bytes]) -> None:
@@ -106,10 +125,16 @@ class Tracking:
     def changed(self, _database: int, key: bytes) -> None:
         """Invalidate a key that a log entry has changed. As in Redis, the database is ignored."""
         try:
+            author = self._changes.author() if self._no_loop else NOBODY
+            if author not in self._no_loop:
+                author = NOBODY
             for client in self._readers.pop(key, ()):
-                self._invalidate(client, key)
+                if client == author:
+                    self._readers[key] = {client: None}
+                else:
+                    self._invalidate(client, key)
             for client, prefixes in self._broadcast.items():
-                if key.startswith(prefixes):
+                if client != author and key.startswith(prefixes):
                     self._invalidate(client, key)
         except Exception as error:  # noqa: BLE001 -- must not reach apply, and no cache may miss the change
             containment.handle("listener", error)
@@ -158,13 +183,21 @@ class Tracking:
     def _flush(self) -> None:
         pending, self._pending = self._pending, {}
         for number, keys in pending.items():
-            client = self.clients[number]
-            with contain("listener", client.close):  # a client drops its cache with its connection
-                if keys is None:
-                    self._send(client, None)
-                else:
-                    for some in _by_prefix(keys, self._broadcast.get(number, (b"",))):
-                        self._send(client, some)
+            if number in self._no_loop:
+                # A follower may just have queued the reply to an earlier write, whose value the client will cache.
+                self._soon(partial(self._deliver, self.clients[number], keys))
+            else:
+                self._deliver(self.clients[number], keys)
+
+    def _deliver(self, client: Client, keys: dict[bytes, None] | None) -> None:
+        if client.tracking is None:
+            return
+        with contain("listener", client.close):  # a client drops its cache with its connection
+            if keys is None:
+                self._send(client, None)
+            else:
+                for some in _by_prefix(keys, self._broadcast.get(client.id, (b"",))):
+                    self._send(client, some)
 
     def _send(self, client: Client, keys: Reply) -> None:
         redirect = client.tracking.redirect if client.tracking is not None else 0

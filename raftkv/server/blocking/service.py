@@ -52,6 +52,7 @@ class BlockingService(Component):
             time.monotonic,
             request_s=request_s,
         )
+        machine.runner.authors.of_blocked = self.clients.client_id
         self.dispatcher = machine.blocked.listener = ReplyDispatcher(
             self.clients, machine, self, self._propose, loop.call_soon
         )

@@ -36,7 +36,7 @@ class PendingRequest:
     :class:`raftkv.server.client_state.session_batch.SessionBatch`.
     """
     client: Client | None = None
-    """The local client that sent the request, for command statistics."""
+    """The local client that sent the request, for command statistics and client tracking."""
     counts: dict[bytes, int] | None = None
     """The number of commands by name, if known."""
     first: ResolvedCommand | None = None
@@ -121,13 +121,18 @@ class PendingGroup(PendingRequest):
     to a callback.
     """
 
-    __slots__ = ("_done", "_proto", "group")
+    __slots__ = ("_done", "_proto", "client", "group")
 
     def __init__(
-        self, group: Group, commands: list[Argv], proto: int, done: Callable[[Any, RaftKVError | None], None]
+        self,
+        group: Group,
+        commands: list[Argv],
+        proto: int,
+        done: Callable[[Any, RaftKVError | None], None],
+        client: Client | None = None,
     ) -> None:
         super().__init__(commands, bytes(group.data), group.database)
-        self.group = group
+        self.group, self.client = group, client
         self._proto = proto
         self._done = done
 

@@ -18,11 +18,10 @@ from raftkv.commands.registry import Argv, command
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
 from raftkv.revision import COMMIT
-from raftkv.server.client_state import CHANNEL, PATTERN, SHARD
+from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client
 from raftkv.server.commands.common import host_port, text
 from raftkv.server.commands.modules import module_versions
 from raftkv.server.commands.persistence import last_save_s
-from raftkv.server.client_state import Client
 from raftkv.server.commands.topology import cluster_name, is_cluster_node, leader, members
 from raftkv.server.context import Node, ServerContext, databases_of, hot_keys
 from raftkv.server.telemetry import CommandStatistics, human_bytes

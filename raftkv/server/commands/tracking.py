@@ -64,7 +64,7 @@ def _check(options: TrackingOptions, known: list[bytes]) -> None:
     since="6.0.0",
     scope="server",
     syntax="<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
-    summary="Send invalidations when keys that this connection has read change. Its own changes are reported even with NOLOOP.",
+    summary="Send invalidations when keys that this connection has read change. NOLOOP leaves out its own changes.",
 )
 def client_tracking(context: ServerContext, argv: Argv) -> Reply:
     client = context.client

@@ -189,7 +189,7 @@ class ReplySequencer(ReplyWriter):
             and not client.in_subscribed_mode
             and not client.script_debug
             and not client.deselected
-            and (client.tracking is None or client.tracking.broadcast)
+            and (client.tracking is None or (client.tracking.broadcast and not client.tracking.no_loop))
             and (self.node.access.up_to_date or client.eventual)
             and not (self.redirects and self.node.routing.redirects)
         )

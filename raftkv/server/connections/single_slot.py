@@ -19,7 +19,7 @@ def submit_group(connection: ReplySequencer, group: Group, commands: list[Argv],
     """Submit a group of commands for one slot. ``done`` receives its result, or the redirect."""
 
     def start(finished: Applied) -> None:
-        connection.send(WRITE, PendingGroup(group, commands, connection.client.proto, finished))
+        connection.send(WRITE, PendingGroup(group, commands, connection.client.proto, finished, connection.client))
 
     SlotFollower(connection, start, done, in_session=group.run is not None).run()
 

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.errors import ForwardedError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.machine.authors import Authors
 from raftkv.machine.origins import ForwardingSessions
 from raftkv.machine.results import EncodedReplies, RowReplies
 from raftkv.protocol.replies import Reply
@@ -80,6 +81,22 @@ class _Placeholder(PendingRequest):
         """Do nothing, because the client already has its reply."""
 
 
+class _StandIn(PendingRequest):
+    """A forwarded request as it was sent. It tells this node's apply whose commands they are, and wants no replies."""
+
+    __slots__ = ("client", "group")
+
+    encoded = True
+
+    def __init__(self, request: PendingRequest) -> None:
+        self.parsed, self.count, self.raw, self.database = None, request.count, request.raw, request.database
+        self.client, self.group = request.client, request.group
+
+    @property
+    def proto(self) -> int:
+        return 0
+
+
 class ForwardSession:
     """Sends this node's writes to the leader in numbered batches, and resends each batch until it completes.
 
@@ -95,6 +112,7 @@ class ForwardSession:
         call_soon: Callable[[Callable[[], None]], object],
         account: Accounting,
         on_finished: Callable[[], None],
+        authors: Authors,
     ) -> None:
         """``origin`` identifies this run of the node's process. ``on_finished`` is called after each
         completed batch.
@@ -110,6 +128,11 @@ class ForwardSession:
         self._open: dict[int, _Batch] = {}
         """The batch of each incomplete request, by request number."""
         self._unsent: deque[_Batch] = deque()
+        self._authors = authors
+        self._stand_ins: dict[int, list[list[PendingRequest]]] = {}
+        """Copies of the batches whose authors matter, by sequence number. The leader usually answers a batch before
+        this node applies it.
+        """
         self._route = ("", 0)
         """The leader and term to which the pending batches were sent."""
         origins.local = self
@@ -136,7 +159,15 @@ class ForwardSession:
         if not self._transmit(batch, next(reversed(self.pending), 0)):
             self._unsent.append(batch)
         self.pending[first] = batch
+        if (author_of := self._authors.of_request) is not None and any(map(author_of, requests)):
+            self._keep_stand_ins(first, requests)
         self._open.update(dict.fromkeys(range(first, first + len(requests)), batch))
+
+    def _keep_stand_ins(self, sequence: int, requests: list[PendingRequest]) -> None:
+        kept, applied = self._stand_ins, self._origins.last.get(self.origin, 0)
+        while kept and ((oldest := next(iter(kept))) <= applied or len(kept) >= PENDING_MAX):
+            del kept[oldest]  # a snapshot covered it, or this node is far behind
+        kept[sequence] = by_group(map(_StandIn, requests))
 
     def route(self, leader: str, term: int) -> None:
         """Record the currently reachable leader and its term, and send the batches that are waiting to be sent.
@@ -214,7 +245,11 @@ class ForwardSession:
     def unanswered(self, sequence: int) -> _Batch | None:
         return self.pending.get(sequence)
 
+    def stand_ins(self, sequence: int) -> list[list[PendingRequest]] | None:
+        return self._stand_ins.pop(sequence, None)
+
     def applied(self, sequence: int, results: list[object]) -> None:
+        self._stand_ins.pop(sequence, None)
         batch = self.pending[sequence]
         self._call_soon(partial(self._complete_from_log, batch, self._close(batch), results))
 

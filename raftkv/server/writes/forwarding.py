@@ -110,7 +110,9 @@ class Forwarder(Component):
         """Requests that the local proposer has returned in this event loop iteration."""
         self._held: Held = deque()
         self._sent: dict[int, _Sent] = {}
-        self._session = ForwardSession(origin, machine.origins, self._send, call_soon, account, self._batch_finished)
+        self._session = ForwardSession(
+            origin, machine.origins, self._send, call_soon, account, self._batch_finished, machine.runner.authors
+        )
         self._receiver = ForwardReceiver(raft.replica.core, machine, proposer, self._send, call_soon)
         self._forwardable = forwardable
 

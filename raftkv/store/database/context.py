@@ -15,6 +15,7 @@ class KeyspaceContext:
     __slots__ = (
         "allocated",
         "cause",
+        "changes_all",
         "frozen_slots",
         "loads",
         "local",
@@ -41,6 +42,8 @@ class KeyspaceContext:
         """Whether the change that listeners are being told of is the removal of expired hash fields."""
         self.removes_keys = False
         """Likewise for the removal of expired keys."""
+        self.changes_all = False
+        """Likewise for a change of a whole database, such as FLUSHDB."""
         self.allocated: list[Any] | None = None
         """A cache of the databases that have tables, or None after that may have changed."""
         self.watched_keys: Collection[tuple[int, bytes]] | None = None

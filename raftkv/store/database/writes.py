@@ -190,8 +190,12 @@ class WritableDatabase(ReadableDatabase):
         call the change callbacks of watched and filtered keys and of keys that clients are blocked on.
         """
         if self.watched is not None:
-            for key in self.keys_to_report():
-                self.watched(key)
+            self._keyspace.changes_all = True
+            try:
+                for key in self.keys_to_report():
+                    self.watched(key)
+            finally:
+                self._keyspace.changes_all = False
         if self.key_filter is not None:
             self.key_filter.report_all(filter(None, self._buckets))
         self._mark_slots_and_awaited()
