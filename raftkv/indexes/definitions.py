@@ -21,7 +21,8 @@ from raftkv.documents.evaluator import Segments, is_definite
 from raftkv.documents.paths import Path, parse_path
 from raftkv.errors import CommandError
 from raftkv.indexes.collection import NAME_BYTES_MAX, RANKS, Build, Collection, SortedIndex, is_indexable
-from raftkv.indexes.search_index import SearchDefinition, SearchIndex
+from raftkv.indexes.search_definition import SearchDefinition
+from raftkv.indexes.search_index import SearchIndex
 from raftkv.serialization import encode_msgpack
 
 INDEXES_MAX: Final = 64

@@ -16,7 +16,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.indexes.definitions import AnyDefinition, Collections
-from raftkv.indexes.search_index import SearchDefinition
+from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.store.cold import read_through
 from raftkv.store.dump_format import SEARCH_VERSION
 from raftkv.store.value_types.json import JSON

@@ -16,7 +16,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.errors import CommandError, InvariantError
 from raftkv.indexes.collection import Build
 from raftkv.indexes.definitions import Definition
-from raftkv.indexes.search_index import SearchDefinition
+from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.store.cold import SPILL_BYTES_MIN, Packed, Placement, pack
 from raftkv.store.deltas import Layout, assemble
 from raftkv.store.dump_format import (

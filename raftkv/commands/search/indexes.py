@@ -16,7 +16,8 @@ from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.errors import CommandError
 from raftkv.indexes.fields.terms import TextIndex
 from raftkv.indexes.schema import FLAGS, TAG, TEXT, Field
-from raftkv.indexes.search_index import SearchDefinition, SearchIndex
+from raftkv.indexes.search_definition import SearchDefinition
+from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import DEFAULT_STOPWORDS
 from raftkv.protocol.replies import OK, ByProtocol, Reply
 from raftkv.store.index_builds import add_index, advance_build, drop_search_indexes
@@ -47,7 +48,7 @@ _INFO_BUILD_KEYS: Final = 128
 def ft_create(ctx: Context, argv: Argv) -> Reply:
     if argv[1] in search_indexes(ctx):
         raise CommandError("Index already exists")
-    add_index(ctx.keyspace, ctx.db, SearchDefinition(argv[1], tuple(argv[2:])))
+    add_index(ctx.keyspace, ctx.db, SearchDefinition(argv[1], tuple(argv[2:]), 2 if ctx.version >= V10 else 1))
     return OK
 
 
