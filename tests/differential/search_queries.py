@@ -1,0 +1,135 @@
+"""Generates documents and queries for comparing search with Redis."""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Iterator
+from random import Random
+
+WORDS = (
+    "run runs running runner cat cats city cities invoice invoices invoiced study studies studied studying happy "
+    "happiness connect connected connection quick quickly red car cars care caring world worlds data news general "
+    "generous generation boy child café émile москва foo_bar x2 mp3 19 42 2024 covid"
+).split()
+STOPWORDS = "the a of and is to in not".split()
+ODDITIES = ["covid-19", "3.5", "don't", "e-mail", "U.S.", "(red)", "1,000", "cats/cars", "50%", "x=2"]
+TAGS = ["red", "Blue", "new york", "New Jersey", "a-b", "a@b.c", "3.5", "the", "c++", "Émile", "sci fi", "42"]
+GAPS = [" "] * 12 + [", ", ". ", "  ", "; ", " - ", "! "]
+PARAMS = {"word": "Running", "tag": "new york", "low": "1990", "stem": "conn", "shape": "c?r*"}
+FIELDS = {
+    "title": "TEXT WEIGHT 2 SORTABLE",
+    "body": "TEXT",
+    "note": "TEXT NOSTEM INDEXMISSING",
+    "tags": "TAG INDEXMISSING",
+    "code": "TAG CASESENSITIVE SORTABLE",
+    "year": "NUMERIC SORTABLE",
+    "price": "NUMERIC INDEXMISSING",
+    "place": "GEO",
+    "v": "VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
+}
+TEXTS = ("title", "body", "note")
+
+
+def _text(rng: Random, most: int) -> str:
+    words = [
+        rng.choice(rng.choices([WORDS, STOPWORDS, ODDITIES], [12, 4, 1])[0]) for _ in range(rng.randint(1, most))
+    ]
+    return "".join((word.title() if rng.random() < 0.2 else word) + rng.choice(GAPS) for word in words).strip()
+
+
+def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[list[str | bytes]]:
+    """Yield the commands that create the index ``idx`` and its documents."""
+    schema = " ".join(f"$.{name} AS {name} {kind}" if on_json else f"{name} {kind}" for name, kind in FIELDS.items())
+    yield f"FT.CREATE idx ON {'JSON' if on_json else 'HASH'} SCHEMA {schema}".split()
+    yield "FT.SYNUPDATE idx young boy child".split()
+    for number in range(count):
+        tags, vector = rng.sample(TAGS, rng.randint(1, 3)), [number / 4, rng.randrange(1000) / 64]
+        document = {
+            "title": _text(rng, 5),
+            "body": _text(rng, 50),
+            "note": _text(rng, 8),
+            "tags": tags if on_json else ",".join(tags),
+            "code": rng.choice(TAGS),
+            "year": rng.randint(1980, 2000),
+            "price": rng.randint(-40, 400) / 4,
+            "place": f"{rng.uniform(-1, 1):.4f},{rng.uniform(50, 52):.4f}",
+            "v": vector if on_json else struct.pack("<2f", *vector),
+            "other": "not indexed",
+        }
+        kept = {name: value for name, value in document.items() if name == "body" or rng.random() < 0.85}
+        pairs = [part for name, value in kept.items() for part in (name, value if isinstance(value, bytes) else str(value))]
+        yield ["JSON.SET", f"d{number:02}", "$", json.dumps(kept)] if on_json else ["HSET", f"d{number:02}", *pairs]
+
+
+class Queries:
+    """Random queries, which leave out the defects of Redis that docs/reference/search-queries.md lists."""
+
+    def __init__(self, rng: Random, dialect: int) -> None:
+        self._rng, self._dialect = rng, dialect
+
+    def query(self, depth: int = 2, *, is_text: bool = False) -> str:
+        rng = self._rng
+        text = self._operand(depth, is_text=is_text)
+        for _ in range(rng.choice([0, 0, 1, 1, 2]) if depth else 0):
+            text += rng.choice([" ", " ", " | ", "|", ", "]) + self._operand(depth - 1, is_text=is_text)
+        return text
+
+    def options(self) -> list[str]:
+        """Return options that change which documents match."""
+        choices = ["VERBATIM", "INFIELDS 2 title note", "SLOP 2", "SLOP 1 INORDER", "FILTER year 1985 (1995"]
+        choices += ["INKEYS 4 d01 d02 d30 none", "GEOFILTER place 0 51 60 km", "LANGUAGE german"]
+        return self._rng.choice(choices).split() if self._rng.random() < 0.25 else []
+
+    def _operand(self, depth: int, *, is_text: bool) -> str:
+        rng = self._rng
+        match rng.randrange(12) if depth else rng.randrange(5, 12):
+            case 0 | 1:
+                return rng.choice("--~") + f"({self.query(depth - 1, is_text=is_text)})"
+            case 2:
+                return f"({self.query(depth - 1, is_text=is_text)})"
+            case 3:
+                attribute = rng.choice(["$weight: 2", "$weight: 0.5", "$slop: 3", "$slop: 4; $inorder: true"])
+                return f"({self.query(depth - 1, is_text=is_text)})=>{{{attribute}}}"
+            case 4 if not is_text:
+                fields = "|".join(rng.sample(TEXTS, rng.choice([1, 1, 2])))
+                return f"@{fields}:" + rng.choice(["{}", "({})"]).format(self.query(depth - 1, is_text=True))
+            case 5 | 6 if not is_text:
+                return rng.choice(["", "", "", "-"]) + self._field()
+        return self._term()
+
+    def _term(self) -> str:
+        rng = self._rng
+        word = rng.choice(WORDS)
+        long = rng.choice([word for word in WORDS if len(word) > 3])
+        terms = [word.upper(), rng.choice(STOPWORDS), rng.choice(ODDITIES[:5]), f"-{word}", f'"{word}"']
+        terms += [f'"{word} {rng.choice(WORDS)}"', f"{long[:3]}*", f"*{long[-3:]}", f"*{long[1:3]}*"]
+        terms += [f"%{long[:-1]}%", f"%%{long[1:]}x%%"]
+        if self._dialect > 1:
+            terms += ["$word", "$stem*", "w'$shape'", f"w'{long[:2]}*{long[-1]}'", f"w'?{long[1:]}'"]
+        return word if rng.random() < 0.55 else rng.choice(terms)
+
+    def _tag(self) -> str:
+        rng = self._rng
+        tag = rng.choice(TAGS)
+        escaped = "".join(character if character.isalnum() else f"\\{character}" for character in tag)
+        forms = [escaped, escaped, escaped.upper(), "ne*", "*ork", "3.5", "sci fi", "sci.fi"]
+        return rng.choice(forms + ([f'"{tag}"', "$tag", "w'*e?'"] if self._dialect > 1 else []))
+
+    def _field(self) -> str:
+        rng = self._rng
+        year, price = rng.randint(1980, 2000), rng.randint(-40, 400) / 4
+        tags = " | ".join(self._tag() for _ in range(rng.choice([1, 1, 2])))
+        clauses = [f"@tags:{{{tags}}}", f"@tags:{{{tags}}}", f"@code:{{{tags}}}", f"@year:[{year} ({year + 6}]"]
+        clauses += [f"@price:[({price} +inf]", f"@price:[-inf {price}]", f"@place:[0.2 51 {rng.randint(20, 90)} km]"]
+        if self._dialect > 1:
+            clauses += [f"@year{rng.choice(['<', '<=', '==', '!=', '>=', '>'])}{year}", "@year:[$low inf]"]
+            clauses += [f"ismissing(@{rng.choice(['note', 'tags', 'price'])})"]
+        return rng.choice(clauses)
+
+
+def punctuated(rng: Random) -> str:
+    """Return a short run of words, numbers and operators, which need not be a valid query."""
+    pieces = ["foo", "Bar", "the", "19", "3.5", "baz*", "%foo%", '"foo bar"', "@title:", "@body:", "@year:[1 2]"]
+    pieces += ["@tags:{foo}", "$word", "=>{$weight: 2}", "(", ")", *"--||~,.=<>/!?+&"]
+    return "".join(rng.choice(pieces) + rng.choice(["", " ", " "]) for _ in range(rng.randint(1, 7)))
