@@ -3,16 +3,60 @@
 from __future__ import annotations
 
 import json
+import re
 import struct
 from collections.abc import Iterator
 from random import Random
 
-WORDS = (
-    "run runs running runner cat cats city cities invoice invoices invoiced study studies studied studying happy "
-    "happiness connect connected connection quick quickly red car cars care caring world worlds data news general "
-    "generous generation boy child café émile москва foo_bar x2 mp3 19 42 2024 covid"
-).split()
-STOPWORDS = "the a of and is to in not".split()
+WORDS = [
+    "run",
+    "runs",
+    "running",
+    "runner",
+    "cat",
+    "cats",
+    "city",
+    "cities",
+    "invoice",
+    "invoices",
+    "invoiced",
+    "study",
+    "studies",
+    "studied",
+    "studying",
+    "happy",
+    "happiness",
+    "connect",
+    "connected",
+    "connection",
+    "quick",
+    "quickly",
+    "red",
+    "car",
+    "cars",
+    "care",
+    "caring",
+    "world",
+    "worlds",
+    "data",
+    "news",
+    "general",
+    "generous",
+    "generation",
+    "boy",
+    "child",
+    "café",
+    "émile",
+    "москва",
+    "foo_bar",
+    "x2",
+    "mp3",
+    "19",
+    "42",
+    "2024",
+    "covid",
+]
+STOPWORDS = ["the", "a", "of", "and", "is", "to", "in", "not"]
 ODDITIES = ["covid-19", "3.5", "don't", "e-mail", "U.S.", "(red)", "1,000", "cats/cars", "50%", "x=2"]
 TAGS = ["red", "Blue", "new york", "New Jersey", "a-b", "a@b.c", "3.5", "the", "c++", "Émile", "sci fi", "42"]
 GAPS = [" "] * 12 + [", ", ". ", "  ", "; ", " - ", "! "]
@@ -32,9 +76,7 @@ TEXTS = ("title", "body", "note")
 
 
 def _text(rng: Random, most: int) -> str:
-    words = [
-        rng.choice(rng.choices([WORDS, STOPWORDS, ODDITIES], [12, 4, 1])[0]) for _ in range(rng.randint(1, most))
-    ]
+    words = [rng.choice(rng.choices([WORDS, STOPWORDS, ODDITIES], [12, 4, 1])[0]) for _ in range(rng.randint(1, most))]
     return "".join((word.title() if rng.random() < 0.2 else word) + rng.choice(GAPS) for word in words).strip()
 
 
@@ -42,7 +84,7 @@ def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[li
     """Yield the commands that create the index ``idx`` and its documents."""
     schema = " ".join(f"$.{name} AS {name} {kind}" if on_json else f"{name} {kind}" for name, kind in FIELDS.items())
     yield f"FT.CREATE idx ON {'JSON' if on_json else 'HASH'} SCHEMA {schema}".split()
-    yield "FT.SYNUPDATE idx young boy child".split()
+    yield ["FT.SYNUPDATE", "idx", "young", "boy", "child"]
     for number in range(count):
         tags, vector = rng.sample(TAGS, rng.randint(1, 3)), [number / 4, rng.randrange(1000) / 64]
         document = {
@@ -58,7 +100,9 @@ def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[li
             "other": "not indexed",
         }
         kept = {name: value for name, value in document.items() if name == "body" or rng.random() < 0.85}
-        pairs = [part for name, value in kept.items() for part in (name, value if isinstance(value, bytes) else str(value))]
+        pairs = [
+            part for name, value in kept.items() for part in (name, value if isinstance(value, bytes) else str(value))
+        ]
         yield ["JSON.SET", f"d{number:02}", "$", json.dumps(kept)] if on_json else ["HSET", f"d{number:02}", *pairs]
 
 
@@ -130,6 +174,11 @@ class Queries:
 
 def punctuated(rng: Random) -> str:
     """Return a short run of words, numbers and operators, which need not be a valid query."""
-    pieces = ["foo", "Bar", "the", "19", "3.5", "baz*", "%foo%", '"foo bar"', "@title:", "@body:", "@year:[1 2]"]
-    pieces += ["@tags:{foo}", "$word", "=>{$weight: 2}", "(", ")", *"--||~,.=<>/!?+&"]
+    pieces = ["foo", "Bar", "the", "19", "3.5", "baz*", "%foo%", '"foo bar"', "@year:[1 2]", "$word", "=>{$weight: 2}"]
+    pieces += [*rng.choice([["@title:", "@body:"], ["@tags:{foo}"]]), *"()--||~,.=<>/!?+&"]
     return "".join(rng.choice(pieces) + rng.choice(["", " ", " "]) for _ in range(rng.randint(1, 7)))
+
+
+def changed_in_redis_8(query: str) -> bool:
+    """Return whether a query may have a stop word in a long union, of which Redis 7.4 loses the last operands."""
+    return query.count("|") > 1 and not set(STOPWORDS).isdisjoint(re.findall("[a-z]+", query))

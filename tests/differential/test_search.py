@@ -6,6 +6,7 @@ query that only Redis refuses is no difference: raftkv accepts what its earlier 
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Callable, Iterator
 from random import Random
@@ -16,7 +17,7 @@ import pytest
 from tests.differential.harness import Subject, redis_server
 from tests.differential.oracles import REDIS_STACK
 from tests.differential.resp import Connection, WireReply
-from tests.differential.search_queries import PARAMS, Queries, load_commands, punctuated
+from tests.differential.search_queries import PARAMS, Queries, changed_in_redis_8, load_commands, punctuated
 from tests.repetition import soak_after
 
 pytestmark = REDIS_STACK.required
@@ -29,13 +30,16 @@ def _search(rng: Random, *options: str, dialects=(1, 2, 2, 3), depth: int = 2) -
     dialect = rng.choice(dialects)
     queries = Queries(rng, dialect)
     tail = ["LIMIT", "0", "100", "DIALECT", str(dialect), "PARAMS", str(len(_PARAMS)), *_PARAMS]
-    return ["FT.SEARCH", "idx", queries.query(depth), *queries.options(), *" ".join(options).split(), *tail]
+    query = queries.query(depth)
+    if re.search(r"[-~]\D", query):
+        tail.append("VERBATIM")  # unlike Redis 8, 7.4 does not expand the words below these operators, or before KNN
+    return ["FT.SEARCH", "idx", query, *queries.options(), *" ".join(options).split(), *tail]
 
 
 def plans(rng: Random) -> Command:
     dialect = rng.choice([1, 2])
     query = punctuated(rng)
-    return ["FT.EXPLAIN", "idx", query, "DIALECT", str(dialect), "PARAMS", str(len(_PARAMS)), *_PARAMS]
+    return ["FT.EXPLAIN", "idx", query, "VERBATIM", "DIALECT", str(dialect), "PARAMS", str(len(_PARAMS)), *_PARAMS]
 
 
 def matches(rng: Random) -> Command:
@@ -44,7 +48,9 @@ def matches(rng: Random) -> Command:
 
 def contents(rng: Random) -> Command:
     returned = ["", "RETURN 2 title year", "RETURN 5 price AS p tags other", "RETURN 2 code place", "RETURN 1 $.year"]
-    order = f"SORTBY {rng.choice(['title', 'body', 'code', 'year', 'price'])} {rng.choice(['ASC', 'DESC'])} WITHSORTKEYS"
+    order = (
+        f"SORTBY {rng.choice(['title', 'body', 'code', 'year', 'price'])} {rng.choice(['ASC', 'DESC'])} WITHSORTKEYS"
+    )
     return _search(rng, rng.choice(returned), rng.choice(["", order, order]), depth=1)
 
 
@@ -55,7 +61,9 @@ def scores(rng: Random) -> Command:
 
 
 def neighbours(rng: Random) -> Command:
-    argv = _search(rng, rng.choice(["RETURN 1 d", "RETURN 2 d year SORTBY d WITHSORTKEYS"]), dialects=(2,), depth=1)
+    argv = _search(
+        rng, "VERBATIM", rng.choice(["RETURN 1 d", "RETURN 2 d year SORTBY d WITHSORTKEYS"]), dialects=(2,), depth=1
+    )
     argv[2] = rng.choice(
         [f"({argv[2]})=>[KNN 5 @v $point AS d]", f"({argv[2]}) @v:[VECTOR_RANGE 30 $point]=>{{$yield_distance_as: d}}"]
     )
@@ -64,7 +72,12 @@ def neighbours(rng: Random) -> Command:
 
 def excerpts(rng: Random) -> Command:
     summary = f"SUMMARIZE FRAGS {rng.randint(1, 3)} LEN {rng.choice([1, 4, 9, 20])}"
-    choices = ["HIGHLIGHT", summary, f"{summary} HIGHLIGHT TAGS [ ]", "SUMMARIZE FIELDS 1 body HIGHLIGHT FIELDS 1 title"]
+    choices = [
+        "HIGHLIGHT",
+        summary,
+        f"{summary} HIGHLIGHT TAGS [ ]",
+        "SUMMARIZE FIELDS 1 body HIGHLIGHT FIELDS 1 title",
+    ]
     return _search(rng, rng.choice(choices), "RETURN 3 title body note", dialects=(1, 2), depth=1)
 
 
@@ -117,8 +130,12 @@ def compare(
             assert ours == theirs, command
         for command in (generate(rng) for _ in range(count)):
             ours, theirs = run(command)
-            if theirs[0] != "error":
-                yield command, _comparable(command, ours, is_expected=False), _comparable(command, theirs, is_expected=True)
+            if theirs[0] != "error" and not changed_in_redis_8(command[2]):
+                yield (
+                    command,
+                    _comparable(command, ours, is_expected=False),
+                    _comparable(command, theirs, is_expected=True),
+                )
     finally:
         connection.close()
 

@@ -132,8 +132,7 @@ class _Plan:
             case tree.Phrase():
                 self._phrase(clause, attributes)
             case tree.Affix(scope, pattern):
-                text = pattern.text if pattern.is_wildcard else fold(pattern.text)
-                self._write(self._fields(scope) + _pattern(pattern._replace(text=text)) + tail)
+                self._write(self._fields(scope) + _pattern(pattern) + tail)
             case tree.Fuzzy(scope, text):
                 self._write(b"%bFUZZY{%b}%b" % (self._fields(scope), fold(text), tail))
             case tree.Tags(name, patterns):
@@ -161,11 +160,8 @@ class _Plan:
         terms = (
             [] if selection.expander == "SBSTEM" else [b"~" + group for group in self._schema.synonyms.get(word, ())]
         )
-        if (
-            selection.expander != "SYNONYM"
-            and self._schema.format > 1
-            and not word.lstrip(b"+-").replace(b".", b"").isdigit()
-        ):
+        is_number = selection.dialect > 1 and word.lstrip(b"+-").replace(b".", b"").isdigit()
+        if selection.expander != "SYNONYM" and self._schema.format > 1 and not is_number:
             self._work.spend(_STEM_STEPS)
             found = stem(word, selection.language or self._schema.language)
             terms += [b"+" + found] if found == word else [b"+" + found, found]

@@ -14,8 +14,8 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.search.matches import Matches
 from raftkv.commands.search.request import Highlight, Options, Summary
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import CommandError
 from raftkv.indexes.schema import TEXT, Schema
+from raftkv.indexes.schema_syntax import search_error
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import word_spans
 
@@ -104,7 +104,7 @@ class _Highlighter:
         self._highlight, self._summary = options.highlight, options.summary
         if self._schema.options & {"NOHL", "NOOFFSETS"}:
             # The misspelling is Redis'.
-            raise CommandError("Cannot use highlight/summarize because NOOFSETS was specified at index level")
+            raise search_error("Cannot use highlight/summarize because NOOFSETS was specified at index level")
         self._marked = frozenset(self._highlight.fields if self._highlight else ())
         self._shortened = frozenset(self._summary.fields if self._summary else ())
         self._named = dict.fromkeys(
@@ -115,9 +115,9 @@ class _Highlighter:
         known = {field.name for field in self._schema.fields}
         for name in self._named:
             if name not in known:
-                raise CommandError(f"No such property `{printable_arg(name)}`")
+                raise search_error(f"No such property `{printable_arg(name)}`")
 
-    def __call__(self, key: bytes, fields: Fields) -> Fields:
+    def __call__(self, _key: bytes, fields: Fields) -> Fields:
         if not fields:
             return fields
         self._work.spend(len(self._named) + len(fields))

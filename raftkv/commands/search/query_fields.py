@@ -10,8 +10,9 @@ from raftkv.commands.args import parse_float, parse_int, printable_arg
 from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.query_scanner import QUOTED, SINGLE_QUOTED, WILDCARD, Kind, Scanner, pattern
 from raftkv.commands.search.query_tree import Clause, Pattern
-from raftkv.commands.search.query_values import parse_radius, parse_range, unsupported
+from raftkv.commands.search.query_values import parse_integer, parse_radius, parse_range, unsupported
 from raftkv.errors import CommandError
+from raftkv.indexes.schema_syntax import search_error
 
 NEIGHBOURS_MAX: Final = 1_000_000
 """The largest K of a nearest-neighbour search."""
@@ -19,7 +20,6 @@ NEIGHBOURS_MAX: Final = 1_000_000
 _WILDCARD: Final = pattern(WILDCARD)
 _QUOTED_TAG: Final = pattern(rb"(\*?)(%b|%b)(\*?)(?=\s*[|}])" % (QUOTED, SINGLE_QUOTED))
 _TAG: Final = pattern(rb"(\*?)((?:\\.|[^\\|{}*\s]|\s+(?![\s|}]))+)(\*?)")
-_TAG_AFTER_BRACE: Final = pattern(rb"\|\s*(\*?)((?:\\.|[\w\x80-\xff])+)(\*?)(?=\s*(?:[|)]|\Z))")
 _BAR: Final = pattern(rb"\|")
 _CLOSING_BRACE: Final = pattern(rb"\}")
 _BRACKETS: Final = pattern(rb"\[((?:\\.|[^\\\]])*)\]")
@@ -43,9 +43,15 @@ def parse_tags(scanner: Scanner, name: bytes) -> tree.Tags:
         patterns.append(_tag(scanner))
     scanner.expect(_CLOSING_BRACE)
     if scanner.syntax.dialect == 1 and not scanner.syntax.is_literal:
-        while found := scanner.match(_TAG_AFTER_BRACE):  # there, the brace does not end the list
+        # There, the brace does not end the list: ``@name:{a} | b`` is ``@name:{a | b}``.
+        while scanner.peek().kind == b"|" and scanner.second_kind() in (*_TAG_WORDS, Kind.AFFIX):
+            scanner.take()
             scanner.count_term()
-            patterns.append(Pattern(scanner.unescaped(found[2]), bool(found[1]), bool(found[3])))
+            words = [first := scanner.take()]
+            while first.kind in (Kind.WORD, Kind.NUMBER) and scanner.peek().kind in _TAG_WORDS:
+                words.append(scanner.take())
+            text = scanner.unescaped(b" ".join([word.text for word in words]))
+            patterns.append(Pattern(text, first.any_start, first.any_end))
     return tree.Tags(name, tuple(patterns))
 
 
@@ -182,19 +188,19 @@ def _invalid(name: str, value: bytes) -> str:
 def _weight(value: bytes) -> float:
     weight = parse_float(value, _invalid("weight", value))
     if not 0 <= weight < math.inf:
-        raise CommandError(_invalid("weight", value))
+        raise search_error(_invalid("weight", value))
     return weight
 
 
 def _boolean(name: str, value: bytes) -> bool:
     if value.lower() not in _BOOLEANS:
-        raise CommandError(_invalid(name, value))
+        raise search_error(_invalid(name, value))
     return _BOOLEANS[value.lower()]
 
 
 def _with_vector_attribute(clause: Clause, name: bytes, value: bytes) -> Clause:
     if not isinstance(clause, tree.VectorRange):
-        raise CommandError(f"Invalid attribute {printable_arg(name)}")
+        raise search_error(f"Invalid attribute {printable_arg(name)}")
     if name.upper() == b"YIELD_DISTANCE_AS":
         return replace(clause, alias=value)
     _check_tuning(name.upper(), value)
@@ -212,13 +218,13 @@ def parse_attributes(scanner: Scanner, clause: Clause | None) -> Clause | None:
             case b"weight":
                 settings = settings._replace(weight=_weight(value))
             case b"slop":
-                slop = parse_int(value, _invalid("slop", value), low=-1)
+                slop = parse_integer(value, _invalid("slop", value), low=-1)
                 settings = settings._replace(slop=None if slop < 0 else slop)
             case b"inorder":
                 settings = settings._replace(in_order=_boolean("inorder", value))
             case b"phonetic":
                 if _boolean("phonetic", value):
-                    raise CommandError("field does not support phonetics")
+                    raise search_error("field does not support phonetics")
             case _:
                 clause = _with_vector_attribute(clause, name, value)
     return tree.with_attributes(clause, settings)

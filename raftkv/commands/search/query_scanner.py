@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError
+from raftkv.indexes.schema_syntax import search_error
 from raftkv.indexes.tokens import fold
 
 PARAMETER_BYTES_MAX: Final = 1024 * 1024
@@ -124,6 +125,11 @@ class Scanner:
             self._next = Token(Kind.END, len(self._text), len(self._text)) if found is None else self._token(found)
         return self._next
 
+    def second_kind(self) -> Kind | bytes:
+        """Return the kind of the token after the next."""
+        found = self._tokens.search(self._text, self.peek().end)
+        return Kind.END if found is None else self._token(found).kind
+
     def take(self) -> Token:
         """Return the next token, and move past it."""
         token = self.peek()
@@ -190,7 +196,7 @@ class Scanner:
         self.need_dialect_2("a parameter")
         value = self._params.get(word[1:])
         if value is None:
-            raise CommandError(f"No such parameter `{printable_arg(word[1:])}`")
+            raise search_error(f"No such parameter `{printable_arg(word[1:])}`")
         return value
 
     def value(self, word: bytes) -> bytes:
@@ -215,7 +221,7 @@ class Scanner:
         if not reason and self.peek().kind is not Kind.END:
             self.take()
         near = printable_arg(self._last_text.removeprefix(b"$"))
-        return CommandError(f"Syntax error at offset {self._last_start} near {near}{reason and ': '}{reason}")
+        return search_error(f"Syntax error at offset {self._last_start} near {near}{reason and ': '}{reason}")
 
     def need_dialect_2(self, what: str) -> None:
         """Refuse what was taken last in dialect 1."""

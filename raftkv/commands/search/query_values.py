@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from raftkv.commands.args import parse_float, printable_arg
+from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int, printable_arg
 from raftkv.commands.search import query_tree as tree
 from raftkv.errors import CommandError
+from raftkv.indexes.schema_syntax import search_error
 
 _UNITS: Final = (b"m", b"km", b"mi", b"ft")
 
@@ -17,8 +18,19 @@ def unsupported(what: str) -> CommandError:
     return CommandError(f"raftkv does not support {what}")
 
 
+def parse_integer(word: bytes, message: str, *, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
+    """Parse a whole number. The error begins with ``message`` instead of ERR."""
+    try:
+        return parse_int(word, low=low, high=high)
+    except CommandError:
+        raise search_error(message) from None
+
+
 def _number(word: bytes) -> float:
-    return parse_float(word, f"Syntax error: '{printable_arg(word)}' is not a number")
+    try:
+        return parse_float(word)
+    except CommandError:
+        raise search_error(f"Syntax error: '{printable_arg(word)}' is not a number") from None
 
 
 def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
@@ -36,9 +48,9 @@ def parse_radius(name: bytes, longitude: bytes, latitude: bytes, radius: bytes, 
     """Parse a circle on the earth."""
     circle = tree.GeoRadius(name, _number(longitude), _number(latitude), _number(radius), printable_arg(unit.lower()))
     if unit.lower() not in _UNITS:
-        raise CommandError(f"Invalid GeoFilter unit '{printable_arg(unit)}'; use m, km, mi or ft")
+        raise search_error(f"Invalid GeoFilter unit '{printable_arg(unit)}'; use m, km, mi or ft")
     if not (abs(circle.longitude) <= 180 and abs(circle.latitude) <= 90):
-        raise CommandError("Invalid GeoFilter lat/lon")
+        raise search_error("Invalid GeoFilter lat/lon")
     if circle.radius <= 0:
-        raise CommandError("Invalid GeoFilter radius")
+        raise search_error("Invalid GeoFilter radius")
     return circle
