@@ -163,6 +163,7 @@ class Polygon:
 
     def validate(self) -> None:
         """Raise InvalidShapeError unless the rings are simple, and the holes are apart and inside the outer ring."""
+        touches: set[tuple[int, Vertex]] = set()
         for ring in self.rings:
             for edge in ring:
                 if edge.normal == (0, 0, 0):  # vertices on the sphere that differ only below the rounding
@@ -176,11 +177,32 @@ class Polygon:
                     if contacts is None or len(contacts) > (is_apart or is_next):
                         fault = "spikes" if is_next else "invalid self-intersections"
                         raise InvalidShapeError(f"invalid geometry: Geometry has {fault}")
+                    if is_apart:
+                        touches.update([(number, point) for point in contacts for number in (edge.ring, other.ring)])
         for number, hole in enumerate(self.rings[1:], 1):
             if Place.OUTSIDE in self.places_of(hole, (number,)):
                 raise InvalidShapeError(
                     "invalid geometry: Geometry has interior rings defined outside the outer boundary"
                 )
+        if _has_cycle(touches):
+            raise InvalidShapeError("invalid geometry: Geometry has disconnected interior")
+
+
+def _has_cycle(touches: set[tuple[int, Vertex]]) -> bool:
+    """Return whether rings and the points at which they touch form a loop, which cuts off a part of the polygon."""
+    parents: dict[object, object] = {}
+
+    def root(node: object) -> object:
+        while (parent := parents.get(node, node)) != node:
+            parents[node] = parents.get(parent, parent)  # halves the path
+            node = parents[node]
+        return node
+
+    for ring, point in touches:
+        if root(ring) == root(point):
+            return True
+        parents[root(point)] = root(ring)
+    return False
 
 
 Geometry: TypeAlias = Polygon | Vertex

@@ -14,6 +14,7 @@ from random import Random
 from typing import Any, Final
 
 from raftkv.fast import ColdValue, MemoryAccounting, weigh
+from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.store.cold import SPILL_BYTES_MIN, can_spill
 from raftkv.store.keyspace import Database
 from raftkv.store.memory import ACCOUNTING_BYTES, DEADLINE_BYTES
@@ -69,7 +70,11 @@ class MemoryUsage:
 
     @property
     def _indexes(self) -> int:
-        return sum(index.memory for index in (self.database.collections, self.database.labels) if index is not None)
+        collections = self.database.collections
+        size = sum(index.memory for index in (collections, self.database.labels) if index is not None)
+        for index in () if collections is None else collections.search_indexes.values():
+            size += sum([field.cache_bytes for field in index.fields.values() if type(field) is VectorIndex])
+        return size
 
     @property
     def used(self) -> int:

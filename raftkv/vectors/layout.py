@@ -39,7 +39,7 @@ class Space(NamedTuple):
 
     @property
     def row_bytes(self) -> int:
-        return self.dimensions * int(self.scalar[1:]) // 8
+        return self.dimensions * int(self.scalar.lstrip("bfi")) // 8
 
 
 class Layout(NamedTuple):

@@ -33,8 +33,11 @@ _UNSCREENED_MAX: Final = 32
 _BLOCK_ITEMS: Final = 64 * 1024
 _WIDENING: Final = 8
 _QUANTIZED_DIMENSIONS_MIN: Final = 128
-"""With fewer dimensions, neighbours are too close for 8 bits to tell them apart."""
+"""With fewer dimensions, neighbours are too close for a graph of rounded vectors to tell them apart."""
+_HALF_SCALE: Final = 2.0**112
+"""Corrects for the different exponent biases of FLOAT16 and float32."""
 _INT8_MAX: Final = 127
+_GRAPH_METRICS: Final = {"L2": "l2sq", "IP": "ip", "COSINE": "cos"}
 
 
 class Matrix(Table):
@@ -49,11 +52,7 @@ class Matrix(Table):
         """The squared norm of each row, or NaN if the row cannot be screened."""
         self.graphs: list[Graph] = []
         """As :attr:`VectorSet.graphs`."""
-        if metric == "COSINE" and dimensions >= _QUANTIZED_DIMENSIONS_MIN:
-            self.space = Space("cos", "i8", dimensions, links)
-        else:
-            scalar = "f64" if kind == "FLOAT64" else "i8" if kind == "INT8" and metric != "IP" else "f32"
-            self.space = Space({"L2": "l2sq", "IP": "ip", "COSINE": "cos"}[metric], scalar, dimensions, links)
+        self.space = Space(_GRAPH_METRICS[metric], _graph_scalar(kind, dimensions, metric), dimensions, links)
 
     def prepared(self, vector: bytes) -> bytes:
         """Return a vector in the form that the other methods take."""
@@ -139,8 +138,28 @@ class Matrix(Table):
         for start in range(0, len(dots), step):
             part = slice(start, start + step)
             block = stored[part] if positions is None else stored.take(positions[part], axis=0)
-            dots[part] = distances.items(block, self._kind).reshape(-1, self._dimensions) @ target
+            if self._kind == "FLOAT16":
+                dots[part] = _widened_halves(block) @ (target * _HALF_SCALE)
+            else:
+                dots[part] = distances.items(block, self._kind).reshape(-1, self._dimensions) @ target
         return dots
+
+
+def _graph_scalar(kind: str, dimensions: int, metric: str) -> str:
+    """Return the type of a graph's numbers. The smaller it is, the faster the graph."""
+    is_quantized = dimensions >= _QUANTIZED_DIMENSIONS_MIN
+    if (is_quantized and metric == "COSINE") or (kind == "INT8" and metric == "L2"):
+        return "i8"
+    return "f64" if kind == "FLOAT64" else "bf16" if is_quantized else "f32"
+
+
+def _widened_halves(block: NDArray[np.uint8]) -> NDArray[np.float32]:
+    """Return finite FLOAT16 numbers as float32, divided by ``_HALF_SCALE``. NumPy's own conversion is much slower."""
+    import numpy as np
+
+    bits = np.left_shift(block.view("<i2"), 13, dtype=np.int32)
+    bits &= ~0x70000000  # the copies of the sign
+    return bits.view(np.float32)
 
 
 def _square(vector: NDArray[Any]) -> float:

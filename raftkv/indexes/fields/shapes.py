@@ -39,6 +39,7 @@ class ShapeIndex(FieldIndex):
     def _from_hash(self, raw: bytes) -> Sequence[Figure]:
         try:
             figure = wkt.parse(raw, is_spherical=self._is_spherical)
+            # The limit is odd, because a budget of exactly STEPS_MAX would be charged to the running script.
             _validated(figure, WorkBudget(_VALIDATION_STEPS * (figure.vertex_count + 50) + 1).spend)
         except InvalidShapeError as error:
             raise InvalidValueError(f"Error indexing geoshape: {error}") from None

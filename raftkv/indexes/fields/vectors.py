@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _SCREENED_DIMENSIONS_PER_STEP: Final = 512
 _MEASURED_DIMENSIONS_PER_STEP: Final = 128
-_LISTED_SHARE_MAX: Final = 0.25
+_LISTED_SHARE_MAX: Final = 0.2
 """Beyond this share of a field, screening all vectors is faster than picking out the candidates or pending ones."""
 _LINKS: Final = 16
 _EFFORT_MIN: Final = 50
@@ -195,14 +195,14 @@ class VectorIndex(FieldIndex):
         return None if self.options.algorithm == "FLAT" else indexing.usable_graph(self.matrix, _LISTED_SHARE_MAX)
 
     def _rounds(
-        self, graph: Graph, query: bytes, keys: Collection[bytes] | None, work: WorkBudget, effort: int
+        self, graph: Graph, query: bytes, keys: Collection[bytes] | None, work: WorkBudget, effort: int, count: int
     ) -> Iterator[list[Row]]:
-        """Yield ever more of the graph's nearest rows, for as long as that is faster than an exact search."""
+        """Yield ever more of the graph's nearest rows, up to ``count``, while that is faster than an exact search."""
         matrix = self.matrix
         target = matrix.in_space(query)[0]
         while effort <= min(_EFFORT_MAX, len(matrix if keys is None else keys) // _SCREENED_PER_EFFORT):
             self._charge(_SCREENED_PER_EFFORT * effort, _SCREENED_DIMENSIONS_PER_STEP, work)
-            yield [*graph.nearest(target, effort, effort, matrix.records).values()]
+            yield [*graph.nearest(target, effort, count, matrix.records).values()]
             effort *= _WIDENING
 
     def _pending(
@@ -218,7 +218,8 @@ class VectorIndex(FieldIndex):
         # The graph's distances differ slightly from ours, so its order is not final.
         wanted = 2 * k
         expected = wanted if keys is None else 2 * wanted * len(self) // max(1, len(keys))
-        for rows in self._rounds(graph, query, keys, work, max(_EFFORT_MIN, effort, expected)):
+        count = wanted if keys is None and len(self) == len(self.matrix) else _EFFORT_MAX
+        for rows in self._rounds(graph, query, keys, work, max(_EFFORT_MIN, effort, expected), count):
             found = [*dict.fromkeys([row.key for row in rows if keys is None or row.key in keys])]
             if len(found) >= wanted:
                 return self._pending(graph, query, keys, work, k, math.inf).union(found[:wanted])
@@ -228,7 +229,7 @@ class VectorIndex(FieldIndex):
         self, graph: Graph, query: bytes, radius: float, keys: Collection[bytes] | None, work: WorkBudget
     ) -> set[bytes] | None:
         """As :meth:`_nearest_in`. A round is enough if most of its rows are too far away."""
-        for rows in self._rounds(graph, query, keys, work, max(_EFFORT_MIN, self._effort)):
+        for rows in self._rounds(graph, query, keys, work, max(_EFFORT_MIN, self._effort), _EFFORT_MAX):
             near = self.matrix.screen(query, rows, None, None, radius)
             if 2 * sum([row.key in near for row in rows]) < len(rows):
                 found = [key for key in near if keys is None or key in keys]
