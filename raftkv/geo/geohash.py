@@ -175,6 +175,20 @@ class Shape(NamedTuple):
         high = encode_location((longitude + across, latitude + up))
         return low & ROW_BITS, high & ROW_BITS, low & COLUMN_BITS, high & COLUMN_BITS
 
+    def covering_cells(self) -> list[tuple[int, int]]:
+        """Return disjoint score ranges that cover a circle. Unlike :meth:`cells`, they miss nothing near the poles."""
+        longitude, latitude = self.center
+        up = min(self.width * self.unit / RADIUS_M / _RADIAN, 180) + _MARGIN_DEGREES
+        widest = abs(latitude) + up
+        across = min(up / EXACT.cos(widest * _RADIAN), 180) if widest < 90 else 180
+        steps = min(max(math.frexp(_WIDTH / across)[1], 1), STEPS)  # a cell is between half and all of ``across`` wide
+        parts = 1 << steps
+        # Shifted by a whole map, because cell_at rounds towards zero.
+        south, west = cell_at((longitude - across + _WIDTH, latitude - up), steps)
+        north, east = cell_at((longitude + across + _WIDTH, latitude + up), steps)
+        rows = range(max(south, 0), min(north + 1, parts))
+        return sorted({scores_of_cell(steps, row, column % parts) for row in rows for column in range(west, east + 1)})
+
     def _steps(self) -> int:
         """Return the grid precision at which a cell is about as large as the shape."""
         width, height = self.width / 2, self.height / 2

@@ -73,8 +73,8 @@ class Polygon:
     """An outer ring and any number of holes, with a tree of boxes over the edges."""
 
     def __init__(self, figure: Figure, spend: Spend) -> None:
-        spend(_VERTEX_STEPS * figure.vertex_count)
-        self._spend = spend
+        self._spend: Spend = spend if figure.center is None else lambda steps: spend(2 * steps)  # longer integers
+        self._spend(_VERTEX_STEPS * figure.vertex_count)
         self._axes: tuple[Vertex, Vertex, Vertex] = ((1, 0, 0), (0, 1, 0), (0, 0, 1))
         """The axes of the plane in which the boxes lie, and its normal. On the sphere it touches the center."""
         if (center := figure.center) is not None:

@@ -16,7 +16,6 @@ from typing import Final, NamedTuple, TypeAlias
 from raftkv.geo import trigonometry
 
 Vertex: TypeAlias = tuple[int, int, int]
-_Floats: TypeAlias = tuple[float, ...]
 
 VERTICES_MAX: Final = 10_000
 TEXT_BYTES_MAX: Final = 1024 * 1024
@@ -123,12 +122,16 @@ def _on_sphere(cos_longitude: int, sin_longitude: int, cos_latitude: int, sin_la
     return cos_latitude * cos_longitude, cos_latitude * sin_longitude, sin_latitude << _BITS
 
 
+def _dot(a: Sequence[float], b: Sequence[float]) -> float:
+    return a[0] * b[0] + a[1] * b[1] + a[2] * b[2]
+
+
 def _cap(vertices: Sequence[Vertex]) -> tuple[Vertex, bytes]:
     """Return the center and the box of a spherical cap that holds the vertices, and so the polygon between them."""
     points = [tuple([item / 4**_BITS for item in vertex]) for vertex in vertices]
-    middle: _Floats = tuple([(min(axis) + max(axis)) / 2 for axis in zip(*points, strict=True)])
-    for rounds in range(_CENTERING_ROUNDS):
-        length = math.sqrt(middle[0] * middle[0] + middle[1] * middle[1] + middle[2] * middle[2]) or 1
+    middle = [(min(axis) + max(axis)) / 2 for axis in zip(*points, strict=True)]
+    for _ in range(_CENTERING_ROUNDS):
+        length = math.sqrt(_dot(middle, middle)) or 1
         x, y, z = center = [item / length for item in middle]
         cosine, farthest = min([(a * x + b * y + c * z, (a, b, c)) for a, b, c in points])
         if cosine > 1000 * _MARGIN:
@@ -136,5 +139,8 @@ def _cap(vertices: Sequence[Vertex]) -> tuple[Vertex, bytes]:
             radius = math.sqrt(max(squares)) + _MARGIN
             box = BOX.pack(*[item - radius for item in center], *[item + radius for item in center])
             return (round(x * 2**40), round(y * 2**40), round(z * 2**40)), box
-        middle = tuple([old + (new - old) / (rounds + 8) for old, new in zip(middle, farthest, strict=True)])
+        # Gilbert's algorithm: the best center is the point of the convex hull that is nearest to the origin.
+        way = [new - old for old, new in zip(middle, farthest, strict=True)]
+        share = min(1, -_dot(middle, way) / (_dot(way, way) or 1))
+        middle = [old + share * step for old, step in zip(middle, way, strict=True)]
     raise InvalidShapeError("a SPHERICAL polygon must fit well within a hemisphere; split it, or use FLAT")

@@ -6,10 +6,12 @@ Replicas reach the same contents in different orders, so a query must not reveal
 from __future__ import annotations
 
 from raftkv.indexes.fields.base import FieldIndex
+from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.numeric import NumericIndex
+from raftkv.indexes.fields.shapes import ShapeIndex
 from raftkv.indexes.fields.terms import TagIndex, TextIndex
 from raftkv.indexes.fields.vectors import VectorIndex
-from raftkv.indexes.schema import NUMERIC, TAG, TEXT, Field, Schema
+from raftkv.indexes.schema import GEO, GEOSHAPE, NUMERIC, TAG, TEXT, Field, Schema
 
 
 def field_index(field: Field, schema: Schema) -> FieldIndex:
@@ -18,4 +20,8 @@ def field_index(field: Field, schema: Schema) -> FieldIndex:
         return TextIndex(field, schema.stopwords)
     if field.kind == TAG:
         return TagIndex(field)
-    return NumericIndex(field) if field.kind == NUMERIC else VectorIndex(field, 1)
+    if field.kind == GEO:
+        return GeoIndex(field)
+    if field.kind == GEOSHAPE:
+        return ShapeIndex(field)
+    return NumericIndex(field) if field.kind == NUMERIC else VectorIndex(field, schema.format)

@@ -8,16 +8,16 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES
-from raftkv.geo.geohash import EXACT, UNITS, Shape, encode_location
+from raftkv.geo.geohash import UNITS, Shape, encode_location
 from raftkv.indexes.collection import RANKS, SortedIndex
 from raftkv.indexes.fields.base import FieldIndex, InvalidValueError, scalars
 from raftkv.indexes.schema import Field, parse_number
+from raftkv.indexes.schema_syntax import search_error
 
 _TEXT_BYTES_MAX: Final = 128
 _SEPARATOR: Final = re.compile(rb"[, ]")
-_QUERY_STEPS: Final = 100
+_QUERY_STEPS: Final = 300
 _LOCATIONS_PER_STEP: Final = 2
 
 
@@ -39,6 +39,11 @@ def _is_on_map(longitude: float, latitude: float) -> bool:
     return LONGITUDES[0] <= longitude <= LONGITUDES[1] and LATITUDES[0] <= latitude <= LATITUDES[1]
 
 
+def _in_grid(longitude: float, latitude: float) -> tuple[float, float]:
+    """Move a location on the map's eastern or northern edge, which is in no cell, by a fraction of a millimetre."""
+    return min(longitude, LONGITUDES[1] - 1e-9), min(latitude, LATITUDES[1] - 1e-9)
+
+
 class GeoIndex(FieldIndex):
     """A GEO field. Its values are geohashes, as in a sorted set, so a query reads a few ranges of them."""
 
@@ -58,7 +63,7 @@ class GeoIndex(FieldIndex):
             raise InvalidValueError("Invalid geo string")
         if not _is_on_map(numbers[0], numbers[1]):
             raise InvalidValueError(f"Invalid geo coordinates: {numbers[0]:f}, {numbers[1]:f}")
-        return (encode_location((numbers[0], numbers[1])),)
+        return (encode_location(_in_grid(numbers[0], numbers[1])),)
 
     def _from_json(self, found: list[Any]) -> Sequence[int]:
         texts = scalars(found)
@@ -92,17 +97,17 @@ class GeoIndex(FieldIndex):
         """Return those of ``keys`` that have a location in a circle. Raises CommandError."""
         metres = UNITS.get(unit.lower().encode())
         if metres is None:
-            raise CommandError("Invalid GeoFilter unit")
+            raise search_error("Invalid GeoFilter unit")
         if not (abs(longitude) <= 180 and abs(latitude) <= 90):
-            raise CommandError("Invalid GeoFilter lat/lon")
+            raise search_error("Invalid GeoFilter lat/lon")
         if not radius > 0:
-            raise CommandError("Invalid GeoFilter radius")
+            raise search_error("Invalid GeoFilter radius")
         work.spend(_QUERY_STEPS)
         if not _is_on_map(longitude, latitude):
             return set()
         circle = Shape((longitude, latitude), metres, radius, radius, circle=True)
         ordered, by_key = self._sorted.entries, self._sorted.by_key
-        spans = [[ordered.bisect_left((RANKS[int], score)) for score in cell] for cell in circle.cells(EXACT)]
+        spans = [[ordered.bisect_left((RANKS[int], score)) for score in cell] for cell in circle.covering_cells()]
         count = sum([stop - start for start, stop in spans])
         if keys is not None and len(keys) < count:
             work.spend(len(keys))

@@ -12,15 +12,16 @@ from raftkv.geo.relations import Geometry, Polygon, Spend, contains, geometry_of
 from raftkv.geo.wkt import BOX, Figure, InvalidShapeError
 from raftkv.indexes.fields.base import VALUE_BYTES, FieldIndex, InvalidValueError
 from raftkv.indexes.fields.geo import sort_text, utf8
-from raftkv.indexes.schema import Field
+from raftkv.indexes.schema import FLAT, Field
+from raftkv.indexes.schema_syntax import search_error
 from raftkv.vectors.table import Table
 
 _FIGURE_BYTES: Final = 500
 _VERTEX_SIZE: Final = 200
 """What a vertex adds to :meth:`FieldIndex.size_of`."""
 _PARSING_STEPS: Final = 30
-_VALIDATION_STEPS: Final = 200
-"""The most steps per vertex that checking a document's polygon may take. An ordinary one takes about 30."""
+_VALIDATION_STEPS: Final = 120
+"""The most steps per vertex that checking a document's polygon may take. An ordinary one takes 25 to 50."""
 _BOXES_PER_STEP: Final = 32
 
 
@@ -29,7 +30,7 @@ class ShapeIndex(FieldIndex):
 
     def __init__(self, field: Field) -> None:
         super().__init__(field)
-        self._is_spherical = field.coordinates != "FLAT"
+        self._is_spherical = field.coordinates != FLAT
         self.figures: dict[bytes, Figure] = {}
         self._boxes = Table(BOX.size)
 
@@ -40,7 +41,7 @@ class ShapeIndex(FieldIndex):
         try:
             figure = wkt.parse(raw, is_spherical=self._is_spherical)
             # The limit is odd, because a budget of exactly STEPS_MAX would be charged to the running script.
-            _validated(figure, WorkBudget(_VALIDATION_STEPS * (figure.vertex_count + 50) + 1).spend)
+            _validated(figure, WorkBudget(_VALIDATION_STEPS * (figure.vertex_count + 200) + 1).spend)
         except InvalidShapeError as error:
             raise InvalidValueError(f"Error indexing geoshape: {error}") from None
         except CommandError:
@@ -76,7 +77,7 @@ class ShapeIndex(FieldIndex):
             figure = wkt.parse(text, is_spherical=self._is_spherical)
             query = _validated(figure, work.spend)
         except InvalidShapeError as error:
-            raise CommandError(f"Error querying geoshape index: {error}") from None
+            raise search_error(f"Error querying geoshape index: {error}") from None
         found = set()
         for key in self._near(figure, keys, work):
             shape = geometry_of(self.figures[key], work.spend)

@@ -11,6 +11,7 @@ from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.fields.base import VALUE_BYTES, VALUES_MAX, FieldIndex, InvalidValueError
 from raftkv.indexes.schema import Field
+from raftkv.indexes.schema_syntax import search_error
 from raftkv.vectors import distances, indexing
 from raftkv.vectors.matrix import Matrix
 from raftkv.vectors.table import Row
@@ -151,7 +152,7 @@ class VectorIndex(FieldIndex):
         """Return the distances of those of ``keys`` that are within ``radius``, in no order. See :meth:`nearest`."""
         query = self._query(vector)
         if radius < 0:
-            raise CommandError(
+            raise search_error(
                 f"Error parsing vector similarity query: negative radius ({radius:g}) given in a range query"
             )
         candidates = None
@@ -168,7 +169,7 @@ class VectorIndex(FieldIndex):
     def _query(self, vector: bytes) -> bytes:
         options = self.options
         if len(vector) != options.size:
-            raise CommandError(
+            raise search_error(
                 f"Error parsing vector similarity query: query vector blob size ({len(vector)}) does not match "
                 f"index's expected size ({options.size})."
             )
