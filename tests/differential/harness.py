@@ -190,7 +190,7 @@ def as_wire_reply(reply: Any, proto: int) -> WireReply:
         case Coordinate():
             return ("bulk", reply.text) if proto == 2 else ("double", float(reply.text))
         case float():
-            return ("bulk", format_float(reply)) if proto == 2 else ("double", reply)
+            return ("bulk", b"nan" if math.isnan(reply) else format_float(reply)) if proto == 2 else ("double", reply)
     return _see_container(reply, proto)
 
 

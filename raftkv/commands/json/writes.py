@@ -30,7 +30,7 @@ from raftkv.documents.paths import Path, parse_path, parse_paths
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.value_types.json import JSON
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 
 _MOVES_PER_STEP: Final = 4096
 """The number of array elements that a deletion can shift for one step of work."""
@@ -225,17 +225,24 @@ def _merge_edits(at: Edit) -> Iterator[Edit]:
     version=3,
     syntax="key path value",
     complexity="O(N) for N values, old and new",
-    summary="Apply a JSON merge patch (RFC 7396). A null deletes a member; other values are merged or replace it.",
+    summary="Apply a JSON merge patch (RFC 7396). A null member deletes; others are merged or replace. A new key or path gets the value as it is.",
     growth=Growth.AMPLIFYING,
 )
 def json_merge(ctx: Context, argv: Argv) -> Reply:
     assignment = _Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], text.parse(argv[3]))
+    as_redis = ctx.version >= V10
     if assignment.key not in ctx.db:
-        _set(ctx, assignment._replace(value=_without_nulls(assignment.value)), WorkBudget())
+        value = assignment.value if as_redis else _without_nulls(assignment.value)
+        _set(ctx, assignment._replace(value=value), WorkBudget())
         return OK
     editor = DocumentEditor(ctx, assignment.key)
     targets = assignment.edits(editor.box, WorkBudget())
-    editor.apply([edit for target in targets for edit in _merge_edits(target)])
+    edits: list[Edit] = []
+    for target in targets:
+        # Only the members of a patch delete, and only a value that exists is patched. Anything else is stored as it is.
+        is_stored = as_redis and (target.value is None or target.current_value() is ABSENT)
+        edits += [target] if is_stored else _merge_edits(target)
+    editor.apply(edits)
     return OK if targets else None
 
 

@@ -50,7 +50,8 @@ def newest_row(ctx: Context, key: bytes, series: TimeSeries, budget: QueryBudget
 
 def range_rows(ctx: Context, key: bytes, series: TimeSeries, budget: QueryBudget, query: RangeQuery) -> list[Row]:
     """Return the reply of TS.RANGE."""
-    return run_query(query, series, _open_bucket(ctx, key, series, budget) if query.latest else None, budget)
+    latest = _open_bucket(ctx, key, series, budget) if query.latest else None
+    return run_query(query, series, latest, budget, ctx.version)
 
 
 @contextmanager

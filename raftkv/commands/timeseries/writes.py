@@ -31,7 +31,7 @@ from raftkv.store.timeseries.compaction import Compactor
 from raftkv.store.timeseries.samples import CHUNK_SAMPLES
 from raftkv.store.timeseries.series import RULES_MAX, Rule, Settings, TimeSeries
 from raftkv.store.value_types.timeseries import TIME_SERIES
-from raftkv.versions import V8
+from raftkv.versions import V8, V10
 
 _COMMON: Final[dict[str, Any]] = {"group": "timeseries", "since": "RedisTimeSeries 1.0.0", "version": V8}
 _ADD_COMPLEXITY: Final = "O(log N), plus the samples of each compaction bucket that closes or changes"
@@ -121,7 +121,9 @@ class _Writer:
 
     def add(self, key: bytes, series: TimeSeries, timestamp: int, value: float, policy: str | None = None) -> int:
         """Add a sample and return the reply. Raises CommandError, with nothing changed."""
-        if series.tail is not None:
+        # IGNORE applies under the policy in force for the sample. Below version 10, the series had to have it too.
+        may_ignore = series.settings.duplicate_policy == "last" or self._ctx.version >= V10
+        if series.tail is not None and not (policy == "last" and may_ignore and series.settings.ignore_ms):
             times, values, limit = series.tail
             if times[-1] < timestamp <= limit and len(times) < CHUNK_SAMPLES:
                 times.append(timestamp)
@@ -130,7 +132,7 @@ class _Writer:
                 return timestamp
         newest, policy = series.samples.newest(), policy or series.settings.duplicate_policy
         if newest is not None:
-            if policy == "last" and _is_ignored(series.settings, timestamp - newest[0], value - newest[1]):
+            if policy == "last" and may_ignore and _is_close(series.settings, timestamp - newest[0], value - newest[1]):
                 return newest[0]
             if timestamp < series.oldest_visible:
                 raise error("Timestamp is older than retention")
@@ -158,12 +160,8 @@ class _Writer:
                 series.finish_write()
 
 
-def _is_ignored(settings: Settings, elapsed_ms: int, difference: float) -> bool:
-    return (
-        settings.duplicate_policy == "last"
-        and 0 <= elapsed_ms <= settings.ignore_ms
-        and abs(difference) <= settings.ignore_difference
-    )
+def _is_close(settings: Settings, elapsed_ms: int, difference: float) -> bool:
+    return 0 <= elapsed_ms <= settings.ignore_ms and abs(difference) <= settings.ignore_difference
 
 
 def _resolve_duplicate(policy: str, old: float, new: float) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from operator import neg
@@ -12,8 +12,9 @@ from typing import Any, Final, TypeAlias
 
 from raftkv.errors import CommandError
 from raftkv.store.timeseries.aggregation import aggregate, bucket_start, fill_empty, reduce_values
-from raftkv.store.timeseries.samples import CHUNK_SAMPLES, TIMESTAMP_MAX, Sample, Samples
+from raftkv.store.timeseries.samples import CHUNK_SAMPLES, TIMESTAMP_MAX, Columns, Sample, Samples
 from raftkv.store.timeseries.series import TimeSeries
+from raftkv.versions import V10
 
 Row: TypeAlias = tuple[Any, ...]
 """A timestamp, followed by a sample's value or by one value per aggregator."""
@@ -69,21 +70,32 @@ class RangeQuery:
     empty: bool = False
 
 
-def run_query(query: RangeQuery, series: TimeSeries, latest: Sample | None, budget: QueryBudget) -> list[Row]:
-    """Return the result of a query. ``latest`` is treated as one more sample, after all those of the series."""
-    samples, first = series.samples, max(query.first, series.oldest_visible)
+def run_query(
+    query: RangeQuery, series: TimeSeries, latest: Sample | None, budget: QueryBudget, version: int
+) -> list[Row]:
+    """Return the result of a query in a cluster version. ``latest`` is treated as one more sample, after all those of
+    the series.
+    """
+    samples, visible = series.samples, series.oldest_visible
+    first = max(query.first, visible)
     if latest is not None:
         budget.examine(len(samples) // CHUNK_SAMPLES)
         samples = samples.followed_by(latest)
-    if query.timestamps is not None or query.value_range is not None:
-        samples = _filtered(query, samples, first, budget)
+    uses_neighbours = query.empty or "twa" in query.aggregators
+    if uses_neighbours and version >= V10:
+        samples = _with_neighbours(query, samples, visible, budget)
+    else:
+        samples = _filtered(query, samples, first, query.last, budget)
     if query.aggregators:
         if query.count == TIMESTAMP_MAX:
             budget.examine(samples.count(first, query.last) * len(query.aggregators))
-        if query.empty or "twa" in query.aggregators:
-            return [
-                *islice(_buckets_with_neighbours(query, samples, first, series.oldest_visible, budget), query.count)
-            ]
+        if uses_neighbours:
+            starts = (
+                _all_starts(query, samples, visible, budget, version)
+                if query.empty
+                else _used_starts(query, samples, first)
+            )
+            return [*islice(_buckets_with_neighbours(query, samples, first, starts, budget), query.count)]
         return [*islice(_buckets(query, samples, first, budget), query.count)]
     if query.count > RESULTS_MAX:
         budget.produce(samples.count(first, query.last))
@@ -97,24 +109,52 @@ def run_query(query: RangeQuery, series: TimeSeries, latest: Sample | None, budg
     return rows
 
 
-def _filtered(query: RangeQuery, samples: Samples, first: int, budget: QueryBudget) -> Samples:
+def _filtered(query: RangeQuery, samples: Samples, first: int, last: int, budget: QueryBudget) -> Samples:
+    """Apply the filters of a query, if it has any. The result then holds only samples from ``first`` to ``last``."""
     if query.timestamps is not None:
         budget.examine(len(query.timestamps))
         listed = Samples()
         for timestamp in query.timestamps:
-            if first <= timestamp <= query.last and (value := samples.get(timestamp)) is not None:
+            if first <= timestamp <= last and (value := samples.get(timestamp)) is not None:
                 listed.put(timestamp, value)
         samples = listed
     if query.value_range is None:
         return samples
-    budget.examine(samples.count(first, query.last))
+    budget.examine(samples.count(first, last))
     low, high = query.value_range
     kept_times, kept_values = array("q"), array("d")
-    for times, values in samples.walk(first, query.last, reverse=False):
+    for times, values in samples.walk(first, last, reverse=False):
         kept = [at for at, value in enumerate(values) if low <= value <= high]
         kept_times.extend(map(times.__getitem__, kept))
         kept_values.extend(map(values.__getitem__, kept))
     return Samples((kept_times, kept_values))
+
+
+def _with_neighbours(query: RangeQuery, samples: Samples, visible: int, budget: QueryBudget) -> Samples:
+    """Return the visible samples that pass the filters: at least those in the range, and the nearest on each side."""
+    if query.timestamps is not None:
+        return _filtered(query, samples, visible, TIMESTAMP_MAX, budget)
+    if query.value_range is None:
+        if samples.before(visible) is None:
+            return samples
+        budget.examine(len(samples) // CHUNK_SAMPLES)
+        return samples.since(visible)
+    kept = _filtered(query, samples, max(query.first, visible), query.last, budget)
+    earlier = samples.walk(visible, query.first - 1, reverse=True)
+    later = samples.walk(max(query.last + 1, visible), TIMESTAMP_MAX, reverse=False)
+    for side in (earlier, later):
+        if (found := _first_within(side, *query.value_range, budget)) is not None:
+            kept.put(*found)
+    return kept
+
+
+def _first_within(chunks: Iterable[Columns], low: float, high: float, budget: QueryBudget) -> Sample | None:
+    for times, values in chunks:
+        at = next((at for at, value in enumerate(values) if low <= value <= high), len(values))
+        budget.examine(at)  # not the whole chunk, because chunks differ between replicas
+        if at < len(values):
+            return times[at], values[at]
+    return None
 
 
 def _buckets(query: RangeQuery, samples: Samples, first: int, budget: QueryBudget) -> Iterator[Row]:
@@ -159,11 +199,10 @@ def _reported_time(query: RangeQuery, start: int) -> int:
 
 
 def _buckets_with_neighbours(
-    query: RangeQuery, samples: Samples, first: int, visible: int, budget: QueryBudget
+    query: RangeQuery, samples: Samples, first: int, starts: Iterable[int], budget: QueryBudget
 ) -> Iterator[Row]:
     """Yield the rows of a query with ``twa`` or EMPTY, which depend on samples outside their bucket."""
     names = query.aggregators
-    starts = _all_starts(query, samples, first, visible, budget) if query.empty else _used_starts(query, samples, first)
     for start in starts:
         end = start + query.duration
         bounds = max(start, first), min(end, query.last), min(end - 1, query.last)
@@ -189,13 +228,15 @@ def _used_starts(query: RangeQuery, samples: Samples, first: int) -> Iterator[in
         found = samples.before(start) if query.reverse else samples.after(start + query.duration - 1)
 
 
-def _all_starts(query: RangeQuery, samples: Samples, first: int, visible: int, budget: QueryBudget) -> range:
+def _all_starts(query: RangeQuery, samples: Samples, visible: int, budget: QueryBudget, version: int) -> range:
     """Return the starts of all buckets in the range, except those before the first sample or after the last."""
     oldest, newest = samples.after(visible - 1), samples.newest()
-    if oldest is None or newest is None or first > query.last:
+    if oldest is None or newest is None or max(query.first, visible) > query.last:
         return range(0)
-    low = bucket_start(max(first, oldest[0]), query.duration, query.alignment)
-    high = bucket_start(min(query.last, newest[0]), query.duration, query.alignment)
+    first, last = max(query.first, oldest[0]), min(query.last, newest[0])
+    if first > last and version >= V10:  # the range lies beyond the samples, even if it shares a bucket with one
+        return range(0)
+    low, high = (bucket_start(timestamp, query.duration, query.alignment) for timestamp in (first, last))
     count = min(max((high - low) // query.duration + 1, 0), query.count)
     budget.produce(_LOOKUP_WEIGHT * count * len(query.aggregators))
     return range(high, low - 1, -query.duration) if query.reverse else range(low, high + 1, query.duration)

@@ -108,6 +108,16 @@ class Samples:
         view._starts, view._sealed = [*self._starts, sample[0]], len(self)
         return view
 
+    def since(self, first: int) -> Samples:
+        """Return the samples from ``first`` on. The result shares chunks, like that of :meth:`followed_by`."""
+        view = Samples()
+        for number, start, _ in self._spans(first, TIMESTAMP_MAX):
+            times, values = chunk = self.chunks[number]
+            view.chunks.append((times[start:], values[start:]) if start else chunk)
+        view._starts = [times[0] for times, _ in view.chunks]
+        view._sealed = sum(len(times) for times, _ in view.chunks[:-1])
+        return view
+
     def _spans(self, first: int, last: int, step: int = 1) -> Iterator[tuple[int, int, int]]:
         """Yield the number of each chunk that has samples in a range, with the slice that holds them."""
         for number in range(max(bisect_right(self._starts, first) - 1, 0), bisect_right(self._starts, last))[::step]:

@@ -24,6 +24,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import ByProtocol
 from raftkv.store.rdb import writer
 from raftkv.store.value_types.json import JSON
+from raftkv.versions import V9, V10
 from tests.unit.commands.json_nodes import NAMES, VALUES, Node
 from tests.unit.eventual import eventual_nodes
 from tests.unit.examples import examples
@@ -68,7 +69,8 @@ def node():
         ("SET k $..* 0", "OK", dict.fromkeys(START, 0)),
         ("SET k n 18446744073709551616", "OK", {"n": 2.0**64}),
         ("MSET k x {} k x.y 1 k n 2", "OK", {"n": 2, "x": {"y": 1}}),
-        ("MERGE k $.n null", "OK", {"n": ABSENT}),
+        ("MERGE k $.n null", "OK", {"n": None}),
+        ("MERGE k $ '{\"n\":null}'", "OK", {"n": ABSENT}),
         ("DEL k $.a[0,2,0]", 2, {"a": [1.0]}),
         ("FORGET k x", 0, {}),
         ("DEL k $..*", 5, dict.fromkeys(START, ABSENT)),
@@ -178,6 +180,23 @@ def test_merge_follows_rfc_7396(node, target, patch):
     node.store("k", target, tree=True)
     node("JSON.MERGE", "k", "$", json.dumps(patch))
     assert node("JSON.GET k") == text.write(merged(target, patch))
+
+
+@pytest.mark.parametrize(
+    ("start", "path", "patch", "before", "now"),
+    [
+        (None, "$", '{"a":{"b":null},"c":null}', b'{"a":{}}', b'{"a":{"b":null},"c":null}'),
+        ({}, "$.a", '{"b":null}', b'{"a":{}}', b'{"a":{"b":null}}'),
+        ({}, "$.a", "null", b"{}", b'{"a":null}'),
+        ({"a": 1}, "$.a", "null", b"{}", b'{"a":null}'),
+        ({"a": 1}, "$.a", '{"b":null}', b'{"a":{}}', b'{"a":{}}'),
+        ({}, "$", '{"a":{"b":null}}', b'{"a":{}}', b'{"a":{}}'),
+    ],
+)
+def test_merge_keeps_the_nulls_that_redis_keeps(start, path, patch, before, now):
+    for version, expected in ((V9, before), (V10, now)):
+        setup = [] if start is None else [["JSON.SET", "k", "$", json.dumps(start)]]
+        assert Node().apply(*setup, ["JSON.MERGE", "k", path, patch], "JSON.GET k", version=version)[-1] == expected
 
 
 RECORDS = [{"id": 1000 + at, "name": f"item {at}", "price": at / 4, "tags": ["new", "red"]} for at in range(1600)]

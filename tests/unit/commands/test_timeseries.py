@@ -17,10 +17,12 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.store.dump import dump
 from raftkv.store.loader import load
 from raftkv.store.rdb import rebuild, writer
+from raftkv.store.timeseries import ranges
 from raftkv.store.timeseries import samples as samples_module
 from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Samples
 from raftkv.store.timeseries.series import Rule, Settings, TimeSeries
 from raftkv.store.value_types.timeseries import TIME_SERIES
+from raftkv.versions import V9, V10
 from tests.repetition import scaled, soak_after
 from tests.unit.commands.json_nodes import Node, to_argv
 
@@ -92,6 +94,12 @@ def test_the_automatic_timestamp_is_that_of_the_entry(node):
 def test_ignore_drops_only_close_samples(node):
     node("TS.ADD k 10 1 DUPLICATE_POLICY LAST IGNORE 5 1")
     assert node("TS.MADD k 15 2 k 15 2.5 k 21 2.5 k 20 2.5") == [10, 15, 21, 20]
+
+
+@pytest.mark.parametrize("line", ["TS.ADD k 12 2 ON_DUPLICATE LAST", "TS.INCRBY k 1 TIMESTAMP 12"])
+@pytest.mark.parametrize(("version", "newest"), [(V9, 12), (V10, 10)])
+def test_ignore_follows_the_policy_of_the_sample(node, line, version, newest):
+    assert node.apply("TS.ADD k 10 1 IGNORE 5 1", line, version=version) == [10, newest]
 
 
 def test_samples_beyond_the_retention_never_return(node):
@@ -191,6 +199,42 @@ def test_range_options(node):
     assert node("TS.RANGE k 0 10 ALIGN 5 AGGREGATION count 10") == [(0, 5), (5, 6)]
     node(f"TS.ADD k {TIMESTAMP_MAX} 1")
     assert node("TS.REVRANGE k - + COUNT 2 AGGREGATION sum 1 EMPTY") == [(TIMESTAMP_MAX, 1), (TIMESTAMP_MAX - 1, 0)]
+
+
+@pytest.mark.parametrize(
+    ("options", "before", "now"),
+    [
+        ("166 190 AGGREGATION sum 10 EMPTY", [(160, 0)], []),
+        ("90 102 AGGREGATION sum 10 EMPTY", [(100, 0)], []),
+        ("140 159 FILTER_BY_VALUE 0 20 AGGREGATION count 10 EMPTY", [], [(140, 0), (150, 0)]),
+        ("140 159 FILTER_BY_VALUE 0 5 AGGREGATION count 10 EMPTY", [], []),
+        ("140 149 FILTER_BY_VALUE 0 20 AGGREGATION last 10 EMPTY", [], [(140, 4)]),
+        ("140 149 FILTER_BY_TS 105 165 AGGREGATION last 10 EMPTY", [], [(140, 4)]),
+        ("150 + FILTER_BY_VALUE 0 20 AGGREGATION count 10 EMPTY", [(160, 1)], [(150, 0), (160, 1)]),
+        ("160 + FILTER_BY_VALUE 0 20 AGGREGATION twa 10", [(160, 16)], [(160, 15.5)]),
+    ],
+)
+def test_neighbours_lie_beyond_the_range_and_pass_the_filters(node, options, before, now):
+    run(node, "TS.CREATE k; TS.MADD k 105 4 k 130 99 k 165 16")
+    assert node.apply(f"TS.RANGE k {options}", version=V9) == [before]
+    assert node(f"TS.RANGE k {options}") == now
+    assert node(f"TS.REVRANGE k {options}") == now[::-1]
+
+
+@pytest.mark.parametrize("options", ["", "FILTER_BY_VALUE 0 99", "FILTER_BY_TS 98 105 200"])
+def test_a_sample_beyond_the_retention_is_no_neighbour(node, options):
+    run(node, "TS.CREATE k RETENTION 100; TS.MADD k 98 50 k 105 4 k 200 4")
+    assert len(stored(node)) == 3
+    assert node(f"TS.RANGE k - 110 {options} AGGREGATION twa 10") == [(100, 4)]
+
+
+def test_the_search_for_a_neighbour_crosses_chunks_within_the_budget(node, monkeypatch):
+    node("TS.CREATE k")
+    add(node, "k", ((at, 1 if at in {0, 2999} else 7) for at in range(3000)))
+    query = "TS.RANGE k 1500 1509 FILTER_BY_VALUE 0 1 AGGREGATION last 10 EMPTY"
+    assert node(query) == [(1500, 1)]
+    monkeypatch.setattr(ranges, "EXAMINED_MAX", 2000)
+    assert "examines more than 2000 samples" in str(node(query))
 
 
 # ------------------------------------------------------------------ compaction
