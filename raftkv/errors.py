@@ -226,3 +226,9 @@ class ApplyFailedError(RaftKVError):
         self.position = position
         self.may_be_local = isinstance(cause, MemoryError | OSError)
         """Whether the failure may be specific to this node, so that other replicas or a retry may succeed."""
+
+
+def search_error(text: str) -> CommandError:
+    """Return an error that begins with ``text`` instead of ERR, as those of Redis's search module do."""
+    code, _, message = text.partition(" ")
+    return CommandError(message, code=code)

@@ -104,6 +104,17 @@ class Monitor(Protocol):
         ...
 
 
+class ReadingNode(Protocol):
+    """What a read outside the log may use of the node that runs it."""
+
+    reply_bytes_max: int
+    monotonic: Callable[[], float]
+
+    def open_cursor(self, user: str, total: int, results: list[Reply], page_size: int, idle_ms: int) -> int:
+        """Keep the results of a query for FT.CURSOR, and return the cursor's ID. Raises CommandError."""
+        ...
+
+
 DenialCallback: TypeAlias = Callable[[bytes, str, bytes], object]
 """A callback for ACL denials in scripts. It receives the caller, the kind of object denied (command, key or channel)
 and the object's name.
@@ -157,6 +168,10 @@ class Context:
     """Whether this is a read outside the log that can be run again once an index is built."""
     awaited_index: Collection | None = None
     """The unfinished index that such a read needs. Its replies must be discarded."""
+    node: ReadingNode | None = None
+    """The node that runs such a read."""
+    user: str = ""
+    """The user who has sent such a read."""
     in_script: bool = False
     """Whether a script has called the command."""
     via_proxy: bool = False

@@ -19,7 +19,7 @@ from raftkv.server.client_state import Accounting, Client, ClientRegistry
 from raftkv.server.database_claims import DatabaseClaims
 from raftkv.server.disk import Archiver, Backups, DiskStatus, Integrity, MoveHold, SaveTracker
 from raftkv.server.faults import FaultInjector
-from raftkv.server.memory import MemoryBudget
+from raftkv.server.memory import Cursors, MemoryBudget
 from raftkv.server.plugins import PluginService
 from raftkv.server.pubsub import PubSub
 from raftkv.server.redis_replicas import RedisReplicas
@@ -91,6 +91,8 @@ class Node(Protocol):
 
     memory: MemoryBudget
     """Memory usage and the ``maxmemory`` limit."""
+    cursors: Cursors
+    """The unread results of FT.AGGREGATE and FT.HYBRID."""
     tier: TierService
     """The disk tier, which holds cold values under the policy ``tier``."""
     tier_switch: TierSwitch

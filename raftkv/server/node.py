@@ -160,6 +160,7 @@ class ServerNode:
         self.archiver = group.archiver
         self.integrity = group.integrity
         self.memory = group.memory
+        self.cursors = group.cursors
         self.tier = group.tier
         self.tier_switch = group.tier_switch
         self.shards = group.shards

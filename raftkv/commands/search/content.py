@@ -1,15 +1,23 @@
-"""Reads the documents of search results, and selects the fields that FT.SEARCH returns."""
+"""Reads the values and the returned fields of rows from their documents."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
-from raftkv.commands.json.args import serialize_metered
+from raftkv.commands.registry import ReadingNode
+from raftkv.commands.search.matching import SearchBudget
+from raftkv.commands.search.pipeline.rows import Row
+from raftkv.documents import text
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.paths import Path, parse_paths
+from raftkv.errors import CommandError, search_error
 from raftkv.fast import HashValue
+from raftkv.indexes.expressions.values import Value, format_number, from_json, size_of, to_number
+from raftkv.indexes.schema import NUMERIC
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import Database
@@ -18,7 +26,10 @@ from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.json import JSON
 from raftkv.versions import V8
 
+KEY: Final = b"__key"
 _LOAD_STEPS: Final = 2
+_REPLY_BYTES_PER_STEP: Final = 128
+"""The speed of serializing a document once, as a whole."""
 
 
 def loader(
@@ -47,55 +58,183 @@ def loader(
     return load
 
 
-class Projection:
-    """Selects what RETURN names, or else the named distances and the whole document."""
+class Column(NamedTuple):
+    """Where a property comes from."""
+
+    source: bytes
+    """An attribute, a hash field, a JSON path, the name of a distance, or ``__key``."""
+    error: str | None = None
+    """Set if no LOAD names the property: the error for a source that is not in the index."""
+
+
+@dataclass(slots=True)
+class Content:
+    """What the reply needs from each document."""
+
+    columns: dict[bytes, Column] = field(default_factory=dict)
+    has_distances: bool = False
+    """Whether it has all distances that the query names."""
+    is_whole: bool = False
+    sorted_by: bytes | None = None
+    """The attribute that precedes the whole document."""
+    has_payload: bool = False
+
+
+class _Loaded(NamedTuple):
+    value: Value
+    text: bytes | None = None
+    """What the reply shows, if that is not the value."""
+
+
+_Reader = Callable[[bytes], _Loaded | None]
+
+
+class _Walk:
+    """One pass over the documents of some rows, which reads and parses each at most once."""
+
+    def __init__(self, db: Database, index: SearchIndex, rows: list[Row], work: WorkBudget) -> None:
+        self.work = work
+        self.load = load = lru_cache(1)(loader(db, index, lambda: [row.key for row in rows], work))
+        self.open = lru_cache(1)(lambda key: load(key).open())
+
+
+class Documents:
+    """Loads from the documents of one index. The methods raise CommandError.
+
+    An index of format 1 returns numbers as they are stored and omits nulls, as it did in its release.
+    """
 
     def __init__(
         self,
+        db: Database,
         index: SearchIndex,
-        returned: Mapping[bytes, bytes] | None,
         distances: Mapping[bytes, Mapping[bytes, float]],
-        work: WorkBudget,
+        dialect: int,
+        node: ReadingNode | None,
     ) -> None:
-        self._work = work
-        self._is_whole = returned is None
-        self._distances: dict[bytes, Mapping[bytes, float]] = {}
-        self._fields: dict[bytes, bytes] = {}
-        self._paths: dict[bytes, Path] = {}
-        for name, source in ({alias: alias for alias in distances} if returned is None else returned).items():
-            field = index.fields[source].field if source in index.fields else None
-            if source in distances:
-                self._distances[name] = distances[source]
-            elif not index.schema.on_json:
-                self._fields[name] = source if field is None else field.identifier
-            elif field is not None and field.path is not None:
-                self._paths[name] = field.path
-            elif source.startswith(b"$"):
-                (self._paths[name],) = parse_paths([source], work, V8)
+        self._db, self._index, self._distances, self._node = db, index, distances, node
+        self._in_arrays = dialect >= 3
+        self._is_verbatim = index.schema.format == 1
 
-    def of(self, key: bytes, load: Callable[[bytes], Any]) -> dict[bytes, bytes]:
-        """Return the fields of one result. A field that the document lacks is left out."""
-        found = {name: b"%.12g" % by_key[key] for name, by_key in self._distances.items() if key in by_key}
-        if self._is_whole:
-            value = load(key)
-            whole = {b"$": value.text()} if type(value) is Document else value
-            found |= {name: text for name, text in whole.items() if name not in found}
-        elif self._fields:
-            value = load(key)
-            found |= {name: value[source] for name, source in self._fields.items() if source in value}
-        elif self._paths:
-            box = load(key).open()
-            found |= {name: text for name, path in self._paths.items() if (text := self._at(box, path)) is not None}
-        size = sum(map(len, found)) + sum(map(len, found.values()))
-        self._work.spend(len(found) + len(self._fields) + size // BYTES_PER_STEP)
-        return found
+    def load_values(self, rows: list[Row], columns: Mapping[bytes, Column], work: WorkBudget) -> None:
+        """Give the rows values for the steps to read."""
+        walk = _Walk(self._db, self._index, rows, work)
+        readers = [(name, self._reader(column, walk)) for name, column in columns.items()]
+        for row in rows:
+            for name, read in readers:
+                size = 0
+                if (found := read(row.key)) is not None:
+                    row.values[name] = found.value
+                    size = len(name) + size_of(found.value)
+                    if found.text is not None:
+                        row.texts[name] = found.text
+                        size += len(found.text)
+                work.spend(1 + size // BYTES_PER_STEP)
 
-    def _at(self, box: list[Any], path: Path) -> bytes | None:
-        """Return the first value at ``path``: a string as it is, a boolean as 1 or 0, and anything else as JSON."""
-        locations = path.find(box, self._work)
-        value = locations[0].value if locations else None
-        if value is None:
-            return None
-        if path.segments and isinstance(value, str | bool):
-            return value.encode(errors="surrogatepass") if isinstance(value, str) else b"%d" % value
-        return serialize_metered(value, self._work)
+    def load_texts(self, rows: list[Row], content: Content) -> None:
+        """Give the rows their fields for the reply.
+
+        This has a budget of its own. Outside the log, the node's limit on replies bounds the first copy of each
+        document instead, so that a long history can be read at once.
+        """
+        walk = _Walk(self._db, self._index, rows, work := SearchBudget())
+        implied = [*self._distances] if content.has_distances else []
+        if content.sorted_by is not None and not self._is_verbatim:
+            implied.append(content.sorted_by)
+        columns = {name: Column(name) for name in implied} | content.columns
+        readers = [(name, self._reader(column, walk)) for name, column in columns.items()]
+        total = 0
+        for row in rows:
+            size = self._fill(row, readers, content, walk)
+            total += size
+            if self._node is None:
+                work.spend(size // _REPLY_BYTES_PER_STEP)
+            elif total > self._node.reply_bytes_max:
+                raise CommandError(
+                    f"the reply would exceed {self._node.reply_bytes_max} bytes (client_output_buffer_limit); "
+                    "use a smaller LIMIT, or return fewer fields"
+                )
+
+    def _fill(self, row: Row, readers: list[tuple[bytes, _Reader]], content: Content, walk: _Walk) -> int:
+        """Load the texts of one row, and return their size."""
+        schema, texts, size, largest = self._index.schema, row.texts, 0, 0
+        for name, read in readers:
+            length = 0
+            if name not in row.values and (found := read(row.key)) is not None:
+                value = found.value if found.text is None else found.text
+                texts[name] = shown = format_number(value) if isinstance(value, float) else value
+                length = len(name) + size_of(shown)
+            # All but the longest field are charged in full, because they may be copies of it.
+            walk.work.spend(1 + min(length, largest) // BYTES_PER_STEP)
+            size, largest = size + length, max(length, largest)
+        if content.is_whole:
+            fields = {b"$": self._whole(walk.load(row.key))} if schema.on_json else walk.load(row.key)
+            walk.work.spend(len(fields))
+            for name, stored in fields.items():
+                if name not in row.values and name != schema.payload_field:
+                    texts[name] = stored
+                    size += len(name) + size_of(stored)
+        if content.has_payload and schema.payload_field is not None and not schema.on_json:
+            row.payload = walk.load(row.key).get(schema.payload_field)
+            size += size_of(row.payload)
+        return size
+
+    def _whole(self, document: Document) -> bytes:
+        return b"[%b]" % document.text() if self._in_arrays else document.text()
+
+    def _reader(self, column: Column, walk: _Walk) -> _Reader:
+        source, indexed = column.source, self._index.fields.get(column.source)
+        if source == KEY:
+            return _Loaded
+        if source in self._distances:
+            return _present(self._distances[source].get)
+        if indexed is None:
+            if column.error is not None:
+                raise search_error(column.error)
+            if not self._index.schema.on_json:
+                return self._hash_reader(source, walk, is_numeric=False)
+            if not source.startswith(b"$"):
+                return lambda _key: None
+            return self._json_reader(parse_paths([source], walk.work, V8)[0], walk, in_arrays=self._in_arrays)
+        attribute = indexed.field
+        is_sortable = "SORTABLE" in attribute.flags
+        if column.error is not None and (is_sortable or (attribute.kind == NUMERIC and attribute.path is None)):
+            return _present(lambda key: indexed.sort_value(key, walk.load))
+        if attribute.path is None:
+            return self._hash_reader(attribute.identifier, walk, is_numeric=attribute.kind == NUMERIC)
+        return self._json_reader(attribute.path, walk, in_arrays=self._in_arrays, is_sortable=is_sortable)
+
+    def _hash_reader(self, name: bytes, walk: _Walk, *, is_numeric: bool) -> _Reader:
+        def read(key: bytes) -> _Loaded | None:
+            stored = None if name == self._index.schema.payload_field else walk.load(key).get(name)
+            if is_numeric and (number := to_number(stored)) is not None:
+                return _Loaded(number, stored if self._is_verbatim else None)
+            return None if stored is None else _Loaded(stored)
+
+        return read
+
+    def _json_reader(self, path: Path, walk: _Walk, *, in_arrays: bool, is_sortable: bool = False) -> _Reader:
+        """Steps read the first value at a path. From dialect 3 on, the reply has all, unless one is in the index."""
+
+        def read(key: bytes) -> _Loaded | None:
+            if not path.segments:
+                return _Loaded(self._whole(walk.load(key)))
+            items = [location.value for location in path.find(walk.open(key), walk.work)]
+            if not items or (items[0] is None and self._is_verbatim and not in_arrays):
+                return None
+            first = from_json(items[0])
+            if in_arrays and not (is_sortable and len(items) == 1 and type(items[0]) is not list):
+                texts = [first if type(items[0]) in (list, dict) else text.write(items[0])]
+                for item in items[1:]:
+                    texts.append(written := text.write(item))
+                    walk.work.spend(1 + len(written) // BYTES_PER_STEP)
+                return _Loaded(first, b"[%b]" % b",".join(texts))
+            return _Loaded(
+                first, text.write(items[0]) if self._is_verbatim and type(items[0]) in (int, float) else None
+            )
+
+        return read
+
+
+def _present(value_of: Callable[[bytes], Value]) -> _Reader:
+    return lambda key: None if (value := value_of(key)) is None else _Loaded(value)

@@ -2,50 +2,107 @@
 
 from __future__ import annotations
 
-from typing import Final
+from operator import attrgetter
+from typing import Any
 
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.search.content import Projection, loader
-from raftkv.commands.search.lookup import open_index
-from raftkv.commands.search.matches import Matches, Selection
-from raftkv.commands.search.matching import SearchBudget
-from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX, RESULTS_MAX
-from raftkv.commands.search.query_tree import Query
-from raftkv.commands.search.request import ARGUMENTS_MAX, PARTIAL, Options, parse_request
-from raftkv.commands.search.results import Hit, reply_of
+from raftkv.commands.search.highlighting import highlighter
+from raftkv.commands.search.matches import Matches
+from raftkv.commands.search.pipeline.execution import SHARD_ROWS_MAX, Found, Request, Run, execute
+from raftkv.commands.search.pipeline.plan import Plan
+from raftkv.commands.search.pipeline.rows import ROW_STEPS, Batch, Row
+from raftkv.commands.search.pipeline.steps import sort_rows
+from raftkv.commands.search.request import Arguments, Options, parse_options
+from raftkv.commands.search.results import Result, reply_of
 from raftkv.commands.search.version9 import query as version9
+from raftkv.commands.search.version9.request import PARTIAL
 from raftkv.commands.traits import always
+from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.versions import V8, V10
 
-_HIT_STEPS: Final = 5
-_PARAMETER_BYTES_PER_STEP: Final = 4
 
+class Search(Request):
+    """A pipeline without steps, because the index itself selects the page."""
 
-def _hits(
-    ctx: Context, index: SearchIndex, matches: Matches, query: Query, options: Options, page: slice, work: SearchBudget
-) -> list[Hit]:
-    projection = Projection(index, options.returned, matches.distances, work)
-    name = options.sort_by if options.sort_by is not None or query.nearest is None else query.nearest.alias
-    stop = page.stop if page.start < min(page.stop, matches.total) else 0
-    if name is None:
-        ranked = [(key, 0.0 - matches.score(key)) for key in matches.best(stop)[page]]
-    else:
-        ranked = matches.sorted_by(name, stop, descending=options.descending)[page]
-    work.spend(_HIT_STEPS * len(ranked))
-    load = loader(ctx.db, index, lambda: [key for key, _ in ranked], work)
-    return [
-        Hit(
-            key,
-            matches.score(key),
-            rank,
-            None if query.nearest is None else matches.distances[query.nearest.alias][key],
-            projection.of(key, load) if options.has_content else {},
+    options: Options
+
+    def __init__(self, argv: Argv, work: WorkBudget) -> None:
+        super().__init__(argv, work)
+        self.plan, self.options = Plan(work), parse_options(Arguments(argv[3:]))
+        self._text = argv[2]
+        self._page = slice(self.options.offset, self.options.offset + self.options.count)
+
+    @property
+    def _order(self) -> bytes | None:
+        """What orders the results, or None for the score."""
+        return self.neighbours.alias if self.neighbours and self.options.sort_by is None else self.options.sort_by
+
+    @property
+    def _is_descending(self) -> bool:
+        return self._order is None or self.options.descending
+
+    def _plan_content(self) -> None:
+        options, content = self.options, self.plan.content
+        content.has_payload = b"WITHPAYLOADS" in options.flags
+        if options.has_content and options.returned is None:
+            content.is_whole, content.has_distances, content.sorted_by = True, True, options.sort_by
+        elif options.has_content and options.returned:
+            alias = None if self.neighbours is None else self.neighbours.alias
+            for name in (alias, options.sort_by, *options.returned):  # Redis' order
+                if name is not None and name in options.returned:
+                    self.plan.load(name, options.returned[name])
+
+    def find(self, ctx: Context, index: SearchIndex, *, is_shard: bool) -> Found:
+        query = self._parse_query(self._text, index)
+        self._plan_content()
+        page, nearest = self._page, query.nearest
+        if is_shard and self.options.count and page.stop > SHARD_ROWS_MAX:
+            raise CommandError(
+                f"across shards, the offset and count of LIMIT add up to at most {SHARD_ROWS_MAX}; use a filter"
+            )
+        if is_shard:
+            page = slice(0, nearest.k if nearest else page.stop if self.options.count else 0)
+        matches = Matches(ctx, index, query, self.options.selection, self._work)
+        stop = page.stop if page.start < min(page.stop, matches.total) else 0
+        ranked: list[tuple[bytes, Any]]
+        if self._order is None:
+            ranked = [(key, matches.score(key) if is_shard else None) for key in matches.best(stop)[page]]
+        else:
+            ranked = matches.sorted_by(self._order, stop, descending=self._is_descending)[page]
+        self._work.spend(ROW_STEPS * len(ranked))
+        rows = [Row(key, rank=rank) for key, rank in ranked]
+        for row in rows:
+            row.score = matches.score(row.key) if b"WITHSCORES" in self.options.flags else None
+            row.distance = None if nearest is None else matches.distances[nearest.alias][row.key]
+        return Found(
+            Batch(matches.total, rows), matches.distances, highlighter(index, matches, self.options, self._work)
         )
-        for key, rank in ranked
-    ]
+
+    def combine(self, batch: Batch) -> Batch:
+        total, rows, _ = batch
+        if self.neighbours is not None:
+            rows = sorted(self._nearest(rows, self.neighbours.k), key=attrgetter("key"))
+            total = len(rows)
+        return Batch(total, sort_rows(rows, attrgetter("rank"), self._work, descending=self._is_descending)[self._page])
+
+    def reply(self, batch: Batch, _run: Run) -> Reply:
+        return reply_of(batch.total, [*map(self._result, batch.rows)])
+
+    def _result(self, row: Row) -> Result:
+        result: Result = {b"id": row.key}
+        if b"WITHSCORES" in self.options.flags:
+            result[b"score"] = row.score
+        if b"WITHPAYLOADS" in self.options.flags:
+            result[b"payload"] = row.payload
+        if b"WITHSORTKEYS" in self.options.flags:
+            rank = None if self.options.sort_by is None else row.rank
+            result[b"sortkey"] = None if rank is None else (b"$%b" if isinstance(rank, bytes) else b"#%.17g") % rank
+        if self.options.has_content:
+            result[b"extra_attributes"] = row.texts
+        return result
 
 
 @command(
@@ -64,30 +121,6 @@ def _hits(
     reads_any_key=always,
 )
 def ft_search(ctx: Context, argv: Argv) -> Reply:
-    if ctx.version < V10:
+    if ctx.version < V10 or argv[3:][-1:] == [PARTIAL]:  # a proxy of an earlier release expects its own protocol
         return version9.ft_search(ctx, argv)
-    work = SearchBudget()
-    work.spend(min(len(argv), ARGUMENTS_MAX) + 2 * min(len(argv[2]), QUERY_BYTES_MAX))  # the parser, even if it fails
-    query, options = parse_request(argv)
-    work.spend(query.parameter_bytes // _PARAMETER_BYTES_PER_STEP)
-    is_partial, stop = PARTIAL in options.flags, options.offset + options.count
-    if ctx.keyspace.slot_states is not None and not is_partial:
-        raise CommandError(
-            "FT.SEARCH needs every shard, so send it to the proxy port, outside transactions and scripts"
-        )
-    if is_partial and options.count and stop > RESULTS_MAX:
-        raise CommandError(
-            f"across shards, the offset and count of LIMIT add up to at most {RESULTS_MAX}; use a filter"
-        )
-    with open_index(ctx, argv[1]) as index:
-        selection = Selection(
-            filters=tuple(options.filters),
-            keys=None if options.keys is None else tuple(options.keys),
-            keeps_stopwords=b"NOSTOPWORDS" in options.flags,
-        )
-        matches = Matches(ctx, index, query, selection, work)
-        if not is_partial:
-            hits = _hits(ctx, index, matches, query, options, slice(options.offset, stop), work)
-            return reply_of(matches.total, hits, options)
-        wanted = query.nearest.k if query.nearest else stop if options.count else 0
-        return [matches.total, [*map(list, _hits(ctx, index, matches, query, options, slice(0, wanted), work))]]
+    return execute(ctx, argv, Search)

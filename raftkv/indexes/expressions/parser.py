@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftkv.documents import powers
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.indexes.expressions.functions import ARITHMETIC, FUNCTIONS
 from raftkv.indexes.expressions.values import Value, compare, shown, size_of, to_number
 
@@ -77,7 +77,7 @@ def parse_expression(text: bytes) -> Expression:
 def _number(value: Value) -> float:
     number = to_number(value)
     if number is None:
-        raise CommandError("Could not convert value to a number")
+        raise search_error("Could not convert value to a number")
     return number
 
 
@@ -90,7 +90,7 @@ class _Property(NamedTuple):
 
     def __call__(self, row: Properties, _work: WorkBudget) -> Value:
         if self.name not in row:
-            raise CommandError(
+            raise search_error(
                 "Could not find the value for a parameter name, consider using EXISTS if applicable "
                 f"for {shown(self.name)}"
             )
@@ -147,9 +147,9 @@ def _call(name: bytes, args: list[_Node]) -> _Node:
             if fewest <= len(args) <= most:
                 return lambda row, work: function(work, *[arg(row, work) for arg in args])
         case _:
-            raise CommandError(f"Unknown function name '{shown(name)}'")
+            raise search_error(f"Unknown function name '{shown(name)}'")
     expected = fewest if fewest == most else f"between {fewest} and {most}"
-    raise CommandError(f"Function '{shown(name)}' expects {expected} arguments, but got {len(args)}")
+    raise search_error(f"Function '{shown(name)}' expects {expected} arguments, but got {len(args)}")
 
 
 class _Parser:
@@ -181,7 +181,7 @@ class _Parser:
         return is_next
 
     def _syntax_error(self) -> CommandError:
-        return CommandError(f"Syntax error at offset {self._offset} near '{shown(self._word)}'")
+        return search_error(f"Syntax error at offset {self._offset} near '{shown(self._word)}'")
 
     def _precedence(self) -> int:
         return _PRECEDENCE.get(self._word, 0) if self._kind == "operator" else 0
@@ -227,7 +227,7 @@ class _Parser:
     def _symbol(self, name: bytes, depth: int) -> _Node:
         if not self._takes(b"("):
             if name != b"NULL":
-                raise CommandError(f"Unknown symbol '{shown(name)}'")
+                raise search_error(f"Unknown symbol '{shown(name)}'")
             return _constant(None)
         args: list[_Node] = []
         while not self._takes(b")"):

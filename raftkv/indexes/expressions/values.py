@@ -6,7 +6,7 @@ import re
 from typing import Any, Final, TypeAlias
 
 from raftkv.documents import text
-from raftkv.errors import CommandError
+from raftkv.errors import search_error
 
 Value: TypeAlias = "float | bytes | list[Value] | None"
 
@@ -82,7 +82,7 @@ def compare(left: Value, right: Value, *, for_equality: bool) -> float:
         return 0 if one == other else one - other
     if for_equality:
         return 1
-    raise CommandError(f"Error converting string '{shown(to_string(left if one is None else right))}' to number")
+    raise search_error(f"Error converting string '{shown(to_string(left if one is None else right))}' to number")
 
 
 def size_of(value: object) -> int:

@@ -32,7 +32,7 @@ from raftkv.server.group.group_telemetry import GroupTelemetry
 from raftkv.server.group.raft_setup import make_replica
 from raftkv.server.group.replica_service import ReplicaService
 from raftkv.server.handover import HandoverListener
-from raftkv.server.memory import MemoryBudget, MemoryManager
+from raftkv.server.memory import Cursors, MemoryBudget, MemoryManager
 from raftkv.server.process import ProcessServices
 from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardRelay
 from raftkv.server.reads import Readers
@@ -110,6 +110,7 @@ class RaftGroup(Component):
         self.tier = TierService(disk.tier, self.memory, machine, clock.monotonic, log)
         self.tier.prefetcher.attach(raft.replica, raft.advance)
         raft.replica.retention.is_tiered = lambda: self.tier.enabled
+        self.cursors = Cursors(settings, self.memory, clock.monotonic)
         self.readers = Readers(
             raft,
             machine,
@@ -120,6 +121,7 @@ class RaftGroup(Component):
             self.tier.prefetcher,
             self._loop.call_soon,
             self.memory.may_build,
+            self.cursors,
         )
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=settings.request_timeout_ms / 1000)
         self.acl_replicator = AclReplicator(
@@ -168,6 +170,7 @@ class RaftGroup(Component):
             self._ticker,
             Periodic(self.tier.step),
             Periodic(self.readers.step),
+            self.cursors,
             MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),
             self.pubsub,
             self._notifications,

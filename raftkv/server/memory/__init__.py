@@ -2,6 +2,7 @@
 
 from raftkv.server.memory.allocator import HeapTrimmer, use_one_arena
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
+from raftkv.server.memory.cursors import Cursors
 from raftkv.server.memory.eviction import EvictionSelector
 from raftkv.server.memory.lazy_freeing import LazyFreeing
 from raftkv.server.memory.limits import effective_settings, tier_limit, with_tiered_output_limit
@@ -12,6 +13,7 @@ from raftkv.util.system_memory import memory_available
 __all__ = [
     "GC_GENERATIONS",
     "SLACK_BYTES_MIN",
+    "Cursors",
     "EvictionSelector",
     "HeapTrimmer",
     "LazyFreeing",

@@ -110,6 +110,8 @@ class MemoryBudget:
         self.engine_bytes = 0
         self.is_disk_full = False
         """The disk tier, the memory of its engine, and whether it refuses writes. :mod:`raftkv.server.tier` sets them."""
+        self.cursor_bytes = 0
+        """The memory of the cursors of queries (:mod:`raftkv.server.memory.cursors`)."""
         self.spillable_bytes = 0
         """The part of :attr:`used` that can move to the disk tier."""
         self.peer_tier_limit = 0
@@ -216,6 +218,8 @@ class MemoryBudget:
         self.used, self.eventual_used, self.spillable_bytes = usage.used, usage.eventual_used, usage.spillable_bytes
         if self.usages and self._machine.keyspace.extensions:
             self.used += extension_bytes(self._machine.keyspace)
+        if self.usages:
+            self.used += self.cursor_bytes
         if self.cold_store is not None and self.usages:
             self.used += self.cold_store.key_bytes + self.engine_bytes
         self.peak = max(self.peak, self.used)

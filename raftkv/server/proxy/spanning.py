@@ -10,21 +10,28 @@ import asyncio
 import heapq
 import random
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.commands.registry import Argv
 from raftkv.commands.scan_args import parse_cursor
+from raftkv.commands.search.aggregate import Aggregation
+from raftkv.commands.search.hybrid import Hybrid
 from raftkv.commands.search.indexes import attribute_reply
-from raftkv.commands.search.request import PARTIAL, parse_request
-from raftkv.commands.search.results import merge
-from raftkv.errors import BusyError, PartialError, UnknownOutcomeError
+from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Parser, Run, merge
+from raftkv.commands.search.profile import parse_profile
+from raftkv.commands.search.query import Search
+from raftkv.commands.search.version9 import request as version9_request
+from raftkv.commands.search.version9 import results as version9_results
+from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
 from raftkv.server.proxy.timeseries import merge_replies, shard_query
 from raftkv.store.slots import SLOTS, key_slot
+from raftkv.versions import V10
 
 Handler: TypeAlias = Callable[[Router, Sender, Argv], Awaitable[Reply]]
 
@@ -123,9 +130,23 @@ async def _json_find(router: Router, sender: Sender, argv: Argv) -> Reply:
     return plan
 
 
+async def _query(parse: Parser, router: Router, sender: Sender, argv: Argv) -> Reply:
+    run = Run(router.node.cursors, sender.user)
+    request = parse(argv, run.work)
+    return merge(request, [*(await _read_all_slots(router, sender, [*argv, SHARD_ROWS])).values()], run)
+
+
 async def _ft_search(router: Router, sender: Sender, argv: Argv) -> Reply:
-    query, options = parse_request(argv)
-    return merge([*(await _read_all_slots(router, sender, [*argv, PARTIAL])).values()], query, options)
+    """Use the protocol of version 9 while any shard may run that release. Each shard is upgraded by itself."""
+    if router.node.machine.cluster_version >= V10:
+        try:
+            return await _query(Search, router, sender, argv)
+        except RaftKVError as error:
+            if SHARD_ROWS.decode() not in error.message:
+                raise
+    query, options = version9_request.parse_request(argv)
+    parts = await _read_all_slots(router, sender, [*argv, version9_request.PARTIAL])
+    return version9_results.merge([*parts.values()], query, options)
 
 
 async def _json_index_list(router: Router, sender: Sender, argv: Argv) -> Reply:
@@ -205,6 +226,9 @@ _ONE_DATABASE: Final[dict[str, Handler]] = {
     "DBSIZE": _dbsize,
     "RANDOMKEY": _randomkey,
     "FT.SEARCH": _ft_search,
+    "FT.AGGREGATE": partial(_query, Aggregation),
+    "FT.HYBRID": partial(_query, Hybrid),
+    "FT.PROFILE": partial(_query, parse_profile),
     "JSON.FIND": _json_find,
     "JSON.INDEX LIST": _json_index_list,
     "FT.INFO": _ft_info,

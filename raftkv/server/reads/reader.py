@@ -12,7 +12,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
-from raftkv.commands.registry import Context
+from raftkv.commands.registry import Context, ReadingNode
 from raftkv.errors import InternalError, RaftKVError
 from raftkv.fast.plain import Lane
 from raftkv.machine.machine import StateMachine
@@ -48,6 +48,7 @@ class Readers:
         prefetcher: Prefetcher | None = None,
         next_turn: Callable[[Callable[[], None]], object] | None = None,
         may_build: Callable[[bool], bool] = lambda _is_new: True,
+        node: ReadingNode | None = None,
     ) -> None:
         """Without a ``prefetcher``, reads load cold values synchronously. ``next_turn`` schedules the steps of index
         builds; without it, a read finishes the build that it needs synchronously. ``may_build`` pauses them.
@@ -58,7 +59,7 @@ class Readers:
         self._builder = builder
 
         def make(consistency: Consistency) -> Reader:
-            return Reader(consistency, gates, machine, rng, call_soon, account, cold, builder)
+            return Reader(consistency, gates, machine, rng, call_soon, account, cold, builder, node)
 
         self._make = make
         self.linearizable = make(LINEARIZABLE)
@@ -94,7 +95,9 @@ class Reader:
         account: Accounting,
         cold: ColdReads | None = None,
         builder: IndexBuilder | None = None,
+        node: ReadingNode | None = None,
     ) -> None:
+        self._node = node
         self._cold = cold
         self._builder = builder
         self.consistency = consistency
@@ -145,7 +148,7 @@ class Reader:
         except Exception as failure:  # noqa: BLE001 -- must not reach the replica, which calls this
             _abandon(requests, failure)
             return
-        context.can_await_index = self._builder is not None
+        context.can_await_index, context.node = self._builder is not None, self._node
         cold = self._cold if self._cold is not None and self._cold.is_needed else None
         finished: list[PendingRequest] = []
         separate: list[PendingRequest] = []
@@ -219,7 +222,7 @@ class Reader:
             if held and request in held and request not in behind:
                 held[request].append(request)
                 continue
-            context.db_index = request.database
+            context.db_index, context.user = request.database, "" if request.client is None else request.client.user
             try:
                 if request.raw is None:
                     request.raw = encode_commands(request.commands)
@@ -290,6 +293,7 @@ class Reader:
         machine, keyspace, context.db_index = self._machine, context.keyspace, batch.database
         size = missed = 0
         while (row := len(replies)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
+            context.user = batch.socket_states[row].owner.client.user
             try:
                 result = machine.runner.run_row(context, batch, row, writes=False)
             except Exception as error:  # noqa: BLE001 -- fails this row only

@@ -1,4 +1,4 @@
-"""FT.SEARCH in a sharded cluster: the proxy port merges all shards, and everything else refuses."""
+"""Queries in a sharded cluster: the proxy port merges all shards, and everything else refuses."""
 
 from __future__ import annotations
 
@@ -47,3 +47,77 @@ def test_one_shard_never_answers_alone(sharded):
             client.eval("return redis.call('FT.SEARCH', 'points', '*')", 0)
         with pytest.raises(redis.ResponseError, match="transaction"):
             client.pipeline().execute_command("FT.SEARCH", "points", "*").execute()
+        with pytest.raises(redis.ResponseError, match="transaction"):
+            client.pipeline().execute_command("FT.AGGREGATE", "points", "*").execute()
+
+
+@pytest.mark.usefixtures("_points")
+def test_the_proxy_aggregates_fuses_and_profiles(proxy):
+    groups = [
+        "points",
+        "*",
+        "APPLY",
+        "@n%2",
+        "AS",
+        "odd",
+        "GROUPBY",
+        "1",
+        "@odd",
+        "REDUCE",
+        "SUM",
+        "1",
+        "@n",
+        "AS",
+        "sum",
+    ]
+    expected = [2, [b"odd", b"0", b"sum", b"380"], [b"odd", b"1", b"sum", b"400"]]
+    assert proxy.request("FT.AGGREGATE", *groups) == expected
+    results, (_, shards, _, coordinator) = proxy.request("FT.PROFILE", "points", "AGGREGATE", "QUERY", *groups[1:])
+    assert (results, len(shards), bool(coordinator)) == (expected, 2, True)
+    hybrid = [
+        "FT.HYBRID",
+        "points",
+        "SEARCH",
+        "@name:{98}",
+        "VSIM",
+        "@v",
+        "$v",
+        "KNN",
+        "2",
+        "K",
+        "3",
+        "LOAD",
+        "1",
+        "@n",
+        "PARAMS",
+        "2",
+        "v",
+    ]
+    assert proxy.request(*hybrid, bytes(4))[:4] == [
+        b"total_results",
+        3,
+        b"results",
+        [[b"n", b"%d" % n] for n in (1, 0, 2)],
+    ]
+
+
+@pytest.mark.usefixtures("_points")
+def test_a_cursor_belongs_to_its_user_on_one_node(sharded, proxy, other):
+    (total, *rows), cursor = proxy.request(
+        *["FT.AGGREGATE", "points", "*", "SORTBY", "1", "@n", "MAX", "99", "WITHCURSOR", "COUNT", "15"]
+    )
+    assert "Cursor not found" in str(other.request("FT.CURSOR", "READ", "points", cursor))
+    proxy.request("ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all")
+    with sharded.connect_proxy() as pooled, sharded.connect_proxy() as ann:
+        ann.request("AUTH", "ann", "secret")
+        assert "Cursor not found" in str(ann.request("FT.CURSOR", "READ", "points", cursor))
+        while cursor:
+            (_, *page), cursor = pooled.request("FT.CURSOR", "READ", "points", cursor)
+            rows += page
+        _, cursor = ann.request(*["FT.AGGREGATE", "points", "*", "WITHCURSOR", "COUNT", "1"])
+        proxy.request("ACL", "SETUSER", "ann", "resetkeys", "~p1")
+        assert "NOPERM" in str(ann.request("FT.CURSOR", "READ", "points", cursor))
+        assert "NOPERM" in str(ann.request("FT.AGGREGATE", "points", "*"))
+        assert ann.request("FT.CURSOR", "DEL", "points", cursor) == "OK"
+    proxy.request("ACL", "DELUSER", "ann")
+    assert (total, rows) == (40, [[b"n", b"%d" % n] for n in range(40)])

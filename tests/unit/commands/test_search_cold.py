@@ -19,7 +19,15 @@ FIXTURES = {
 @pytest.mark.parametrize("kind", FIXTURES)
 @pytest.mark.parametrize(
     ("query", "read"),
-    [("@n>=9 SORTBY n LIMIT 5 20", 20), ("@n>=9 NOCONTENT", 0), ("* LIMIT 0 0", 0), ("@n<50 SORTBY t NOCONTENT", 50)],
+    [
+        ("FT.SEARCH idx @n>=9 SORTBY n LIMIT 5 20", 20),
+        ("FT.SEARCH idx @n>=9 NOCONTENT", 0),
+        ("FT.SEARCH idx * LIMIT 0 0", 0),
+        ("FT.SEARCH idx @n<50 SORTBY t NOCONTENT", 50),
+        ("FT.AGGREGATE idx * LOAD * LIMIT 5 20", 20),
+        ("FT.AGGREGATE idx * LOAD * GROUPBY 0 REDUCE COUNT 0", 0),
+        ("FT.AGGREGATE idx @n<50 GROUPBY 1 @t REDUCE SUM 1 @n", 50),
+    ],
 )
 def test_only_needed_documents_are_read_and_the_cost_is_unchanged(kind, query, read):
     results = []
@@ -27,7 +35,7 @@ def test_only_needed_documents_are_read_and_the_cost_is_unchanged(kind, query, r
         node = Node(*FIXTURES[kind], tiered=tiered)
         batches = node.count_batches()
         with metered() as budgets:
-            reply = node.read(f"FT.SEARCH idx {query} DIALECT 2")
+            reply = node.read(f"{query} DIALECT 2")
         results.append((reply.resp2, [budget.spent for budget in budgets]))
     assert results[0] == results[1]
     assert sum(map(len, batches)) == read

@@ -1,0 +1,118 @@
+"""The cursors of FT.AGGREGATE and FT.HYBRID, and the memory that a node gives to the results of queries."""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.config import Settings
+from raftkv.errors import CommandError, search_error
+from raftkv.protocol.replies import Reply
+from raftkv.server.memory.budget import MemoryBudget
+from raftkv.server.runtime import Component
+
+CURSORS_MAX: Final = 1024
+USER_CURSORS_MAX: Final = 128
+BYTES_MAX: Final = 256 * 2**20
+MEMORY_SHARE: Final = 8
+"""Cursors together take at most this fraction of ``maxmemory``."""
+_ID_BITS: Final = 53
+"""An ID fits a double, which is how JavaScript clients read it. It is random, so that no other node knows it."""
+_OBJECT_BYTES: Final = 48
+
+
+@dataclass(slots=True)
+class _Cursor:
+    user: str
+    total: int
+    results: list[Reply]
+    """The unread results, last first."""
+    page_size: int
+    idle_s: float
+    expires_at: float
+    size: int
+
+
+def _size_of(reply: Reply) -> int:
+    if isinstance(reply, bytes):
+        return _OBJECT_BYTES + len(reply)
+    if isinstance(reply, dict):
+        return 4 * _OBJECT_BYTES + sum(map(_size_of, reply.values())) + _OBJECT_BYTES * len(reply)
+    return _OBJECT_BYTES + (sum(map(_size_of, reply)) if isinstance(reply, list) else 0)
+
+
+class Cursors(Component):
+    """Holds results until their user reads them, on any connection. They count as used memory.
+
+    Implements :class:`raftkv.commands.registry.ReadingNode`.
+    """
+
+    def __init__(self, settings: Settings, memory: MemoryBudget, monotonic: Callable[[], float]) -> None:
+        self.monotonic = monotonic
+        self.reply_bytes_max = settings.client_output_buffer_limit
+        self._memory = memory
+        self._cursors: dict[int, _Cursor] = {}
+
+    def apply_settings(self, settings: Settings) -> None:
+        self.reply_bytes_max = settings.client_output_buffer_limit
+
+    def step(self) -> None:
+        """Delete the cursors that have been idle for too long."""
+        now = self.monotonic()
+        for number in [number for number, cursor in self._cursors.items() if cursor.expires_at <= now]:
+            self._remove(number)
+
+    def open_cursor(self, user: str, total: int, results: list[Reply], page_size: int, idle_ms: int) -> int:
+        """Keep results, and return the ID of their cursor. Raises CommandError."""
+        self.step()
+        memory, owners = self._memory, Counter(cursor.user for cursor in self._cursors.values())
+        if len(self._cursors) >= CURSORS_MAX or owners[user] >= USER_CURSORS_MAX:
+            raise search_error(
+                f"Too many cursors allocated: a node keeps {USER_CURSORS_MAX} for one user and {CURSORS_MAX} in all; "
+                "read them to the end, or delete them with FT.CURSOR DEL"
+            )
+        limit = memory.limit or memory.tier_limit
+        room = min(BYTES_MAX, limit // MEMORY_SHARE if limit else BYTES_MAX) - memory.cursor_bytes
+        if (size := _size_of(results)) > room:
+            raise CommandError(
+                f"this cursor needs {size} bytes, and {max(room, 0)} are left for cursors; load fewer fields or rows, "
+                "or delete other cursors",
+                code="OOM",
+            )
+        while (number := secrets.randbits(_ID_BITS)) in self._cursors or not number:
+            pass
+        idle_s = idle_ms / 1000
+        self._cursors[number] = _Cursor(user, total, results[::-1], page_size, idle_s, self.monotonic() + idle_s, size)
+        memory.cursor_bytes += size
+        return number
+
+    def read(self, user: str, number: int, page_size: int | None) -> tuple[int, list[Reply], int]:
+        """Return the total, the next page, and the cursor's ID or 0 after the last page. Raises CommandError."""
+        cursor = self._find(user, number)
+        if cursor is None:
+            raise search_error("Cursor not found")
+        cursor.page_size, cursor.expires_at = page_size or cursor.page_size, self.monotonic() + cursor.idle_s
+        page = cursor.results[: -cursor.page_size - 1 : -1]
+        del cursor.results[-len(page) :]
+        freed = sum(map(_size_of, page))
+        cursor.size -= freed
+        self._memory.cursor_bytes -= freed
+        if not cursor.results:
+            self._remove(number)
+        return cursor.total, page, number if cursor.results else 0
+
+    def delete(self, user: str, number: int) -> None:
+        """Delete a cursor. Raises CommandError."""
+        if self._find(user, number) is None:
+            raise search_error("Cursor does not exist")
+        self._remove(number)
+
+    def _find(self, user: str, number: int) -> _Cursor | None:
+        cursor = self._cursors.get(number)
+        return cursor if cursor is not None and cursor.user == user and cursor.expires_at > self.monotonic() else None
+
+    def _remove(self, number: int) -> None:
+        self._memory.cursor_bytes -= self._cursors.pop(number).size
