@@ -174,8 +174,8 @@ class Queries:
 
 def punctuated(rng: Random) -> str:
     """Return a short run of words, numbers and operators, which need not be a valid query."""
-    pieces = ["foo", "Bar", "the", "19", "3.5", "baz*", "%foo%", '"foo bar"', "@year:[1 2]", "$word", "=>{$weight: 2}"]
-    pieces += [*rng.choice([["@title:", "@body:"], ["@tags:{foo}"]]), *"()--||~,.=<>/!?+&"]
+    pieces = ["foo", "Bar", "the", "19", "3.5", "baz*", "%foo%", '"foo bar"', "$word", "=>{$weight: 2}"]
+    pieces += [*rng.choice([["@title:", "@body:"], ["@tags:{foo}", "@year:[1 2]"]]), *"()--||~,.=<>/!?+&"]
     return "".join(rng.choice(pieces) + rng.choice(["", " ", " "]) for _ in range(rng.randint(1, 7)))
 
 

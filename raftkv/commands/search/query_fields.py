@@ -12,6 +12,7 @@ from raftkv.commands.search.query_scanner import QUOTED, SINGLE_QUOTED, WILDCARD
 from raftkv.commands.search.query_tree import Clause, Pattern
 from raftkv.commands.search.query_values import parse_integer, parse_radius, parse_range, unsupported
 from raftkv.errors import CommandError
+from raftkv.indexes.schema import VECTOR
 from raftkv.indexes.schema_syntax import search_error
 
 NEIGHBOURS_MAX: Final = 1_000_000
@@ -148,12 +149,14 @@ def _check_tuning(name: bytes, value: bytes) -> None:
 
 def parse_nearest(scanner: Scanner, clause: Clause) -> tuple[Clause, tree.Nearest]:
     """Parse what follows the ``=>`` of a nearest-neighbour search among the matches of ``clause``."""
-    words = scanner.expect(_BRACKETS)[1].split()
+    brackets = scanner.expect(_BRACKETS)
+    words = brackets[1].split()
     scanner.need_dialect_2("KNN")
     if len(words) < 4 or len(words) % 2 or words[0].upper() != b"KNN" or not words[2].startswith(b"@"):
         raise scanner.error("expected [KNN count @field $vector], then pairs of a name and a value")
     message = f"the count of KNN must be a whole number from 0 to {NEIGHBOURS_MAX}"
     k, name = parse_int(scanner.value(words[1]), message, low=0, high=NEIGHBOURS_MAX), scanner.unescaped(words[2][1:])
+    scanner.check_field(name, brackets.start() + brackets[0].index(words[2]), VECTOR)
     nearest = tree.Nearest(name, _vector(scanner, words[3]), k, b"__%b_score" % name, parameter=words[3])
     options = [(word, scanner.value(value)) for word, value in zip(words[4::2], words[5::2], strict=True)]
     tuning = {}

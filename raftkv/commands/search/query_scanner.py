@@ -81,6 +81,8 @@ class Syntax(NamedTuple):
     """
     is_strict: bool = False
     """Whether to refuse a ``*`` or a field where only raftkv accepts one."""
+    kinds: Mapping[bytes, str] | None = None
+    """The type of each field of the index, if that is known."""
 
 
 @cache
@@ -222,6 +224,13 @@ class Scanner:
             self.take()
         near = printable_arg(self._last_text.removeprefix(b"$"))
         return search_error(f"Syntax error at offset {self._last_start} near {near}{reason and ': '}{reason}")
+
+    def check_field(self, name: bytes, offset: int, kind: str | None = None) -> None:
+        """From dialect 2 on, refuse a field that the index lacks, or that is not of the type ``kind``."""
+        kinds = self.syntax.kinds
+        if kinds is not None and self.syntax.dialect > 1 and (name not in kinds or kind not in (None, kinds[name])):
+            problem = f"Expected a {kind} field" if name in kinds else "Unknown field"
+            raise search_error(f"{problem} at offset {offset} near {printable_arg(name)}")
 
     def need_dialect_2(self, what: str) -> None:
         """Refuse what was taken last in dialect 1."""

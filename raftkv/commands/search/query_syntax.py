@@ -25,6 +25,7 @@ from raftkv.commands.search.query_scanner import NAME, Kind, Scanner, Syntax, To
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
 from raftkv.commands.search.query_values import unsupported
 from raftkv.errors import CommandError
+from raftkv.indexes.schema import GEO, GEOSHAPE, NUMERIC, TAG, TEXT, VECTOR
 
 QUERY_BYTES_MAX: Final = 128 * 1024
 DEPTH_MAX: Final = 64
@@ -35,6 +36,12 @@ _EDITS_MAX: Final = 3
 
 _FIELD_END: Final = pattern(rb"((?:\|\s*%b\s*)*)(:|[<>=!]=|[<>])" % NAME)
 _NAME: Final = pattern(NAME)
+_KINDS: Final[dict[type, str]] = {
+    tree.Tags: TAG,
+    tree.GeoRadius: GEO,
+    tree.GeoRelation: GEOSHAPE,
+    tree.VectorRange: VECTOR,
+}
 _WORDS: Final = (Kind.WORD, Kind.STOPWORD, Kind.NUMBER, Kind.PARAMETER)
 _TIGHT: Final = (Kind.NUMBER, Kind.PARAMETER, Kind.AFFIX, Kind.WILDCARD, b"%")
 _OPERANDS: Final = (*_WORDS, *_TIGHT, Kind.QUOTED, Kind.FIELD, Kind.MISSING, b"(", b"*", b"-", b"~")
@@ -136,6 +143,7 @@ class _Parser:
         match token.kind:
             case Kind.MISSING:
                 scanner.need_dialect_2("ismissing")
+                scanner.check_field(scanner.unescaped(token.text), token.start)
                 return tree.Missing(scanner.unescaped(token.text))
             case Kind.QUOTED:
                 return tree.Phrase(scope, self._phrase(token.text[1:-1]), is_exact=True)
@@ -204,6 +212,8 @@ class _Parser:
         more, operator = scanner.expect(_FIELD_END).groups()
         names = [scanner.unescaped(name) for name in (token.text, *_NAME.findall(more))]
         if operator == b":" and scanner.peek().kind not in (b"{", b"["):
+            for name in names:
+                scanner.check_field(name, token.start, TEXT)
             # Redis refuses a field within a field in dialect 2, and searches the fields common to both otherwise.
             if scope is not None and not self._syntax.is_literal and (self._is_dialect_1 or not self._field_depth):
                 names = [*filter(frozenset(scope).__contains__, names)]
@@ -214,8 +224,11 @@ class _Parser:
         if more:
             raise scanner.error("only text can be searched in several fields at once")
         if operator != b":":
-            return parse_comparison(scanner, names[0], operator)
-        return parse_tags(scanner, names[0]) if scanner.skip(b"{") else parse_brackets(scanner, names[0])
+            clause = parse_comparison(scanner, names[0], operator)
+        else:
+            clause = parse_tags(scanner, names[0]) if scanner.skip(b"{") else parse_brackets(scanner, names[0])
+        scanner.check_field(names[0], token.start, _KINDS.get(type(clause), NUMERIC))
+        return clause
 
 
 def parse_query(text: bytes, params: Mapping[bytes, bytes], syntax: Syntax | int, scope: Scope = None) -> tree.Query:

@@ -130,8 +130,11 @@ class QueryOptions:
 
         Without the schema of the index, only the result's ``nearest`` is reliable, because stop words affect the rest.
         """
-        stopwords = frozenset() if schema is None or self.selection.keeps_stopwords else schema.stopwords
-        syntax = Syntax(self.dialect, stopwords, schema is not None and schema.format == 1, is_strict)
+        syntax = Syntax(self.dialect)
+        if schema is not None:
+            stopwords = frozenset() if self.selection.keeps_stopwords else schema.stopwords
+            kinds = {field.name: field.kind for field in schema.fields}
+            syntax = Syntax(self.dialect, stopwords, schema.format == 1, is_strict, kinds)
         return parse_query(text, self.params, syntax, self.scope)
 
 
