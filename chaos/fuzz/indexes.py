@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from chaos.fuzz.checks import check_equal
+from raftkv.indexes import postings
 from raftkv.indexes.collection import Build, Collection
 from raftkv.indexes.definitions import JsonCollection
 from raftkv.indexes.fields.base import FieldIndex
+from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.numeric import NumericIndex
-from raftkv.indexes.fields.terms import TermIndex
+from raftkv.indexes.fields.shapes import ShapeIndex
+from raftkv.indexes.fields.terms import TermIndex, TextIndex
 from raftkv.indexes.fields.vectors import VectorIndex
+from raftkv.indexes.numbering import Numbering
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.machine.machine import StateMachine
 from raftkv.store.index_builds import advance_build, unfinished
@@ -51,15 +55,31 @@ def contents(collection: Collection) -> object:
     if isinstance(collection, JsonCollection):
         return keys, collection.memory, [[*index.entries] for index in collection.indexes]
     assert isinstance(collection, SearchIndex)
-    return keys, collection.memory, collection.failures, [_field(index, keys) for index in collection.fields.values()]
+    numbers = [*map(collection.numbering.numbers.__getitem__, keys)]
+    columns = [collection.languages, collection.scores, *collection.missing.values()]
+    columns += [index.ranks for index in collection.fields.values()]
+    rows = [[repr(column[number]) for number in numbers] for column in columns if column is not None]  # NaN is unequal
+    fields = [_field(index, collection.numbering, keys) for index in collection.fields.values()]
+    return keys, collection.memory, collection.failures, collection.payloads, rows, fields
 
 
-def _field(index: FieldIndex, keys: list[bytes]) -> object:
+def _field(index: FieldIndex, numbering: Numbering, keys: list[bytes]) -> object:
     if isinstance(index, NumericIndex):
         return [*index.between(float("-inf"), float("inf"))], [*map(index.values_of, keys)]
-    if isinstance(index, VectorIndex):
-        return index.vectors
+    if isinstance(index, VectorIndex | GeoIndex):
+        return [*map(index.values_of, keys)]
+    if isinstance(index, ShapeIndex):
+        return index.figures
     assert isinstance(index, TermIndex)
-    postings = [(term, index.postings(term)) for term in index.terms]
+    found = []
+    for term in index.terms:
+        numbers, frequencies = postings.read([index.postings[term][:]])  # a copy, because reading tidies
+        found.append(
+            (term, index.count(term), sorted(zip(numbering.keys_of(numbers), frequencies.tolist(), strict=True)))
+        )
     order = [index.sort_value(key, bytes) for key in keys] if "SORTABLE" in index.field.flags else None
-    return postings, order, index.total_length, [(index.has(key), index.terms_of(key)) for key in keys]
+    text = None
+    if isinstance(index, TextIndex):
+        forms = {language: stems.forms for language, stems in index.stems.items() if stems.forms}
+        text = index.total_length, [*map(index.length_of, keys)], forms
+    return found, index.posting_count, order, text, [(index.has(key), index.terms_of(key)) for key in keys]

@@ -6,6 +6,7 @@ The library is pinned to the release that agrees with Redis. Another has other s
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache, lru_cache
 from importlib import import_module
 from typing import Any, Final
@@ -18,20 +19,28 @@ LANGUAGES: Final = (
 """Redis's languages except Chinese, which needs a dictionary to find the words of a text."""
 STEMMED_BYTES_MIN: Final = 4
 """Redis does not stem a shorter word of a document."""
-_WORD_BYTES_MAX: Final = 64
+_C_RELEASE: Final = "2.2.0.3"
+WORD_BYTES_MAX: Final = 64
 """A longer word is its own stem, because some algorithms take quadratic time."""
 
 
 @cache
-def _stemmer(language: str) -> Any:
-    # The package's own factory would return PyStemmer's algorithms, of whichever release happens to be installed.
+def _stemmer(language: str, *, is_ascii: bool) -> Any:
+    """Return the library's C build if possible, which is 100 times faster. It counts bytes where the Python build
+    counts characters, so the two can differ on other words than ASCII ones.
+    """
+    from importlib.metadata import PackageNotFoundError, version  # slow to import
+
+    with suppress(PackageNotFoundError):
+        if is_ascii and version("PyStemmer") == _C_RELEASE:
+            return import_module("Stemmer").Stemmer(language, 0)
     return getattr(import_module(f"snowballstemmer.{language}_stemmer"), f"{language.title()}Stemmer")()
 
 
 @lru_cache(maxsize=4096)
 def _stem(word: bytes, language: str) -> bytes:
     try:
-        found: bytes = _stemmer(language).stemWord(word.decode()).encode()
+        found: bytes = _stemmer(language, is_ascii=word.isascii()).stemWord(word.decode()).encode()
     except (UnicodeError, IndexError):  # some algorithms run past the end of a malformed word
         return word
     return found
@@ -39,7 +48,7 @@ def _stem(word: bytes, language: str) -> bytes:
 
 def stem(word: bytes, language: str) -> bytes:
     """Return the stem of a folded word in one of the :data:`LANGUAGES`. Invalid UTF-8 is its own stem."""
-    return word if len(word) > _WORD_BYTES_MAX else _stem(word, language)
+    return word if len(word) > WORD_BYTES_MAX else _stem(word, language)
 
 
 class Stems:

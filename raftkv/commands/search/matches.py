@@ -3,35 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from functools import cache, cached_property
-from typing import Final, NamedTuple
+from functools import cached_property
+from typing import Final
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Context
 from raftkv.commands.search.content import loader
-from raftkv.commands.search.matching import Candidates, Matcher
-from raftkv.commands.search.query_tree import Clause, Query
+from raftkv.commands.search.match_tree import Kind, Node
+from raftkv.commands.search.matching import Matcher
+from raftkv.commands.search.number_sets import KeySet, difference, locate
+from raftkv.commands.search.query_tree import Query, Selection
+from raftkv.commands.search.ranking import lowest_keys, shortlist
 from raftkv.commands.search.results import SortValue, ordered
-from raftkv.commands.search.scoring import bm25
+from raftkv.commands.search.scoring import coarse_rarity, scores
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import CommandError
+from raftkv.indexes.fields.base import FieldIndex
+from raftkv.indexes.numbering import Floats, Numbers, take
+from raftkv.indexes.schema_syntax import search_error
 from raftkv.indexes.search_index import SearchIndex
 
 _SORT_STEPS: Final = 2
-
-
-class Selection(NamedTuple):
-    """The options that decide which documents match, and how they score."""
-
-    dialect: int = 1
-    filters: tuple[Clause, ...] = ()
-    keys: tuple[bytes, ...] | None = None
-    verbatim: bool = False
-    keeps_stopwords: bool = False
-    language: str | None = None
-    scorer: str = "BM25STD"
-    slop: int | None = None
-    in_order: bool = False
 
 
 class Matches:
@@ -39,71 +30,112 @@ class Matches:
 
     def __init__(self, ctx: Context, index: SearchIndex, query: Query, selection: Selection, work: WorkBudget) -> None:
         self._db, self._index, self._selection, self._work = ctx.db, index, selection, work
-        self._matcher = Matcher(index, work, frozenset() if selection.keeps_stopwords else index.schema.stopwords)
-        self._keys = self._live(self._matcher.matches(query.clause, selection.filters))
+        self._matcher = matcher = Matcher(index, selection, work, approximate=ctx.keyspace.local)
+        self._root = matcher.match(query.clause)
+        self._subset = self._live(None if self._root is None else self._root.numbers)
+        """The matches, or None if they are all documents."""
         if query.nearest is not None:
-            self._keys = set(self._matcher.nearest(query.nearest, self._keys))
-        self.total = len(index.keys if self._keys is None else self._keys)
-        self.distances: Mapping[bytes, Mapping[bytes, float]] = self._matcher.distances
+            self._subset = matcher.nearest(query.nearest, self._subset)
+            self._root = self._root or Node(Kind.UNSCORED, self._subset)
+        self.total = len(index.keys if self._subset is None else self._subset)
+        self.distances: Mapping[bytes, Mapping[bytes, float]] = matcher.distances
         """The vector distances that the query has named, by name and key."""
 
-    def _live(self, keys: Candidates) -> Candidates:
+    def _live(self, numbers: Numbers | None) -> Numbers | None:
         """Apply INKEYS, and drop the keys that have expired."""
+        index, matcher, work = self._index, self._matcher, self._work
         if self._selection.keys is not None:
-            keys = {key for key in self._selection.keys if key in (self._index if keys is None else keys)}
-        matches = self._index if keys is None else keys
-        count = len(self._index.keys if keys is None else keys)
-        suspects: Collection[bytes] = self._db.due_keys(count + 1)
-        if len(suspects) > count:  # the list may be incomplete, and the matches are fewer
-            suspects = self._index.keys if keys is None else keys
-        self._work.spend(len(suspects))
-        expired = {key for key in suspects if key in matches and key not in self._db}
+            named = matcher.numbers_of({key for key in self._selection.keys if key in index})
+            numbers = named if numbers is None else named.take(locate(named, numbers, work))
+        matches: Collection[bytes] = index.numbering.numbers if numbers is None else KeySet(index.numbering, numbers)
+        suspects: Collection[bytes] = self._db.due_keys(len(matches) + 1)
+        if len(suspects) > len(matches):  # the list may be incomplete, and the matches are fewer
+            suspects = matches
+        work.spend(len(suspects))
+        expired = [key for key in suspects if key in matches and key not in self._db]
         if not expired:
-            return keys
-        return (self._matcher.all_keys() if keys is None else keys) - expired
+            return numbers
+        return difference(matcher.everything if numbers is None else numbers, matcher.numbers_of(expired), work)
+
+    @property
+    def _numbers(self) -> Numbers:
+        return self._matcher.everything if self._subset is None else self._subset
 
     @cached_property
-    def _scores(self) -> dict[bytes, float]:
-        return bm25(self._index, self._matcher.terms, self._keys, self._work) if self._keys else {}
+    def _is_uniform(self) -> bool:
+        """Whether the query is ``*`` and nothing can set one score apart from another."""
+        index, scorer = self._index, self._selection.scorer
+        ignores_text = not index.texts or (index.schema.format == 1 and scorer.startswith("BM25STD"))
+        return self._root is None and ignores_text and index.scores is None and not index.payloads
+
+    @cached_property
+    def _scores(self) -> Floats:
+        numbers = self._index.numbering.numbers_of(self._index.keys[:1]) if self._is_uniform else self._numbers
+        return scores(self._index, self._root or Node(Kind.EVERYTHING, numbers), numbers, self._selection, self._work)
 
     def score(self, key: bytes) -> float:
         """Return the score of a match."""
-        return self._scores.get(key, 0.0)
+        at = 0 if self._is_uniform else self._numbers.searchsorted(self._index.numbering.numbers[key])
+        return self._scores.item(at)
 
     def in_key_order(self, count: int) -> list[bytes]:
         """Return the first ``count`` matches by key."""
-        return self._index.keys[:count] if self._keys is None else self._first(count, lambda _: 0, descending=False)
+        if self._subset is None or not count:
+            first: list[bytes] = self._index.keys[:count]
+            return first
+        return lowest_keys(self._index, self._subset, count, self._work)
 
     def best(self, count: int) -> list[bytes]:
         """Return the ``count`` matches with the highest scores. Ties go to the lower key."""
-        return self.in_key_order(count) if self._keys is None else self._first(count, self.score, descending=True)
+        if self._is_uniform or not (count and self.total):
+            return self.in_key_order(count)
+        keys = shortlist(self._index, self._numbers, -self._scores, count, lambda _: True, self._work)
+        return [key for key, _ in self._first(keys, self.score, count, descending=True)]
 
     def sorted_by(self, name: bytes, count: int, *, descending: bool) -> list[tuple[bytes, SortValue]]:
         """Return the first ``count`` matches by an attribute or a named distance, each with that value."""
-        value_of = cache(self._sort_values(name))
-        return [(key, value_of(key)) for key in self._first(count, value_of, descending=descending)]
+        index, field = self._index, self._index.fields.get(name)
+        if name not in self.distances and (field is None or field.field.kind == "VECTOR"):
+            raise search_error(f"Property `{printable_arg(name)}` not loaded nor in schema")
+        if not (count and self.total):
+            return []
+        if name in self.distances or field is None:
+            keys = index.numbering.keys_of(self._numbers)
+            return self._first(keys, self.distances[name].get, count, descending=descending)
+        if field.ranks is None:
+            keys = index.numbering.keys_of(self._numbers)
+        else:
+            sign, is_exact = -1 if descending else 1, field.is_exact_rank
+            ranks = sign * take(field.ranks, self._numbers)
+            keys = shortlist(index, self._numbers, ranks, count, lambda rank: is_exact(sign * rank), self._work)
+        return self._first(keys, self._sort_values(field, keys), count, descending=descending)
 
     def terms_in(self, name: bytes) -> frozenset[bytes]:
         """Return the words of a text attribute that the query matches, for highlighting."""
-        return frozenset([term for field, term, _ in self._matcher.terms if field.field.name == name])
+        found = () if self._root is None else self._root.searched_words()
+        return frozenset([word for field, word, _ in found if field.field.name == name])
 
-    def _first(self, count: int, rank_of: Callable[[bytes], SortValue], *, descending: bool) -> list[bytes]:
-        if not count:
-            return []
-        self._work.spend(_SORT_STEPS * self.total)
-        return ordered(self._index.keys if self._keys is None else self._keys, rank_of, descending=descending)[:count]
+    def matched_words(self, key: bytes) -> dict[bytes, float]:
+        """Return the words through which a document can have matched, each with the rarity of its term."""
+        index, words = self._index, {}
+        for node in () if self._root is None else self._root.terms_of(index.numbering.numbers[key], self._work):
+            assert node.statistics is not None
+            self._work.spend(len(node.sources) // 4)
+            _, counts, choices = node.statistics
+            count = counts[0 if choices is None else choices[node.numbers.searchsorted(index.numbering.numbers[key])]]
+            words |= dict.fromkeys(node.words - {b""}, float(coarse_rarity(len(index.keys), count)))
+        return words
 
-    def _sort_values(self, name: bytes) -> Callable[[bytes], SortValue]:
-        if name in self._matcher.distances:
-            return self._matcher.distances[name].get
-        field = self._index.fields.get(name)
-        if field is None or field.field.kind == "VECTOR":
-            raise CommandError(
-                f"Property '{printable_arg(name)}' not loaded nor in schema: SORTBY takes a TAG, TEXT or NUMERIC "
-                "attribute, or a distance that the query names"
-            )
-        keys = self._index.keys if self._keys is None else self._keys
-        load = loader(self._db, self._index, lambda: sorted(keys), self._work)
+    def _first(
+        self, keys: list[bytes], value_of: Callable[[bytes], SortValue], count: int, *, descending: bool
+    ) -> list[tuple[bytes, SortValue]]:
+        self._work.spend(_SORT_STEPS * len(keys))
+        keys.sort()  # the order in which cold values are read, and in which a budget runs out
+        values = {key: value_of(key) for key in keys}
+        return [(key, values[key]) for key in ordered(keys, values.__getitem__, descending=descending)[:count]]
+
+    def _sort_values(self, field: FieldIndex, keys: list[bytes]) -> Callable[[bytes], SortValue]:
+        load = loader(self._db, self._index, lambda: keys, self._work)
 
         def sort_value(key: bytes) -> SortValue:
             value = field.sort_value(key, load)

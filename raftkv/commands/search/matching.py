@@ -1,44 +1,54 @@
-"""Finds the keys that match a query, from the index alone.
+"""Finds the documents that match a query, from the index alone.
 
-An intersection starts with its most selective clause and passes the matches on as candidates, so a broad clause costs
-only as much as the narrow one before it. Sets and postings have no defined order: steps are charged by their sizes, and
-callers sort.
+An intersection starts with its most selective clause and passes the matches on as candidates, so a clause that looks
+at each document costs only as much as the narrow one before it.
 """
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import islice
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import Final, TypeVar
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.search import query_tree as tree
-from raftkv.commands.search.query_tree import Clause, Pattern, Scope
+from raftkv.commands.search.match_tree import Kind, Node
+from raftkv.commands.search.number_sets import KeySet, charge, difference, locate, nothing, union
+from raftkv.commands.search.proximity import within_slop
+from raftkv.commands.search.query_tree import Clause, Pattern, Scope, Selection
+from raftkv.commands.search.vocabulary import Vocabulary
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.fields.base import FieldIndex
+from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.numeric import NumericIndex
+from raftkv.indexes.fields.shapes import ShapeIndex
 from raftkv.indexes.fields.terms import TagIndex, TermIndex, TextIndex
 from raftkv.indexes.fields.vectors import VectorIndex
+from raftkv.indexes.numbering import Numbers, take
+from raftkv.indexes.schema_syntax import search_error
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.indexes.stemming import WORD_BYTES_MAX, stem
 from raftkv.indexes.tokens import fold, tokenize
-from raftkv.vectors.distances import distances, is_valid
 
-Candidates: TypeAlias = set[bytes] | None
-"""The keys among which to look, or None for all keys of the index."""
 _Field = TypeVar("_Field", bound=FieldIndex)
 
 _KEYS_PER_STEP: Final = 4
-"""The number of keys that a set operation handles in one step."""
-_INFIX_BYTES_PER_STEP: Final = 256
-_VECTOR_BYTES_PER_STEP: Final = 512
-_VECTOR_BATCH_BYTES: Final = 1024 * 1024
-_KINDS: Final[dict[type, str]] = {TagIndex: "TAG", TextIndex: "TEXT", NumericIndex: "NUMERIC", VectorIndex: "VECTOR"}
+_STEM_STEPS: Final = 10
+"""Per byte of the word."""
+_KINDS: Final[dict[type, str]] = {
+    TagIndex: "TAG",
+    TextIndex: "TEXT",
+    NumericIndex: "NUMERIC",
+    VectorIndex: "VECTOR",
+    GeoIndex: "GEO",
+    ShapeIndex: "GEOSHAPE",
+}
 
 
 class SearchBudget(WorkBudget):
-    """The work budget of one FT.SEARCH."""
+    """The work budget of one query command."""
 
     __slots__ = ()
 
@@ -51,103 +61,125 @@ class SearchBudget(WorkBudget):
             )
 
 
-class ScoredTerm(NamedTuple):
-    """A word of the query in one text field."""
-
-    field: TextIndex
-    term: bytes
-    weight: float
-
-
-def _contains(terms: tuple[bytes, ...], words: tuple[bytes, ...]) -> bool:
-    first, length = words[0], len(words)
-    return any(term == first and terms[at : at + length] == words for at, term in enumerate(terms))
-
-
 def _trimmed(pattern: Pattern) -> bytes:
     """Return the text of a tag pattern without outer blanks. A blank next to a ``*`` is inside the tag."""
     text = pattern.text if pattern.any_start else pattern.text.lstrip()
     return text if pattern.any_end else text.rstrip()
 
 
+def _is_literal(pattern: Pattern) -> bool:
+    return not (pattern.any_start or pattern.any_end or pattern.is_wildcard)
+
+
 def _require_empty_values(field: TermIndex) -> None:
     if "INDEXEMPTY" not in field.field.flags:
-        name = printable_arg(field.field.name)
-        raise CommandError(f"the field '{name}' does not index empty values. Use `INDEXEMPTY` in field creation")
+        raise search_error("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")
 
 
 class Matcher:
     """Evaluates the clauses of one query. Its results include keys that have expired but are not yet removed."""
 
-    def __init__(self, index: SearchIndex, work: WorkBudget, stopwords: frozenset[bytes]) -> None:
-        self._index, self._work, self._stopwords = index, work, stopwords
-        self.terms: list[ScoredTerm] = []
-        """The words that contribute to scores."""
+    def __init__(self, index: SearchIndex, selection: Selection, work: WorkBudget, *, approximate: bool) -> None:
+        self._index, self._selection, self._work, self._approximate = index, selection, work, approximate
+        self._stopwords = frozenset() if selection.keeps_stopwords else index.schema.stopwords
+        self._is_legacy = index.schema.format == 1
         self.distances: dict[bytes, dict[bytes, float]] = {}
         """The vector distances that the query has named, by name and key."""
 
-    def matches(self, clause: Clause, filters: Collection[Clause]) -> Candidates:
-        """Return the keys that match ``clause`` and all ``filters``, or None for ``*``. Raises CommandError."""
-        pruned = self._pruned(clause)
-        if pruned is None:
-            pruned = tree.Union(())
-        if filters:
-            pruned = tree.Intersection((pruned, *filters))
-        return None if isinstance(pruned, tree.Everything) else self._match(pruned, None, 1.0)
+    def match(self, clause: Clause) -> Node | None:
+        """Return the matches of ``clause`` and the selection's filters, or None for ``*``. Raises CommandError."""
+        pruned = self._pruned(clause) or tree.Union(())
+        if filters := self._selection.filters:
+            pruned = tree.Intersection(filters if isinstance(pruned, tree.Everything) else (pruned, *filters))
+        return None if isinstance(pruned, tree.Everything) else self._match(pruned, None)
 
-    def nearest(self, query: tree.Nearest, within: Candidates) -> dict[bytes, float]:
-        """Return the distances of the ``k`` nearest candidates. Ties go to the lower key."""
-        measured = self._measure(query.name, query.vector, within)
-        # At least one is requested, so that the query is validated even if k is 0.
-        found = {key: distance for distance, key in heapq.nsmallest(query.k or 1, measured)[: query.k]}
+    def nearest(self, query: tree.Nearest, within: Numbers | None) -> Numbers:
+        """Return the ``k`` nearest candidates. Ties go to the lower key."""
+        field = self._field(query.name, VectorIndex)
+        if field is None:
+            return nothing()
+        approximate = self._approximate and not query.is_exact
+        found = field.nearest(
+            query.vector, query.k, self._keys(within), self._work, approximate=approximate, effort=query.effort
+        )
         self._name_distances(query.alias, found)
-        return found
+        return self.numbers_of(found)
 
-    def all_keys(self) -> set[bytes]:
-        """Return the keys of the index."""
-        self._scan(len(self._index.keys))
-        return set(self._index.keys)
+    @cached_property
+    def everything(self) -> Numbers:
+        """All documents."""
+        charge(self._work, len(self._index.keys))
+        return self._index.numbering.all()
+
+    def numbers_of(self, keys: Collection[bytes]) -> Numbers:
+        """Return the documents with the given keys, which must be in the index."""
+        self._work.spend(1 + len(keys) // _KEYS_PER_STEP)
+        return self._index.numbering.numbers_of(keys)
 
     # ------------------------------------------------------------ operators
     def _pruned(self, clause: Clause) -> Clause | None:
         """Return ``clause`` without its stop words, or None if it has nothing else."""
         match clause:
-            case tree.Phrase(scope, text) if text and not tokenize(text, self._stopwords):
+            case tree.Phrase(scope, text) if text and not self._words(text):
                 self._text_fields(scope)
                 return None
             case tree.Intersection(children) | tree.Union(children):
                 kept = tuple([pruned for child in children if (pruned := self._pruned(child)) is not None])
                 return type(clause)(kept) if kept else None
-            case tree.Negation(child) | tree.Preference(child):
-                return None if (pruned := self._pruned(child)) is None else type(clause)(pruned)
-            case tree.Weighted(child, weight):
-                return None if (pruned := self._pruned(child)) is None else tree.Weighted(pruned, weight)
+            case tree.Negation(child) | tree.Preference(child) | tree.Weighted(child) | tree.Proximity(child):
+                return None if (pruned := self._pruned(child)) is None else replace(clause, child=pruned)
         return clause
 
-    def _match(self, clause: Clause, within: Candidates, weight: float) -> set[bytes]:
-        """Return the candidates that match. The result may be ``within`` itself, so callers must not change it."""
+    def _match(self, clause: Clause, within: Numbers | None) -> Node:
+        """Return the candidates that match. None stands for all documents."""
+        selection = self._selection
         match clause:
             case tree.Intersection(children):
-                for child in sorted(children, key=self._estimate):
-                    within = self._match(child, within, weight)
+                return self._intersection(children, within, selection.slop, in_order=selection.in_order)
+            case tree.Proximity(tree.Intersection(children), slop, in_order):
+                slop = selection.slop if slop is None else slop
+                return self._intersection(children, within, slop, in_order=in_order or selection.in_order)
             case tree.Union(children):
-                found: set[bytes] = set()
-                for child in children:
-                    part = self._match(child, within, weight)
-                    self._scan(len(part))
-                    found |= part
-                return found
+                return self._any([self._match(child, within) for child in children])
             case tree.Negation(child):
-                excluded, within = self._match(child, within, 0.0), self._explicit(within)
-                self._scan(len(within))
-                return within - excluded
+                excluded = self._match(child, within).numbers
+                return Node(Kind.UNSCORED, difference(self._explicit(within), excluded, self._work))
             case tree.Preference(child):
-                self._match(child, within, weight)
-            case tree.Weighted(child, factor):
-                return self._match(child, within, weight * factor)
-            case _:
-                return self._match_field(clause, within, weight)
-        return self._explicit(within)
+                return Node(Kind.ANY, self._explicit(within), [self._match(child, within)])
+            case tree.Weighted(tree.Phrase() as phrase, weight):
+                return self._phrase(phrase, within, weight)
+            case tree.Weighted(child, weight):
+                node = self._match(child, within)
+                return replace(node, weight=node.weight * weight)
+            case tree.Everything():
+                return Node(Kind.EVERYTHING, self._explicit(within))
+            case tree.Phrase():
+                return self._phrase(clause, within, 1.0)
+            case tree.Affix(scope, pattern):
+                words = Vocabulary(self._index, self._text_fields(scope), self._work)
+                return words.read(words.matching(pattern._replace(text=fold(pattern.text))), within)
+            case tree.Fuzzy(scope, text, distance):
+                words = Vocabulary(self._index, self._text_fields(scope), self._work)
+                return words.read(words.similar(fold(text), distance), within)
+            case tree.Tags():
+                return self._tags(clause, within)
+        return self._condition(clause, within)
+
+    def _intersection(
+        self, clauses: Sequence[Clause], within: Numbers | None, slop: int | None, *, in_order: bool
+    ) -> Node:
+        nodes: dict[int, Node] = {}
+        for at in sorted(range(len(clauses)), key=lambda at: self._estimate(clauses[at])):
+            nodes[at] = self._match(clauses[at], within)
+            within = nodes[at].numbers
+        node = Node(Kind.ALL, self._explicit(within), [nodes[at] for at in (sorted(nodes) if in_order else nodes)])
+        if slop is not None or in_order:
+            node.numbers = within_slop(self._index, self._index.texts, node, slop, self._work, in_order=in_order)
+        return node
+
+    def _any(self, nodes: Sequence[Node]) -> Node:
+        nodes = [node for node in nodes if len(node.numbers) or self._is_legacy]  # format 1 scores every word
+        return Node(Kind.ANY, union([node.numbers for node in nodes], self._work), nodes)
 
     def _estimate(self, clause: Clause) -> int:
         """Return a rough number of matches, by which the clauses of an intersection are ordered."""
@@ -158,166 +190,141 @@ class Matcher:
                 return min(map(self._estimate, children))
             case tree.Union(children):
                 return min(sum(map(self._estimate, children)), everything)
+            case tree.Weighted(child) | tree.Proximity(child):
+                return self._estimate(child)
             case tree.Range(name, low, high):
-                return self._field(name, NumericIndex).count_between(low, high) if low <= high else 0
-            case tree.Tags(name, patterns) if not any(item.any_start or item.any_end for item in patterns):
+                numbers = self._field(name, NumericIndex)
+                return 0 if numbers is None or low > high else numbers.count_between(low, high)
+            case tree.Tags(name, patterns) if all(map(_is_literal, patterns)):
                 tags = self._field(name, TagIndex)
                 self._work.spend(len(patterns))
-                return sum([len(tags.postings(tags.normalize(item.text))) for item in patterns])
-            case tree.Phrase() | tree.Affix() | tree.Tags():
+                return 0 if tags is None else sum([tags.count(tags.normalize(item.text)) for item in patterns])
+            case tree.Phrase(_, text) if len(words := self._words(text)) == 1:
+                self._work.spend(len(self._index.texts))
+                return min(sum([field.count(words[0]) for field in self._index.texts]), everything)
+            case tree.Phrase() | tree.Affix() | tree.Fuzzy() | tree.Tags() | tree.GeoRadius():
                 return everything // 8
         return everything + 1
 
-    def _explicit(self, within: Candidates) -> set[bytes]:
-        return self.all_keys() if within is None else within
+    def _explicit(self, within: Numbers | None) -> Numbers:
+        return self.everything if within is None else within
 
-    def _scan(self, keys: int) -> None:
-        self._work.spend(1 + keys // _KEYS_PER_STEP)
+    def _keys(self, within: Numbers | None) -> KeySet | None:
+        return None if within is None else KeySet(self._index.numbering, within)
 
     # ------------------------------------------------------------ fields
-    def _match_field(self, clause: Clause, within: Candidates, weight: float) -> set[bytes]:
-        found: set[bytes] = set()
-        match clause:
-            case tree.Phrase(scope, text):
-                words = tuple(tokenize(text, self._stopwords)) or (b"",)
-                for field in self._text_fields(scope):
-                    if not text and scope is not None:
-                        _require_empty_values(field)
-                    found |= self._with_phrase(field, words, within)
-                    self._score(field, words, weight)
-            case tree.Affix(scope, pattern):
-                folded = pattern._replace(text=fold(pattern.text))
-                for field in self._text_fields(scope):
-                    terms = self._expand(field, folded)
-                    found |= self._with_any(field, terms, within)
-                    self._score(field, terms, weight)
-            case tree.Tags(name, patterns):
-                tags = self._field(name, TagIndex)
-                for pattern in patterns:
-                    terms = self._expand(tags, pattern._replace(text=tags.folded(_trimmed(pattern))))
-                    found |= self._with_any(tags, terms, within)
-            case tree.Range():
-                return self._in_range(clause, within)
-            case tree.Missing(name):
-                return self._missing(name, self._explicit(within))
-            case tree.VectorRange(name, vector, radius, alias):
-                near = {key: distance for distance, key in self._measure(name, vector, within) if distance <= radius}
-                if alias is not None:
-                    self._name_distances(alias, near)
-                return set(near)
-            case _:
-                return self._explicit(within)
-        return found
+    def _field(self, name: bytes, kind: type[_Field]) -> _Field | None:
+        """Return a field of the given kind, or None if the clause matches nothing. Raises CommandError.
 
-    def _any_field(self, name: bytes) -> FieldIndex:
+        The parser has raised those errors that Redis has. Format 1 also refuses the other mistakes.
+        """
         found = self._index.fields.get(name)
+        if isinstance(found, kind) and "NOINDEX" not in found.field.flags:
+            return found
+        if not self._is_legacy and (kind is not VectorIndex or self._selection.dialect == 1):
+            return None
+        shown = printable_arg(name)
         if found is None:
-            raise CommandError(f"Unknown field '{printable_arg(name)}'; FT.INFO lists the attributes of the index")
-        if "NOINDEX" in found.field.flags:
-            raise CommandError(f"the field '{printable_arg(name)}' is NOINDEX, so it cannot be searched")
-        return found
-
-    def _field(self, name: bytes, kind: type[_Field]) -> _Field:
-        found = self._any_field(name)
-        if not isinstance(found, kind):
-            raise CommandError(
-                f"Syntax error: the field '{printable_arg(name)}' is {found.field.kind}, but the query treats it as "
-                f"{_KINDS[kind]}"
-            )
-        return found
-
-    def _text_fields(self, scope: Scope) -> list[TextIndex]:
-        self._work.spend(len(scope or self._index.fields))
-        if scope is not None:
-            return [self._field(name, TextIndex) for name in dict.fromkeys(scope)]
-        fields = self._index.fields.values()
-        return [item for item in fields if isinstance(item, TextIndex) and "NOINDEX" not in item.field.flags]
-
-    def _missing(self, name: bytes, within: set[bytes]) -> set[bytes]:
-        field = self._any_field(name)
-        if "INDEXMISSING" not in field.field.flags:
-            raise CommandError(f"ismissing needs the field '{printable_arg(name)}' to be defined with INDEXMISSING")
-        self._scan(len(within))
-        return {key for key in within if not field.has(key)}
-
-    def _in_range(self, clause: tree.Range, within: Candidates) -> set[bytes]:
-        field, low, high = self._field(clause.name, NumericIndex), clause.low, clause.high
-        if low > high:
-            return set()
-        count = field.count_between(low, high)
-        if within is not None and len(within) * _KEYS_PER_STEP < count:
-            values = {key: field.values_of(key) for key in within}
-            self._work.spend(len(within) + sum(map(len, values.values())) // _KEYS_PER_STEP)
-            return {key for key, numbers in values.items() if any(low <= number <= high for number in numbers)}
-        self._scan(count)
-        return set(field.between(low, high)) if within is None else within.intersection(field.between(low, high))
-
-    # ------------------------------------------------------------ words and tags
-    def _expand(self, field: TermIndex, pattern: Pattern) -> list[bytes]:
-        """Return the terms that match a normalized pattern, in order."""
-        text = pattern.text
-        if pattern.any_start:
-            self._scan(len(field.terms))
-            if pattern.any_end:
-                self._work.spend(field.term_bytes // _INFIX_BYTES_PER_STEP)
-            return [term for term in field.terms if (text in term if pattern.any_end else term.endswith(text))]
-        if pattern.any_end:
-            return list(islice(field.terms_with_prefix(text), STEPS_MAX))
-        if not text:
-            _require_empty_values(field)
-        return [text]
-
-    def _among(self, postings: Mapping[bytes, int], within: Candidates) -> Collection[bytes]:
-        if within is None:
-            self._scan(len(postings))
-            return postings
-        self._scan(min(len(postings), len(within)))
-        return (
-            [key for key in within if key in postings] if len(within) < len(postings) else within.intersection(postings)
+            raise CommandError(f"Unknown field '{shown}'; FT.INFO lists the attributes of the index")
+        if isinstance(found, kind):
+            raise CommandError(f"the field '{shown}' is NOINDEX, so it cannot be searched")
+        raise CommandError(
+            f"Syntax error: the field '{shown}' is {found.field.kind}, but the query treats it as {_KINDS[kind]}"
         )
 
-    def _with_any(self, field: TermIndex, terms: Iterable[bytes], within: Candidates) -> set[bytes]:
-        found: set[bytes] = set()
-        for term in terms:
-            found.update(self._among(field.postings(term), within))
-        return found
+    def _text_fields(self, scope: Scope) -> list[TextIndex]:
+        self._work.spend(len(scope or self._index.texts))
+        if scope is None:
+            return self._index.texts
+        return [field for name in dict.fromkeys(scope) if (field := self._field(name, TextIndex)) is not None]
 
-    def _with_phrase(self, field: TextIndex, words: tuple[bytes, ...], within: Candidates) -> set[bytes]:
-        for postings in sorted(map(field.postings, words), key=len):
-            within = set(self._among(postings, within))
-        assert within is not None
-        if len(words) == 1:
-            return within
-        starts = field.postings(words[0])
-        self._scan(sum([field.length_of(key) + starts[key] * len(words) for key in within]))
-        return {key for key in within if _contains(field.terms_of(key), words)}
-
-    def _score(self, field: TextIndex, terms: Iterable[bytes], weight: float) -> None:
-        if weight:
-            self.terms += [ScoredTerm(field, term, weight) for term in terms if term]
-
-    # ------------------------------------------------------------ vectors
-    def _measure(self, name: bytes, query: bytes, within: Candidates) -> Iterator[tuple[float, bytes]]:
-        """Return the (distance, key) of each candidate that has a vector."""
-        field = self._field(name, VectorIndex)
-        options = field.field.vector
-        assert options is not None
-        if not is_valid(query, options.type, options.dim):
-            raise CommandError(
-                f"the query vector for '{printable_arg(name)}' must be {options.dim} finite {options.type} numbers, "
-                f"which is {options.size} bytes; it has {len(query)} bytes"
-            )
-        keys = self._index.keys if within is None else within
-        self._work.spend(len(keys) * (1 + options.size // _VECTOR_BYTES_PER_STEP))
-        remaining = iter(keys)
-        while batch := list(islice(remaining, 1 + _VECTOR_BATCH_BYTES // options.size)):
-            vectors = {key: vector for key in batch if (vector := field.vector_of(key)) is not None}
-            if vectors:
-                yield from zip(
-                    distances(query, [*vectors.values()], options.type, options.metric), vectors, strict=True
-                )
+    def _condition(self, clause: Clause, within: Numbers | None) -> Node:
+        """Return the matches of a clause that has no terms."""
+        work, keys = self._work, self._keys(within)
+        match clause:
+            case tree.Range(name, low, high) if (numeric := self._field(name, NumericIndex)) and low <= high:
+                found = numeric.in_range(low, high, within, work)
+                return Node(Kind.FILTER, found if within is None else found.take(locate(found, within, work)))
+            case tree.GeoRadius(name, longitude, latitude, radius, unit) if points := self._field(name, GeoIndex):
+                return Node(Kind.FILTER, self.numbers_of(points.within(longitude, latitude, radius, unit, keys, work)))
+            case tree.GeoRelation(name, relation, shape) if shapes := self._field(name, ShapeIndex):
+                return Node(Kind.UNSCORED, self.numbers_of(shapes.related(relation, shape, keys, work)))
+            case tree.VectorRange(name, vector, radius) if (vectors := self._field(name, VectorIndex)) is not None:
+                near = vectors.within(vector, radius, keys, work, approximate=self._approximate)
+                if clause.alias is not None:
+                    self._name_distances(clause.alias, near)
+                return Node(Kind.UNSCORED, self.numbers_of(near))
+            case tree.Missing(name) if self._field(name, FieldIndex) is not None:  # type: ignore[type-abstract]
+                if name not in self._index.missing:
+                    raise search_error(
+                        f"'ismissing' requires field '{printable_arg(name)}' to be defined with 'INDEXMISSING'"
+                    )
+                within = self._explicit(within)
+                charge(work, len(within))
+                return Node(Kind.UNSCORED, within.compress(take(self._index.missing[name], within)))
+        return Node(Kind.UNSCORED, nothing())
 
     def _name_distances(self, alias: bytes, found: dict[bytes, float]) -> None:
         if alias in self.distances:
-            raise CommandError(f"the query names more than one distance '{printable_arg(alias)}'")
+            raise search_error(f"Property `{printable_arg(alias)}` specified more than once")
+        if alias in self._index.fields and not self._is_legacy:
+            raise search_error(f"Property `{printable_arg(alias)}` already exists in schema")
         self.distances[alias] = found
+
+    # ------------------------------------------------------------ words and tags
+    def _tags(self, clause: tree.Tags, within: Numbers | None) -> Node:
+        field = self._field(clause.name, TagIndex)
+        if field is None:
+            return self._any(())
+        tags, nodes = Vocabulary(self._index, [field], self._work), []
+        for pattern in clause.patterns:
+            text = field.folded(_trimmed(pattern))
+            if not text and _is_literal(pattern):
+                _require_empty_values(field)
+            terms = [tags.word(text)] if _is_literal(pattern) else tags.matching(pattern._replace(text=text))
+            nodes.append(tags.read(terms, within))
+        return self._any(nodes)
+
+    def _words(self, text: bytes) -> list[bytes]:
+        return tokenize(text, self._stopwords, self._index.schema.format)
+
+    def _phrase(self, clause: tree.Phrase, within: Numbers | None, weight: float) -> Node:
+        fields, words = self._text_fields(clause.scope), self._words(clause.text) or [b""]
+        if not clause.text and clause.scope is not None:
+            for field in fields:
+                _require_empty_values(field)
+        if len(words) == 1:
+            return self._word(words[0], fields, within, weight, expands=not clause.is_exact)
+        if self._is_legacy:  # the words must be in one field
+            node = self._any([self._consecutive(words, [field], [field], within) for field in fields])
+        else:
+            node = self._consecutive(words, fields, self._index.texts, within)
+        return replace(node, weight=weight)
+
+    def _consecutive(
+        self, words: list[bytes], fields: list[TextIndex], positioned: list[TextIndex], within: Numbers | None
+    ) -> Node:
+        vocabulary, children = Vocabulary(self._index, fields, self._work), []
+        for word in words:
+            children.append(vocabulary.read([vocabulary.word(word)], within))
+            within = children[-1].numbers
+        node = Node(Kind.ALL, children[-1].numbers, children)
+        node.numbers = within_slop(self._index, positioned, node, 0, self._work, in_order=True)
+        return node
+
+    def _word(
+        self, word: bytes, fields: list[TextIndex], within: Numbers | None, weight: float, *, expands: bool
+    ) -> Node:
+        """Match a word, its synonyms and the words with its stem. As in Redis, only the word itself has the weight."""
+        vocabulary, selection = Vocabulary(self._index, fields, self._work), self._selection
+        node = vocabulary.read([vocabulary.word(word)], within)
+        node.weight = weight
+        if not (expands and word) or selection.verbatim:
+            return node
+        others = [] if selection.expander == "SBSTEM" else vocabulary.synonyms(word)
+        if vocabulary.stemmed and selection.expander != "SYNONYM":
+            self._work.spend(_STEM_STEPS * min(len(word), WORD_BYTES_MAX))
+            root = stem(word, selection.language or self._index.schema.language)
+            others += [vocabulary.forms(root), vocabulary.word(root, as_stem=True) if root != word else ()]
+        nodes = [vocabulary.read([term], within) for term in others if term]
+        return self._any([node, *nodes]) if nodes else node

@@ -11,17 +11,18 @@ from raftkv.indexes.fields.numeric import NumericIndex
 from raftkv.indexes.fields.shapes import ShapeIndex
 from raftkv.indexes.fields.terms import TagIndex, TextIndex
 from raftkv.indexes.fields.vectors import VectorIndex
+from raftkv.indexes.numbering import Column, Numbering
 from raftkv.indexes.schema import GEO, GEOSHAPE, NUMERIC, TAG, TEXT, Field, Schema
 
 
-def field_index(field: Field, schema: Schema) -> FieldIndex:
+def field_index(field: Field, schema: Schema, numbering: Numbering, languages: Column | None) -> FieldIndex:
     """Return an empty index for a field of ``schema``."""
     if field.kind == TEXT:
-        return TextIndex(field, schema.stopwords)
+        return TextIndex(field, schema, numbering, languages)
     if field.kind == TAG:
-        return TagIndex(field)
+        return TagIndex(field, schema, numbering)
+    if field.kind == NUMERIC:
+        return NumericIndex(field, numbering)
     if field.kind == GEO:
         return GeoIndex(field)
-    if field.kind == GEOSHAPE:
-        return ShapeIndex(field)
-    return NumericIndex(field) if field.kind == NUMERIC else VectorIndex(field, schema.format)
+    return ShapeIndex(field) if field.kind == GEOSHAPE else VectorIndex(field, schema.format)

@@ -10,6 +10,7 @@ from typing import Any, Final
 from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Document
 from raftkv.fast import HashValue
+from raftkv.indexes.numbering import Column
 from raftkv.indexes.schema import Field
 
 VALUES_MAX: Final = 65_536
@@ -37,6 +38,8 @@ class FieldIndex(ABC):
         self.field = field
         self.document_bytes = 0
         """As :attr:`Collection.document_bytes`."""
+        self.ranks: Column | None = None
+        """For each document a number that never contradicts the order of :meth:`sort_value`, or NaN for None."""
 
     @property
     def memory(self) -> int:
@@ -51,6 +54,11 @@ class FieldIndex(ABC):
             return () if raw is None else self._from_hash(raw)
         found = [location.value for location in path.find(source, WorkBudget(math.inf))]
         return self._from_json([value for value in found if value is not None])
+
+    def is_absent(self, source: Any) -> bool:
+        """Return whether a document lacks the field. One that is null or an empty array is not absent."""
+        path = self.field.path
+        return self.field.identifier not in source if path is None else not path.find(source, WorkBudget(math.inf))
 
     @abstractmethod
     def size_of(self, values: Sequence[Any]) -> int:
@@ -73,6 +81,10 @@ class FieldIndex(ABC):
     @abstractmethod
     def sort_value(self, key: bytes, load: Callable[[bytes], Any]) -> float | bytes | None:
         """Return what SORTBY compares, or None. ``load`` returns a key's hash or document, if the index needs it."""
+
+    def is_exact_rank(self, rank: float) -> bool:  # noqa: ARG002 -- for overrides
+        """Return whether all documents with this rank have the same sort value."""
+        return True
 
 
 def scalars(found: list[Any]) -> list[Any]:

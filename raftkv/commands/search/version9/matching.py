@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.search.version9 import query_tree as tree
+from raftkv.commands.search.version9.frequencies import Frequencies
 from raftkv.commands.search.version9.query_tree import Clause, Pattern, Scope
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
 from raftkv.errors import CommandError
@@ -108,6 +109,10 @@ class Matcher:
         self._scan(len(self._index.keys))
         return set(self._index.keys)
 
+    def postings(self, field: TermIndex, term: bytes) -> Mapping[bytes, int]:
+        """Return how often each document contains ``term``."""
+        return Frequencies(self._index, field, term)
+
     # ------------------------------------------------------------ operators
     def _pruned(self, clause: Clause) -> Clause | None:
         """Return ``clause`` without its stop words, or None if it has nothing else."""
@@ -163,7 +168,7 @@ class Matcher:
             case tree.Tags(name, patterns) if not any(item.any_start or item.any_end for item in patterns):
                 tags = self._field(name, TagIndex)
                 self._work.spend(len(patterns))
-                return sum([len(tags.postings(tags.normalize(item.text))) for item in patterns])
+                return sum([tags.count(tags.normalize(item.text)) for item in patterns])
             case tree.Phrase() | tree.Affix() | tree.Tags():
                 return everything // 8
         return everything + 1
@@ -279,16 +284,16 @@ class Matcher:
     def _with_any(self, field: TermIndex, terms: Iterable[bytes], within: Candidates) -> set[bytes]:
         found: set[bytes] = set()
         for term in terms:
-            found.update(self._among(field.postings(term), within))
+            found.update(self._among(self.postings(field, term), within))
         return found
 
     def _with_phrase(self, field: TextIndex, words: tuple[bytes, ...], within: Candidates) -> set[bytes]:
-        for postings in sorted(map(field.postings, words), key=len):
+        for postings in sorted([self.postings(field, word) for word in words], key=len):
             within = set(self._among(postings, within))
         assert within is not None
         if len(words) == 1:
             return within
-        starts = field.postings(words[0])
+        starts = self.postings(field, words[0])
         self._scan(sum([field.length_of(key) + starts[key] * len(words) for key in within]))
         return {key for key in within if _contains(field.terms_of(key), words)}
 

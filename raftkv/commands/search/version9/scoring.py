@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from decimal import Context
 from typing import Final
 
+from raftkv.commands.search.version9.frequencies import Frequencies
 from raftkv.commands.search.version9.matching import ScoredTerm
 from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.search_index import SearchIndex
@@ -23,7 +24,7 @@ def bm25(index: SearchIndex, terms: Iterable[ScoredTerm], keys: set[bytes], work
     documents = len(index.keys)
     rarities: dict[int, float] = {}
     for field, term, weight in terms:
-        postings = field.postings(term)
+        postings = Frequencies(index, field, term)
         count = len(postings)
         work.spend(1 + min(count, len(keys)))
         if not count or not keys:

@@ -1,0 +1,193 @@
+"""Finds the terms of an index that a word or pattern stands for, and reads their postings."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import islice
+from typing import Final, TypeAlias
+
+from raftkv.commands.search.match_tree import Kind, Node, Source, TermStatistics
+from raftkv.commands.search.number_sets import charge, locate, nothing, run_starts
+from raftkv.commands.search.query_tree import Pattern
+from raftkv.documents.budget import STEPS_MAX, WorkBudget
+from raftkv.indexes import postings
+from raftkv.indexes.fields.terms import TermIndex, TextIndex
+from raftkv.indexes.numbering import Numbers, take
+from raftkv.indexes.search_index import SearchIndex
+
+Term: TypeAlias = Sequence[Source]
+_Selector: TypeAlias = Callable[[Collection[bytes]], list[bytes]]
+
+_AFFIX_BYTES_MIN: Final = 2
+"""Redis's MINPREFIX. A shorter prefix, suffix or infix matches nothing."""
+_TERMS_PER_STEP: Final = 4
+_INFIX_BYTES_PER_STEP: Final = 256
+_SOURCE_STEPS: Final = 4
+_MERGE_STEPS: Final = 50
+_COMPILATION_STEPS: Final = 20
+_WILDCARD_PART: Final = re.compile(rb"\\?.", re.DOTALL)
+_CHARACTER: Final = rb"(?:.[\x80-\xbf]*+)"
+
+
+class Vocabulary:
+    """The terms of the fields that one clause searches: a TAG field, or some of the TEXT fields."""
+
+    def __init__(self, index: SearchIndex, fields: Sequence[TermIndex], work: WorkBudget) -> None:
+        self._index, self._searched, self._work = index, dict.fromkeys(fields), work
+        self._is_text = all(isinstance(field, TextIndex) for field in fields)
+        self._fields: Sequence[TermIndex] = index.texts if self._is_text and fields else fields
+        self.stemmed = [field for field in fields if isinstance(field, TextIndex) and field.is_stemmed]
+
+    def word(self, word: bytes, *, as_stem: bool = False) -> Term:
+        """Return the term for exactly ``word``. With ``as_stem``, it matches only in fields that are stemmed."""
+        self._work.spend(len(self._fields))
+        searched = self.stemmed if as_stem else self._searched
+        return [Source(field, word, field.frequency, field in searched) for field in self._fields if field.count(word)]
+
+    def forms(self, stem: bytes) -> Term:
+        """Return the term for the words that have ``stem`` and differ from it."""
+        sources = []
+        for field in self._index.texts:
+            self._work.spend(1)
+            for language, stems in sorted(field.stems.items()):
+                only_in = -1 if self._index.languages is None else language
+                words = sorted(stems.forms.get(stem, ()))
+                sources += [
+                    Source(field, word, field.stem_frequency, field in self._searched, only_in) for word in words
+                ]
+        return sources
+
+    def synonyms(self, word: bytes) -> list[Term]:
+        """Return a term for each synonym group of ``word``."""
+        synonyms, terms = self._index.schema.synonyms, []
+        for group in synonyms.get(word, ()):
+            self._work.spend(sum(map(len, synonyms.values())) // _TERMS_PER_STEP)
+            members = sorted([member for member, groups in synonyms.items() if group in groups])
+            terms.append([source for member in members for source in self.word(member)])
+        return terms
+
+    def matching(self, pattern: Pattern) -> list[Term]:
+        """Return the terms that match a folded pattern, in order."""
+        text = pattern.text
+        if pattern.is_wildcard:
+            return self._wildcard(text)
+        if len(text) < _AFFIX_BYTES_MIN and self._index.schema.format > 1:
+            return []
+        if not pattern.any_start:
+            return self._expand(text, list)
+        if not pattern.any_end:
+            return self._expand(b"", lambda terms: [term for term in terms if term.endswith(text)])
+        self._work.spend(sum([field.term_bytes for field in self._searched]) // _INFIX_BYTES_PER_STEP)
+        return self._expand(b"", lambda terms: [term for term in terms if text in term])
+
+    def _wildcard(self, text: bytes) -> list[Term]:
+        self._work.spend(_COMPILATION_STEPS * (5 + len(text)))
+        scanned = sum([field.term_bytes + 64 * len(field.terms) for field in self._searched])
+        parts, one = _WILDCARD_PART.findall(text), _CHARACTER if self._is_text else b"."
+        literals = next((at for at, part in enumerate(parts) if part in (b"*", b"?")), len(parts))
+        runs: list[list[bytes]] = [[]]
+        for part in parts:
+            if part == b"*":
+                runs.append([])
+            else:
+                runs[-1].append(one if part == b"?" else re.escape(part[-1:]))
+        first, *rest = map(b"".join, runs)
+        # Each run takes its first occurrence for good, so the time is at most the product of the two lengths.
+        middle = b"".join([b"(?>.*?%b)" % run for run in rest[:-1] if run])
+        matches = re.compile(first + middle + (b".*" + rest[-1] if rest else b""), re.DOTALL).fullmatch
+        self._work.spend(scanned * (8 + len(text)) // (16 * _INFIX_BYTES_PER_STEP))
+        return self._expand(b"".join([part[-1:] for part in parts[:literals]]), lambda terms: [*filter(matches, terms)])
+
+    def similar(self, word: bytes, distance: int) -> list[Term]:
+        """Return the terms within a Levenshtein distance of ``word``, in order."""
+        from rapidfuzz.distance.Levenshtein import distance as edits
+        from rapidfuzz.process import extract
+
+        text = word.decode(errors="surrogateescape")
+
+        def is_match(term: str) -> bool:
+            # Redis also accepts one more character after a match, if the term is still near a prefix of the word.
+            self._work.spend(2 + len(text) // 8)
+            return edits(text, term, score_cutoff=distance) <= distance or (
+                edits(text, term[:-1], score_cutoff=distance) <= distance
+                and any(
+                    edits(text[:length], term, score_cutoff=distance) <= distance
+                    for length in range(max(0, len(term) - distance), len(text))
+                )
+            )
+
+        def select(terms: Collection[bytes]) -> list[bytes]:
+            self._work.spend(len(terms) // _TERMS_PER_STEP + sum(map(len, terms)) // 64)
+            decoded = [term.decode(errors="surrogateescape") for term in terms if term]
+            near = extract(text, decoded, scorer=edits, score_cutoff=distance + 1, limit=None)
+            return [term.encode(errors="surrogateescape") for term, _, _ in near if is_match(term)]
+
+        return self._expand(b"", select)
+
+    def _expand(self, prefix: bytes, select: _Selector) -> list[Term]:
+        """Return the selected terms with a prefix. As in Redis, each stem is also a term, with a + before it."""
+        words: set[bytes] = set()
+        stems: set[bytes] = set()
+        for field in self._searched:
+            terms = [*islice(field.terms_with_prefix(prefix), STEPS_MAX)] if prefix else field.terms
+            words.update(self._scan(terms, select))
+        for text in () if prefix else self.stemmed:
+            for language in text.stems.values():
+                if language.forms:
+                    stems.update(self._scan([b"+" + stem for stem in language.forms], select))
+        return [self.forms(stem[1:]) for stem in sorted(stems)] + [*map(self.word, sorted(words))]
+
+    def _scan(self, terms: Collection[bytes], select: _Selector) -> Iterable[bytes]:
+        self._work.spend(1 + len(terms) // _TERMS_PER_STEP)
+        return select(terms)
+
+    def read(self, terms: Sequence[Term], within: Numbers | None) -> Node:
+        """Return the candidates that have one of the terms. As in Redis, only a document's first term is scored."""
+        sources = [source for term in terms for source in term]
+        self._work.spend(1 + _SOURCE_STEPS * len(sources))
+        if not any(source.is_searched for source in sources) or (within is not None and not len(within)):
+            return Node(Kind.TERM, nothing())
+        sizes = [source.field.count(source.word) for source in sources]
+        charge(self._work, sum(sizes))
+        numbers, frequencies = postings.read([source.field.postings[source.word] for source in sources])
+        if len(sources) == 1 and sources[0].language < 0:
+            statistics = TermStatistics(frequencies * sources[0].weight, sizes, None)
+        else:
+            numbers, statistics = self._merged(terms, sizes, numbers, frequencies)
+        if within is not None:
+            at, (frequencies, counts, choices) = locate(numbers, within, self._work), statistics
+            numbers = numbers.take(at)
+            statistics = TermStatistics(frequencies.take(at), counts, None if choices is None else choices.take(at))
+        return Node(Kind.TERM, numbers, sources=sources, statistics=statistics)
+
+    def _merged(
+        self, terms: Sequence[Term], sizes: list[int], numbers: Numbers, frequencies: Numbers
+    ) -> tuple[Numbers, TermStatistics]:
+        """Combine the postings of several sources into one per document."""
+        import numpy as np
+
+        self._work.spend(_MERGE_STEPS)
+        charge(self._work, 2 * len(numbers))
+        rows = [(at, *source[2:]) for at, term in enumerate(terms) for source in term]
+        positions, weights, searched, languages = np.array(rows, np.int64).T
+        pairs = numbers * len(terms) + positions.repeat(sizes)
+        order = pairs.argsort(kind="stable")
+        if self._index.languages is not None:
+            wanted = languages.repeat(sizes)
+            order = order[((wanted < 0) | (wanted == take(self._index.languages, numbers))).take(order)]
+        pairs = pairs.take(order)
+        starts = run_starts(pairs)
+
+        def summed(values: Numbers) -> Numbers:
+            return np.add.reduceat(values.take(order), starts) if len(starts) < len(order) else values.take(order)
+
+        frequencies, (numbers, choices) = summed(frequencies * weights.repeat(sizes)), divmod(pairs[starts], len(terms))
+        counts = np.bincount(choices, minlength=len(terms)).tolist()
+        if not searched.all():
+            kept = summed(searched.repeat(sizes)).nonzero()[0]
+            numbers, frequencies, choices = numbers[kept], frequencies[kept], choices[kept]
+        if len(terms) == 1:
+            return numbers, TermStatistics(frequencies, counts, None)
+        first = run_starts(numbers)
+        return numbers[first], TermStatistics(frequencies[first], counts, choices[first])
