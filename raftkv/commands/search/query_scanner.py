@@ -74,15 +74,15 @@ class Syntax(NamedTuple):
     """What decides how a query is read, besides its parameters."""
 
     dialect: int
-    stopwords: frozenset[bytes] = frozenset()
+    stopwords: frozenset[bytes]
+    kinds: Mapping[bytes, str]
+    """The type of each field of the index."""
     is_literal: bool = False
     """Whether the index predates cluster version 10. It keeps the literal reading of punctuation in tags, numbers and
     parameters, and no kind of term binds more tightly than a word.
     """
     is_strict: bool = False
     """Whether to refuse a ``*`` or a field where only raftkv accepts one."""
-    kinds: Mapping[bytes, str] | None = None
-    """The type of each field of the index, if that is known."""
 
 
 @cache
@@ -228,7 +228,7 @@ class Scanner:
     def check_field(self, name: bytes, offset: int, kind: str | None = None) -> None:
         """From dialect 2 on, refuse a field that the index lacks, or that is not of the type ``kind``."""
         kinds = self.syntax.kinds
-        if kinds is not None and self.syntax.dialect > 1 and (name not in kinds or kind not in (None, kinds[name])):
+        if self.syntax.dialect > 1 and (name not in kinds or kind not in (None, kinds[name])):
             problem = f"Expected a {kind} field" if name in kinds else "Unknown field"
             raise search_error(f"{problem} at offset {offset} near {printable_arg(name)}")
 

@@ -29,7 +29,6 @@ from raftkv.indexes.schema import GEO, GEOSHAPE, NUMERIC, TAG, TEXT, VECTOR
 
 QUERY_BYTES_MAX: Final = 128 * 1024
 DEPTH_MAX: Final = 64
-RESULTS_MAX: Final = 10_000
 _CHAIN_MAX: Final = 16
 """The most intersections that nest without parentheses. Further terms join the innermost, which matches the same."""
 _EDITS_MAX: Final = 3
@@ -231,11 +230,11 @@ class _Parser:
         return clause
 
 
-def parse_query(text: bytes, params: Mapping[bytes, bytes], syntax: Syntax | int, scope: Scope = None) -> tree.Query:
+def parse_query(text: bytes, params: Mapping[bytes, bytes], syntax: Syntax, scope: Scope) -> tree.Query:
     """Parse a query, and substitute its parameters. Words without a field are looked up in ``scope``.
 
-    ``syntax`` may be just a dialect, if the index is not known. Raises CommandError.
+    Raises CommandError.
     """
     if len(text) > QUERY_BYTES_MAX:
         raise CommandError(f"a query has at most {QUERY_BYTES_MAX} bytes; split it into several")
-    return _Parser(Scanner(text, params, Syntax(syntax) if isinstance(syntax, int) else syntax)).query(scope)
+    return _Parser(Scanner(text, params, syntax)).query(scope)

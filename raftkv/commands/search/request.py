@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import printable_arg
-from raftkv.commands.registry import Argv
 from raftkv.commands.search.query_scanner import TERMS_MAX, Syntax
 from raftkv.commands.search.query_syntax import parse_query
 from raftkv.commands.search.query_tree import Clause, Query, Scope, Selection
@@ -21,15 +20,13 @@ LIMIT_MAX: Final = 1_000_000
 """The largest offset and the largest count of LIMIT. The work budget bounds the reply itself."""
 RETURNED_MAX: Final = 1024
 ARGUMENTS_MAX: Final = 100_000
-PARTIAL: Final = b"_PARTIAL"
-"""The option with which the proxy asks a shard for its part of the result (:mod:`raftkv.commands.search.results`)."""
 
 _SCORERS: Final = frozenset(
     b"BM25STD BM25STD.NORM BM25STD.TANH BM25 TFIDF TFIDF.DOCNORM DISMAX DOCSCORE HAMMING".split()
 )
 _EXPANDERS: Final = (b"DEFAULT", b"SBSTEM", b"SYNONYM")
 _SWITCHES: Final = {b"VERBATIM": "verbatim", b"NOSTOPWORDS": "keeps_stopwords", b"INORDER": "in_order"}
-_FLAGS: Final = frozenset({b"NOCONTENT", b"WITHSCORES", b"WITHSORTKEYS", b"WITHPAYLOADS", PARTIAL})
+_FLAGS: Final = frozenset({b"NOCONTENT", b"WITHSCORES", b"WITHSORTKEYS", b"WITHPAYLOADS"})
 _UNSUPPORTED: Final = frozenset({b"EXPLAINSCORE", b"WITHRAWIDS", b"WITHCURSOR", b"ADDSCORES"})
 
 
@@ -125,16 +122,11 @@ class QueryOptions:
                 return bool(change)
         return True
 
-    def query(self, text: bytes, schema: Schema | None = None, *, is_strict: bool = False) -> Query:
-        """Parse a query, once all options are read. Raises CommandError.
-
-        Without the schema of the index, only the result's ``nearest`` is reliable, because stop words affect the rest.
-        """
-        syntax = Syntax(self.dialect)
-        if schema is not None:
-            stopwords = frozenset() if self.selection.keeps_stopwords else schema.stopwords
-            kinds = {field.name: field.kind for field in schema.fields}
-            syntax = Syntax(self.dialect, stopwords, schema.format == 1, is_strict, kinds)
+    def query(self, text: bytes, schema: Schema, *, is_strict: bool = False) -> Query:
+        """Parse a query for an index, once all options are read. Raises CommandError."""
+        stopwords = frozenset() if self.selection.keeps_stopwords else schema.stopwords
+        kinds = {field.name: field.kind for field in schema.fields}
+        syntax = Syntax(self.dialect, stopwords, kinds, schema.format == 1, is_strict)
         return parse_query(text, self.params, syntax, self.scope)
 
 
@@ -213,16 +205,6 @@ class Options(QueryOptions):
     summary: Summary | None = None
 
     @property
-    def filters(self) -> tuple[Clause, ...]:
-        """The clauses of FILTER and GEOFILTER."""
-        return self.selection.filters
-
-    @property
-    def keys(self) -> tuple[bytes, ...] | None:
-        """The keys of INKEYS."""
-        return self.selection.keys
-
-    @property
     def has_content(self) -> bool:
         """Whether the reply has fields for each document."""
         return b"NOCONTENT" not in self.flags and self.returned != {}
@@ -291,9 +273,3 @@ def parse_options(words: Arguments) -> Options:
                 raise unsupported(f"{option.decode()} in FT.SEARCH") if option in _UNSUPPORTED else words.unknown()
     options.selection = options.selection._replace(filters=tuple(filters))
     return options
-
-
-def parse_request(argv: Argv) -> tuple[Query, Options]:
-    """Parse the query and the options of an FT.SEARCH command. Raises CommandError."""
-    options = parse_options(Arguments(argv[3:]))
-    return options.query(argv[2]), options

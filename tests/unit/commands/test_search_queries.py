@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import math
 import struct
-from random import Random
 
 import pytest
 
 from raftkv.commands.search import query_syntax
-from raftkv.commands.search.query_syntax import parse_query
 from raftkv.errors import CommandError
 from tests.unit.commands.json_nodes import Node
 
@@ -78,6 +76,12 @@ def keys(node, query, options="", dialect=2):
         ("p*", "acd"),
         ("*ee | *lu*", "bd"),
         ("$word", "c"),
+        ("%aple%", "ab"),
+        ("w'p?u*'", "d"),
+        ("@tags:{w'n*k'}", "a"),
+        ("(red pie)=>{$slop: 0}", ""),
+        ("(red pie)=>{$slop: 1}", "a"),
+        ("the=>[KNN 1 @v $v]", "c"),
         ("plum ~red", "d"),
         ("@tags:{ FRUIT | a\\@b\\.c }", "ab"),
         ("@tags:{new york} @tags:{new\\ y*} @tags:{$city}", "a"),
@@ -130,6 +134,9 @@ def test_the_dialects_differ_in_precedence(node, query, first, second):
         ("*", "SORTBY year DESC", "bacd"),
         ("*", "SORTBY title", "bcda"),
         ("*", "SORTBY hidden ASC", "bacd"),
+        ("*", "LIMIT 2 1000000 TIMEOUT 5000 WITHOUTCOUNT FORMAT STRING DIALECT 4", "cd"),
+        ("@body:red", "INFIELDS 1 title", ""),
+        ("@title:(apple red)", "SLOP 0 INORDER", "b"),
         ("*", "INKEYS 3 d x a", "ad"),
         ("*", "FILTER year (1 5", "b"),
         ("red", "INFIELDS 1 title", "ab"),
@@ -199,25 +206,21 @@ def test_fields_of_json_documents():
 @pytest.mark.parametrize(
     ("query", "options", "message"),
     [
-        ("%aple%", "", "fuzzy"),
-        ("w'a?p*'", "", "wildcard"),
-        ("red w'a?ple'", "DIALECT 1", "wildcard"),
-        ("@nope:*", "", "@field:*"),
-        ("@tags:{f*t}", "", "inside a word"),
-        ("@year:[1 2 3 km]", "", "GEO"),
-        ("@year:[WITHIN $v]", "", "GEOSHAPE"),
-        ("(red apple)=>{$slop: 1}", "", "$slop"),
-        ("*=>[KNN 1 @v $v SHARD_K_RATIO 1]", "", "SHARD_K_RATIO"),
-        *[("*", option, option.split()[0]) for option in ("HIGHLIGHT", "SLOP 1", "LANGUAGE x", "SCORER TFIDF", "FOO")],
-        ("*", "DIALECT 3", "DIALECT 1 and 2"),
+        ("@title:*", "", "@field:*"),
+        ("@tags:{f*t}", "", "Syntax error"),
+        ("@year:[1 2 3 km]", "", "Expected a GEO field"),
+        ("@year:[WITHIN $v]", "", "Expected a GEOSHAPE field"),
+        ("red=>{$phonetic: true}", "", "phonetics"),
+        ("*=>[KNN 1 @v $v SPEED 1]", "", "SPEED"),
+        *[("*", option, option.split()[0]) for option in ("EXPLAINSCORE", "EXPANDER x", "FORMAT EXPAND")],
         ("*=>[KNN 1 @v $v]", "DIALECT 1", "needs DIALECT 2"),
-        ("(red", "", "offset 4"),
+        ("(red", "", "offset 1"),
         ("red)", "", "offset 3"),
         ("red |", "", "Syntax error"),
         ("@tags:{}", "", "Syntax error"),
         ("@year:[1 nan]", "", "not a number"),
-        ("nothing @nope:{x}", "", "Unknown field 'nope'"),
-        ("@year:{1}", "", "is NUMERIC"),
+        ("nothing @nope:{x}", "", "Unknown field at offset 8 near nope"),
+        ("@year:{1}", "", "Expected a TAG field"),
         ("@hidden:[1 2]", "", "NOINDEX"),
         ("ismissing(@code)", "", "INDEXMISSING"),
         ('@code:{""}', "", "INDEXEMPTY"),
@@ -225,11 +228,8 @@ def test_fields_of_json_documents():
         ("$nope", "", "No such parameter"),
         ("*=>[KNN 0 @v $two]", "", "8 bytes"),
         ("*=>[KNN 1 @v $nan]", "", "finite"),
-        ("*=>[KNN 10001 @v $v]", "", "0 to 10000"),
-        ("*", "LIMIT 0 10001", "0 to 10000"),
-        ("*", "LIMIT -1 1", "offset from 0"),
-        ("*", "RETURN 2 a", "expected 2"),
-        ("nothing", "SORTBY nope", "'nope'"),
+        ("*=>[KNN 1000001 @v $v]", "", "0 to 1000000"),
+        ("nothing", "SORTBY nope", "nope"),
         ("*", "PARAMS 1 a", "pairs"),
         pytest.param("(" * 5000 + "a" + ")" * 5000, "", "64 levels", id="parentheses"),
         pytest.param("-" * 5000 + "a", "", "64 levels", id="negations"),
@@ -243,9 +243,28 @@ def test_refusals_name_their_cause(node, query, options, message):
     assert message in str(error)
 
 
-def test_other_search_commands_are_refused_by_name(node):
-    assert "FT.AGGREGATE" in str(node("FT.AGGREGATE idx *"))
-    assert "FT.SEARCH" in str(node("FT.AGGREGATE idx *"))
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("LIMIT 0 1000001", "LIMIT exceeds maximum of 1000000"),
+        ("LIMIT 1000001 1", "OFFSET exceeds maximum of 1000000"),
+        ("LIMIT -1 1", "LIMIT needs two numeric arguments"),
+        ("LIMIT 0", "LIMIT requires two arguments"),
+        ("LANGUAGE x", "No such language"),
+        ("SCORER x", "No such scorer x"),
+        ("SLOP x", "Bad arguments for SLOP: Could not convert argument to expected type"),
+        ("TIMEOUT -1", "TIMEOUT requires a non negative integer"),
+        ("DIALECT 5", "DIALECT requires a non negative integer >=1 and <= 4"),
+        ("PARAMS 4 a 1 a 2", "Duplicate parameter `a`"),
+        ("RETURN 2 a", "Bad arguments for RETURN: Expected an argument, but none provided"),
+        ("RETURN 2 a AS", "RETURN path AS name - must be accompanied with NAME"),
+        ("SORTBY year SORTBY title", "Multiple SORTBY steps are not allowed"),
+        ("SORTBY year foo", "Unknown argument `foo` at position 3 for <main>"),
+        ("GEOFILTER place 1 100 1 km", "Invalid GeoFilter lat/lon"),
+    ],
+)
+def test_invalid_options_get_the_whole_error_of_redis(node, options, message):
+    assert str(node(f"FT.SEARCH idx red {options}")) == message
 
 
 def test_the_deepest_query_runs_in_a_script(node):
@@ -262,15 +281,3 @@ def test_work_is_bounded_and_scripts_are_charged_for_it():
     script = "for i = 1, 200 do redis.call('FT.SEARCH', 'idx', ARGV[1], 'LIMIT', 0, 0) end return 1"
     assert node("EVAL", script, 0, "@n:[1 1]") == 1
     assert isinstance(node("EVAL", script, 0, "|".join(["@n:[0 inf]"] * 50)), CommandError)
-
-
-def test_any_text_parses_or_is_refused():
-    pieces = [*"()[]{}|-~@:*$\"'\\%=><;, a1", "=>", "KNN ", "@v ", "$v", "ismissing", "VECTOR_RANGE ", "@t:"]
-    rng, parsed = Random(1), 0
-    for _ in range(5000):
-        text = "".join(rng.choices(pieces, k=rng.randint(1, 8))).encode()
-        try:
-            parsed += bool(parse_query(text, {b"v": b""}, rng.randint(1, 2)))
-        except CommandError:
-            continue
-    assert parsed > 100

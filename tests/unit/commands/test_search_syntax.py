@@ -286,7 +286,7 @@ def test_parsing_takes_a_few_calls_per_byte(start, dialect):
 
         sys.setprofile(count)
         try:
-            parse_query(query, {}, Syntax(dialect))
+            parse_query(query, {}, Syntax(dialect, frozenset(), {}), None)
         except CommandError:
             pass
         finally:
