@@ -13,9 +13,10 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import payloads, writer
+from raftkv.store.rdb.reader import UnsupportedError
 from raftkv.store.value_types.base import PayloadError, Replay
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.versions import V8
+from raftkv.versions import V8, V10
 
 _FREQ_MAX: Final = 255
 
@@ -80,8 +81,21 @@ def _build(ctx: Context, replay: Replay) -> Any:
     return found
 
 
+def _decode(ctx: Context, payload: bytes) -> Any:
+    def charge(items: int) -> None:
+        ctx.examined += items
+
+    try:
+        value = payloads.decode_payload(payload, newer=ctx.version >= V8, charge=charge if ctx.version >= V10 else None)
+    except UnsupportedError as error:
+        raise CommandError(f"Bad data format: RESTORE does not support a {error.kind}") from error
+    except PayloadError as error:
+        raise CommandError("Bad data format") from error
+    return _build(ctx, value) if isinstance(value, Replay) else value
+
+
 def _restore_cost(run: ExecutedCommand) -> int:
-    return 2000 + sum(map(len, run.argv)) * 15
+    return 2000 + sum(map(len, run.argv)) * 15 + (run.examined * 300 if run.version >= V10 else 0)
 
 
 @command(
@@ -111,12 +125,7 @@ def restore(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("Invalid TTL value, must be >= 0")
     if not payloads.has_valid_footer(payload, newer=ctx.version >= V8):
         raise CommandError("DUMP payload version or checksum are wrong")
-    try:
-        value = payloads.decode_payload(payload, newer=ctx.version >= V8)
-    except PayloadError as error:
-        raise CommandError("Bad data format") from error
-    if isinstance(value, Replay):
-        value = _build(ctx, value)
+    value = _decode(ctx, payload)
     value_type = value_type_of(value)
     # Logs of older releases may restore a type in an entry below its ``restore_version``, if the keyspace may already
     # hold that type (see raftkv.commands.json.compat).

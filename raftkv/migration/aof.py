@@ -15,6 +15,7 @@ from raftkv.commands.registry import lookup
 from raftkv.errors import CommandError, ProtocolError
 from raftkv.migration.command_translation import translate_command
 from raftkv.migration.left_out import key_name
+from raftkv.migration.search_indexes import is_index_command
 from raftkv.protocol.inline import split_inline
 from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
 from raftkv.store.rdb.reader import STRING_BYTES_MAX, ImportedFileError, Skipped, Source, UnsupportedError
@@ -101,6 +102,8 @@ def _check_supported(argv: list[bytes], empty: Database, where: str, *, skip: bo
 
     Unless ``skip`` is set, an unsupported feature raises UnsupportedError instead.
     """
+    if is_index_command(argv):  # whether it is supported depends on earlier ones
+        return True
     try:
         for item in translate_command(argv, empty):
             if not isinstance(item, Skipped):

@@ -17,6 +17,7 @@ from raftkv.migration.aof import AofCommands
 from raftkv.migration.command_translation import translate_command
 from raftkv.migration.left_out import PLACEHOLDER, around_placeholders, created_keys, dependent_key, key_name, leave_out
 from raftkv.migration.pending_entries import with_lost_entries
+from raftkv.migration.time_series import refused_samples, with_timestamps
 from raftkv.offline.tier import TemporaryTier
 from raftkv.store.keyspace import DATABASES_MAX, Keyspace
 from raftkv.store.rdb.reader import Library, Skipped
@@ -96,14 +97,14 @@ class AofLoader:
             self._untrimmed = 0
             self._tier.trim(self.keyspace, {})
 
-    def translate(self, number: int, argv: Argv) -> Iterator[Argv | Skipped]:
+    def translate(self, number: int, argv: Argv, now_ms: int) -> Iterator[Argv | Skipped]:
         """Like :func:`translate_command`, but keys that are left out stay so."""
         database = self.keyspace.databases[number]
         if argv[0].upper() == b"COPY" and argv[1:] and argv[1] not in database:
             # Redis propagates only a COPY that took effect, so a skipped command has created the source.
             self.has_placeholders = True
             yield leave_out(argv[1])
-        for item in translate_command(argv, database):
+        for item in translate_command(with_timestamps(argv, database, now_ms), database):
             if not isinstance(item, Skipped):
                 yield from around_placeholders(item, database) if self.has_placeholders else (item,)
                 continue
@@ -121,21 +122,22 @@ class AofLoader:
 
     def _replay(self, database: int, argv: Argv) -> None:
         try:
-            for item in self.translate(database, argv):
+            for item in self.translate(database, argv, self._context.wall_ms):
                 if not isinstance(item, Skipped):  # the AOF reader has already reported it
-                    self.run(database, item, self._context.wall_ms)
+                    self.failures |= dict.fromkeys(self.run(database, item, self._context.wall_ms))
         except RaftKVError:
             self.failed += 1
             self.failures[Skipped("command that failed", key_name(b" ".join(argv[:2])))] = None
             for item in self.instead_of(database, argv):
                 self.run(database, item, self._context.wall_ms)
 
-    def run(self, database: int, argv: Argv, now_ms: int) -> None:
-        """Run one command at time ``now_ms``. Raises CommandError."""
+    def run(self, database: int, argv: Argv, now_ms: int) -> list[Skipped]:
+        """Run one command at time ``now_ms``, and return the parts of it that failed. Raises CommandError."""
         self._context.db_index, self._context.wall_ms = database, now_ms
         (reply,) = self._runner.run(self._context, (argv,))
         if isinstance(reply, RaftKVError):
             raise reply
+        return refused_samples(argv, reply)
 
     def functions(self) -> list[Library]:
         """Return the loaded function libraries."""

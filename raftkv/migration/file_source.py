@@ -1,4 +1,4 @@
-"""Reads any Redis data file as one stream of events: keys, commands and skipped items.
+"""Reads any Redis data file as one stream of events: keys, commands, search indexes and skipped items.
 
 The supported inputs are an RDB file, an append-only file with or without an RDB preamble, and a Redis 7 AOF directory
 or its manifest. The first two can also come from standard input.
@@ -15,7 +15,10 @@ from typing import Final, TypeAlias, TypeVar
 from raftkv.migration import aof
 from raftkv.migration.aof import AofCommands, Truncated
 from raftkv.migration.pending_entries import with_lost_entries
+from raftkv.migration.search_indexes import SearchIndexes, is_index_command
+from raftkv.migration.time_series import rules_across_slots, with_linked_rules
 from raftkv.store.keyspace import DATABASES_MAX
+from raftkv.store.rdb.modules.search import IndexDefinition
 from raftkv.store.rdb.reader import (
     MAGIC,
     VALKEY_MAGIC,
@@ -29,7 +32,7 @@ from raftkv.store.rdb.reader import (
 from raftkv.store.rdb.rebuild import Piece
 from raftkv.store.slots import key_slot
 
-Event: TypeAlias = Piece | AofCommands | Skipped | Truncated | Library
+Event: TypeAlias = Piece | AofCommands | Skipped | Truncated | Library | IndexDefinition
 _Event = TypeVar("_Event", bound=Event)
 _AOF_STARTS: Final = (b"*", b"#")
 _AOF_AUX_FIELDS: Final = ("aof-preamble", "aof-base")
@@ -92,6 +95,8 @@ class ImportSource:
     """See :attr:`ShardFile.owns`."""
     name: str = ""
     """The name used in messages instead of a temporary file's path."""
+    sharded: bool = False
+    """Whether the data is for a sharded cluster."""
 
     @classmethod
     def of(
@@ -125,6 +130,33 @@ class ImportSource:
         )
 
     def __iter__(self) -> Iterator[Event]:
+        """Yield the events in the order of the input, except that search indexes come last, in their final state."""
+        indexes = SearchIndexes()
+        for event in self._files():
+            if isinstance(event, IndexDefinition):
+                indexes.load(event)
+            elif isinstance(event, AofCommands):
+                for argv in event.commands:
+                    indexes.run(argv)
+                yield AofCommands(event.database, [argv for argv in event.commands if not is_index_command(argv)])
+            else:
+                yield event
+        if (target := 0 if self.databases is None else self.databases.get(0)) is not None:
+            yield from self.refusing(indexes.skipped)
+            yield from (indexes.definition(name)._replace(database=target) for name in indexes)
+
+    def refusing(self, events: Iterable[_Event]) -> Iterator[_Event]:
+        """Yield ``events``. Raises UnsupportedError for a :class:`Skipped` with advice, unless skipping was requested."""
+        for event in events:
+            if isinstance(event, Skipped) and event.advice and not self.skip_unsupported:
+                raise event.as_error(self.name or ", ".join(map(str, self.paths)) or "standard input")
+            yield event
+
+    def check_rules(self, events: Iterable[Event]) -> Iterator[Skipped]:
+        """Report the compaction rules in ``events`` that a sharded cluster cannot keep. Raises UnsupportedError."""
+        return self.refusing(rules_across_slots(events))
+
+    def _files(self) -> Iterator[Event]:
         self.read_bytes = 0
         if self.stream is not None:
             yield from self._file(Source(self.stream, "standard input"), last=True)
@@ -174,16 +206,22 @@ class ImportSource:
             )
         return event
 
+    def _rdb_events(self, reader: RdbReader) -> Iterator[Event]:
+        for event in reader:
+            self.has_commands |= any(self.aux_fields.get(name) == "1" for name in _AOF_AUX_FIELDS)
+            if self.has_commands:
+                yield self._check_replayable(event)
+            elif (found := self.map_database(event)) is not None:
+                yield found
+                if self.sharded:
+                    yield from self.check_rules([found])
+
     def _events(self, source: Source, *, last: bool) -> Iterator[Event]:
         has_rdb = source.peek(len(VALKEY_MAGIC)).startswith((MAGIC, VALKEY_MAGIC))
         if has_rdb:
             reader = RdbReader(source, skip_unsupported=self.skip_unsupported)
             self.aux_fields = reader.aux_fields
-            for event in reader:
-                self.has_commands |= any(self.aux_fields.get(name) == "1" for name in _AOF_AUX_FIELDS)
-                found = self._check_replayable(event) if self.has_commands else self.map_database(event)
-                if found is not None:
-                    yield found
+            yield from self.refusing(with_linked_rules(self._rdb_events(reader), sharded=self.sharded))
         start = source.peek(1)
         if not start:
             if not has_rdb and not self.paths[1:]:

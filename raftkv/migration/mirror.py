@@ -22,20 +22,33 @@ from raftkv.commands.args import INT64_MAX, printable_arg
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, RaftKVError
+from raftkv.migration.aof import AofCommands
 from raftkv.migration.aof_loader import AofLoader
 from raftkv.migration.file_source import check_database
 from raftkv.migration.left_out import dependent_key, is_left_out, key_name
+from raftkv.migration.search_indexes import SearchIndexes, is_index_command, removal
+from raftkv.migration.time_series import across_slots, by_slot, linked_keys
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import DATABASES, Database
+from raftkv.store.rdb.modules.search import IndexDefinition
 from raftkv.store.rdb.reader import Library, Skipped, UnsupportedError
 from raftkv.store.rdb.rebuild import Piece, commands, key_pieces
+from raftkv.store.slots import key_slot
 
 KeyRef: TypeAlias = tuple[int, bytes]
-"""A (target database, key) pair, or (LIBRARIES, function library name)."""
+"""A (target database, key) pair, (LIBRARIES, function library name) or (INDEXES, search index name)."""
 Step: TypeAlias = tuple[int, Argv]
 """A (target database, command) pair."""
 
 LIBRARIES: Final = -1
+INDEXES: Final = -2
+_LINKING: Final = frozenset({"TS.CREATERULE", "RENAME", "RENAMENX"})
+"""The commands that can give a compaction rule new keys."""
+
+
+def is_key(ref: KeyRef) -> bool:
+    """Return whether ``ref`` names a key, rather than something that every master of a Redis Cluster has."""
+    return ref[0] not in {LIBRARIES, INDEXES}
 
 
 def _may_touch_other_keys(command: Command) -> bool:
@@ -57,6 +70,12 @@ def _deletes_expired_fields(database: Database, argv: Argv, now_ms: int) -> bool
     return all(value.deadlines.get(name, INT64_MAX) <= now_ms for name in argv[2:])
 
 
+def _name_of(event: Piece | Library | AofCommands) -> str:
+    if isinstance(event, AofCommands):
+        return printable_arg(b" ".join(event.commands[0]))
+    return printable_arg(event.key if isinstance(event, Piece) else event.text.partition(b"\n")[0])
+
+
 @dataclass(slots=True)
 class MirrorBatch:
     """The updates to send to the raftkv cluster for a stretch of the Redis replication stream.
@@ -74,6 +93,8 @@ class MirrorBatch:
     rewrites: set[KeyRef] = field(default_factory=set)
     """The keys to rewrite in full after the commands in ``steps`` have run."""
     changed: set[KeyRef] = field(default_factory=set)
+    destinations: dict[KeyRef, set[KeyRef]] = field(default_factory=dict)
+    """The series that the commands in ``steps`` change through the compaction rules of a key."""
     writes: int = 0
     """The number of commands that changed data, not counting Redis's deletions of expired keys."""
 
@@ -85,7 +106,15 @@ class Mirror:
     has ``database_count`` of them.
     """
 
-    def __init__(self, databases: Mapping[int, int] | None, now_ms: int, database_count: int = DATABASES) -> None:
+    def __init__(
+        self,
+        databases: Mapping[int, int] | None,
+        now_ms: int,
+        database_count: int = DATABASES,
+        *,
+        sharded: bool = False,
+    ) -> None:
+        self.sharded = sharded
         self._wants_all, self._database_count = databases is None, database_count
         self._targets = databases or {number: number for number in range(database_count)}
         self._sources = {target: source for source, target in self._targets.items()}
@@ -95,11 +124,16 @@ class Mirror:
     def clear(self, now_ms: int) -> None:
         """Discard all data before a new full copy is loaded."""
         self._loader = AofLoader(now_ms, self._database_count)
+        self._indexes = SearchIndexes()
         self._left_out: set[KeyRef] = set()
         """The keys that hold placeholders."""
         self._keyspace = self._loader.keyspace
         for source, target in self._targets.items():
             self._database(source).watched = partial(self._mark_changed, target)
+
+    def imports(self, source: int) -> bool:
+        """Return whether a database of Redis is among those to import."""
+        return source in self._targets
 
     def _mark_changed(self, target: int, key: bytes) -> None:
         self._changed.add((target, key))
@@ -113,8 +147,12 @@ class Mirror:
         return databases[source]
 
     # ------------------------------------------------------------ from Redis
-    def load(self, event: Piece | Library | Skipped) -> None:
-        """Load a key or library from the initial RDB copy. Raises RaftKVError."""
+    def load_index(self, definition: IndexDefinition) -> list[Skipped]:
+        """Load a search index from the initial RDB copy, and return what was skipped of it."""
+        return self._indexes.load(definition).skipped if 0 in self._targets else []
+
+    def load(self, event: Piece | Library | Skipped | AofCommands) -> None:
+        """Load anything else from the initial RDB copy. Raises RaftKVError."""
         if not isinstance(event, Library) and event.database is not None:
             self._database(event.database)
         self._changed.clear()
@@ -122,8 +160,7 @@ class Mirror:
         if isinstance(event, Skipped):
             self._left_out |= self._changed
         elif self._loader.failed:
-            name = event.key if isinstance(event, Piece) else event.text.partition(b"\n")[0]
-            raise RaftKVError(f"raftkv cannot load '{printable_arg(name)}' from Redis: remove it there and try again")
+            raise RaftKVError(f"raftkv cannot load '{_name_of(event)}' from Redis: remove it there and try again")
 
     def run(
         self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch, *, skip_unsupported: bool = False
@@ -133,15 +170,18 @@ class Mirror:
         Return the command's effects that were skipped as unsupported. ``now_ms`` is the time on the Redis server.
         A command that fails raises UnsupportedError, unless ``skip_unsupported`` is set.
         """
-        skipped: list[Skipped] = []
+        skipped = self._run_on_indexes(argv, batch)
+        if is_index_command(argv):
+            return skipped
         wrote = ran = False
         self._database(source)
         try:
-            for item in self._loader.translate(source, argv):
+            for item in self._loader.translate(source, argv, now_ms):
                 if isinstance(item, Skipped):
                     skipped.append(item)
-                else:
-                    wrote |= self._run(source, item, now_ms, batch, skipped)
+                    continue
+                for part in by_slot(item) if self.sharded else (item,):
+                    wrote |= self._run(source, part, now_ms, batch, skipped)
                     ran = True
         except CommandError as error:
             if not skip_unsupported:
@@ -156,6 +196,14 @@ class Mirror:
         is_dropped = not ran and self._loader.has_placeholders and source in self._targets
         batch.writes += wrote or is_dropped or bool(skipped)
         return skipped
+
+    def _run_on_indexes(self, argv: Argv, batch: MirrorBatch) -> list[Skipped]:
+        if 0 not in self._targets or (change := self._indexes.run(argv)) is None:
+            return []
+        batch.changed |= {(INDEXES, name) for name in change.names}
+        batch.steps += [(self._targets[0], args) for args in change.commands]
+        batch.writes += is_index_command(argv)
+        return change.skipped
 
     def _track_placeholders(self, skipped: list[Skipped]) -> bool:
         """Note which of the changed keys are left out now, and report new ones. Return whether any is or was."""
@@ -180,9 +228,13 @@ class Mirror:
         command = lookup(argv)
         keys = command.keys_of(argv)
         absent = [key for key in keys if key not in database]
+        if command.group == "timeseries" and source in self._targets:
+            keys = [*keys, *self._destinations(source, keys, batch)]
         deadlines = [database.expiries.get(key, INT64_MAX) for key in keys]
         field_deadlines, is_expiry = _field_deadlines(database, keys), _deletes_expired_fields(database, argv, now_ms)
-        self._loader.run(source, argv, now_ms)
+        skipped += self._loader.run(source, argv, now_ms)
+        if self.sharded and command.name in _LINKING and source in self._targets:
+            skipped += across_slots(linked_keys(database, argv[2:3]))
         moved_placeholder = self._loader.has_placeholders and self._track_placeholders(skipped)
         if self._keyspace.library.functions is not libraries:
             changed.update(
@@ -209,6 +261,15 @@ class Mirror:
         batch.valid_until_ms = min(batch.valid_until_ms, until_ms)
         return wrote
 
+    def _destinations(self, source: int, keys: list[bytes], batch: MirrorBatch) -> list[bytes]:
+        """Return the series that a forwarded command on ``keys`` also changes in the cluster, through their rules."""
+        target, found = self._targets[source], []
+        for key, destination in linked_keys(self._database(source), keys):
+            if destination not in keys and not (self.sharded and key_slot(key) != key_slot(destination)):
+                batch.destinations.setdefault((target, key), set()).add((target, destination))
+                found.append(destination)
+        return found
+
     def _can_forward(self, named: set[tuple[int | None, bytes]], absent: list[bytes], batch: MirrorBatch) -> bool:
         """Return whether the command that just ran on the in-memory copy of Redis can be forwarded to the cluster as it
         is. That requires the command to find the same data in the cluster as it found in the copy.
@@ -221,10 +282,13 @@ class Mirror:
         target, key = ref
         if target == LIBRARIES:
             return key in self._keyspace.library.functions
+        if target == INDEXES:
+            return key in self._indexes
         return key in self._database(self._sources[target]) and ref not in self._left_out
 
     def __iter__(self) -> Iterator[KeyRef]:
         yield from ((LIBRARIES, name) for name in self._keyspace.library.functions)
+        yield from ((INDEXES, name) for name in self._indexes)
         for source, target in self._targets.items():
             database = self._database(source)
             refs = ((target, key) for slot in database.used_slots() for key in database.bucket(slot))
@@ -236,11 +300,17 @@ class Mirror:
         return sum(self._database(source).size for source in self._targets) - len(self._left_out)
 
     def rewrite_commands(self, refs: Iterable[KeyRef]) -> Iterator[Step]:
-        """Yield commands that overwrite the given keys and libraries with their state in the mirror."""
+        """Yield commands that overwrite the given keys, libraries and indexes with their state in the mirror."""
         refs = sorted(refs)
         # Delete all libraries before loading any, because a function may have moved between libraries.
         yield from ((LIBRARIES, [b"FUNCTION", b"DELETE", name]) for target, name in refs if target == LIBRARIES)
+        # Likewise, the name of a dropped index may have become an alias.
+        yield from ((self._targets[0], args) for target, name in refs if target == INDEXES for args in removal(name))
         for target, key in refs:
+            if target == INDEXES:
+                if key in self._indexes:
+                    yield from ((self._targets[0], args) for args in self._indexes.definition(key).commands)
+                continue
             if target == LIBRARIES:
                 if (text := self._keyspace.library.functions.get(key)) is not None:
                     yield target, [b"FUNCTION", b"LOAD", text]
@@ -269,7 +339,7 @@ class MirrorUnion:
         """Keys that are in several mirrors."""
         if len(mirrors) > 1:
             seen: set[KeyRef] = set()
-            for ref in (ref for mirror in mirrors for ref in mirror if ref[0] != LIBRARIES):
+            for ref in (ref for mirror in mirrors for ref in mirror if is_key(ref)):
                 (self.duplicates if ref in seen else seen).add(ref)
 
     def reconcile(self, source: Mirror, batch: MirrorBatch) -> None:
@@ -284,7 +354,7 @@ class MirrorUnion:
             batch.steps, batch.rewrites = [], batch.changed
             self.duplicates -= batch.changed
             self.duplicates.update(
-                ref for ref in shared if ref[0] != LIBRARIES and sum(ref in mirror for mirror in self.mirrors) > 1
+                ref for ref in shared if is_key(ref) and sum(ref in mirror for mirror in self.mirrors) > 1
             )
 
     def __contains__(self, ref: KeyRef) -> bool:

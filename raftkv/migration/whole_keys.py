@@ -29,8 +29,7 @@ class WholeKeys:
 
     def commands(self, piece: Piece) -> Iterator[Argv]:
         """Yield the commands that are due after ``piece``. Raises CommandError if the value cannot be built."""
-        is_whole = piece.value_type.replace_command(piece.key, piece.elements, piece.expire_at_ms) is not None
-        if is_whole or not (piece.first or self._held):
+        if piece.replace_command is not None or not (piece.first or self._held):
             yield from rebuild.commands(piece)
             return
         self._held.append(piece)

@@ -100,7 +100,10 @@ class Follower:
         self._remote = remote
         count, targets = count_databases(to), _target_databases(remote, databases)
         check_database(max(targets, default=0), count)
-        self._new_shard = partial(Shard, databases=databases, database_count=count, skip_unsupported=skip_unsupported)
+        sharded = is_sharded(to)
+        self._new_shard = partial(
+            Shard, databases=databases, database_count=count, skip_unsupported=skip_unsupported, sharded=sharded
+        )
         self._show = Display(as_json=as_json).show
         self._view = view_from(remote)
         """The latest layout of the Redis Cluster; None for a standalone Redis."""
@@ -109,7 +112,6 @@ class Follower:
         sources = [remote.name] if self._view is None else sorted(node.id for node in self._view.nodes)
         chosen = "".join(f"/{source}:{target}" for source, target in sorted((databases or {}).items()))
         name, *aliases = (source + chosen for source in sources)
-        sharded = is_sharded(to)
         for node in shard_endpoints(to).values() if sharded else [to]:
             refuse_eviction(node)
         homes, used = rank_databases(sender.client, list_definitions(to), targets)

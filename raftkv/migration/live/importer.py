@@ -21,13 +21,16 @@ from typing import Any, Final, Self
 
 from raftkv.admin import tls
 from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shard_hold import is_sharded
 from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from raftkv.migration.aof import AofCommands, Truncated
 from raftkv.migration.aof_loader import AofLoader
 from raftkv.migration.file_source import Event, ImportSource, ShardFile, check_database
 from raftkv.migration.live.definitions import count_databases
+from raftkv.migration.search_indexes import is_already_removed, removal
 from raftkv.migration.whole_keys import WholeKeys
+from raftkv.store.rdb.modules.search import IndexDefinition
 from raftkv.store.rdb.reader import Library, Skipped
 from raftkv.store.rdb.rebuild import Piece, commands
 from raftkv.util.clock import SystemClock
@@ -54,6 +57,8 @@ class Counts:
     """Number of keys per value type."""
     libraries: int = 0
     """Number of function libraries."""
+    indexes: int = 0
+    """Number of search indexes."""
     commands: int = 0
     """Number of commands replayed from append-only files."""
     failed: int = 0
@@ -79,8 +84,11 @@ class Counts:
                 total.names.setdefault(kind, {}).update(names)
         return total
 
-    def record(self, event: Piece | Library | Skipped | Truncated, now_ms: int) -> bool:
+    def record(self, event: Event, now_ms: int) -> bool:
         """Count ``event``, and return whether it should be sent to the cluster."""
+        if isinstance(event, IndexDefinition | AofCommands):
+            self.indexes += isinstance(event, IndexDefinition)
+            return True
         if isinstance(event, Library):
             self._library_texts.add(event.text)
             self.libraries = len(self._library_texts)
@@ -130,7 +138,7 @@ class Sender:
             if "hooks_count" in client.info("extensions"):
                 self._whole_keys = WholeKeys()
 
-    def add(self, event: Piece | Library) -> None:
+    def add(self, event: Piece | Library | IndexDefinition | AofCommands) -> None:
         """Queue the commands for ``event``. Raises RaftKVError if an earlier batch failed."""
         if isinstance(event, Library):
             self._commands.append([b"FUNCTION", b"LOAD", b"REPLACE", event.text])
@@ -138,6 +146,12 @@ class Sender:
         if event.database != self._database or len(self._commands) >= BATCH_COMMANDS or self._bytes >= BATCH_BYTES:
             self.flush()
             self._database = event.database
+        if not isinstance(event, Piece):
+            # These depend on earlier commands, which a sharded cluster does not order unless they share a slot.
+            for argv in [*(removal(event.name) if isinstance(event, IndexDefinition) else ()), *event.commands]:
+                self.flush()
+                self._commands.append(argv)
+            return
         for argv in commands(event) if self._whole_keys is None else self._whole_keys.commands(event):
             self._commands.append(argv)
             self._bytes += sum(map(len, argv))
@@ -167,7 +181,7 @@ class Sender:
             pipeline.add(*argv)
         failed: RaftKVError | None = None
         for argv, result in zip(batch, pipeline.execute(raise_on_error=False), strict=True):
-            if not isinstance(result, RaftKVError):
+            if not isinstance(result, RaftKVError) or is_already_removed(argv, result):
                 self.sent += 1
             elif failed is None:
                 shown = " ".join(word[:40].decode(errors="backslashreplace") for word in argv[:3])
@@ -216,6 +230,7 @@ def run(
             path = _spool_standard_input(stack) if file == "-" else Path(file)
             source = ImportSource.of(path, skip_unsupported=skip_unsupported, databases=databases)
             source.name = "standard input" if file == "-" else ""
+        source.sharded = is_sharded(to)
         checked = _with_progress(source, "checking")
         used = {event.database for event in checked if isinstance(event, Piece | AofCommands)}
         check_database(max(used if databases is None else databases.values(), default=0), count_databases(to))
@@ -246,7 +261,7 @@ def _send(source: ImportSource, sender: Sender, counts: Counts) -> None:
     clock = SystemClock()
     try:
         for event in _results(source, counts, clock.wall_ms()):
-            if counts.record(event, clock.wall_ms()) and isinstance(event, Piece | Library):
+            if counts.record(event, clock.wall_ms()) and not isinstance(event, Skipped | Truncated):
                 sender.add(event)
         sender.flush()
         sender.wait()
@@ -255,21 +270,32 @@ def _send(source: ImportSource, sender: Sender, counts: Counts) -> None:
         raise RaftKVError(f"{message}\n{_retry_advice(sender.sent)}") from error
 
 
-def _results(source: ImportSource, counts: Counts, now_ms: int) -> Iterator[Piece | Library | Skipped | Truncated]:
+def _results(source: ImportSource, counts: Counts, now_ms: int) -> Iterator[Event]:
     """Yield the data to import: the keys as they are read or, for an AOF, the keys left after replaying it."""
     loaded: AofLoader | None = None
+    indexes: list[IndexDefinition] = []
     for event in _with_progress(source, "reading" if source.has_commands else "sending"):
+        if isinstance(event, IndexDefinition):
+            indexes.append(event)
+            continue
         if source.has_commands and not isinstance(event, Truncated):
             loaded = loaded or AofLoader(now_ms)
             loaded.apply(event)
             counts.commands += len(event.commands) if isinstance(event, AofCommands) else 0
-        if isinstance(event, Skipped | Truncated) or (isinstance(event, Piece | Library) and not source.has_commands):
+        if isinstance(event, Skipped | Truncated) or not source.has_commands:
             yield event
     if loaded is not None:
         counts.failed = loaded.failed
         yield from loaded.failures
+        if source.sharded:  # an extra pass, so that a refusal comes before anything is sent
+            yield from source.check_rules(_content(source, loaded))
         yield from loaded.functions()
-        yield from filter(None, map(source.map_database, loaded.content()))
+        yield from _content(source, loaded)
+    yield from indexes
+
+
+def _content(source: ImportSource, loaded: AofLoader) -> Iterator[Piece | Skipped]:
+    return filter(None, map(source.map_database, loaded.content()))
 
 
 def _retry_advice(sent: int) -> str:
@@ -305,6 +331,7 @@ def _report(source: ImportSource, counts: Counts, sent: int, seconds: float) -> 
         "keys": sum(counts.keys.values()),
         "types": dict(sorted(counts.keys.items())),
         "libraries": counts.libraries,
+        "indexes": counts.indexes,
         "commands": counts.commands,
         "failed": counts.failed,
         "acknowledged": sent,
@@ -336,6 +363,8 @@ def lines(report: dict[str, Any]) -> list[str]:
     lines = [f"imported {report['keys']:,} keys" + (f" ({kinds})" if kinds else "")]
     if report["libraries"]:
         lines.append(f"and {report['libraries']:,} function libraries")
+    if report["indexes"]:
+        lines.append(f"and {report['indexes']:,} search indexes")
     if report["commands"]:
         lines.append(f"replayed {report['commands']:,} commands")
     if report["failed"]:

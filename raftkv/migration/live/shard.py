@@ -5,7 +5,7 @@ Cluster shard.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
@@ -19,7 +19,10 @@ from raftkv.migration.live.remote import LinkError, Remote, fetch_info
 from raftkv.migration.live.sentinel import FailoverWatch
 from raftkv.migration.mirror import Mirror, MirrorBatch
 from raftkv.migration.pending_entries import with_lost_entries
+from raftkv.migration.time_series import rules_across_slots, with_linked_rules
+from raftkv.store.rdb.modules.search import IndexDefinition
 from raftkv.store.rdb.reader import RdbReader, Skipped, Source
+from raftkv.store.rdb.rebuild import Piece
 from raftkv.util.clock import SystemClock
 
 
@@ -30,12 +33,18 @@ class Shard:
     """
 
     def __init__(
-        self, remote: Remote, databases: Mapping[int, int] | None, database_count: int, *, skip_unsupported: bool
+        self,
+        remote: Remote,
+        databases: Mapping[int, int] | None,
+        database_count: int,
+        *,
+        skip_unsupported: bool,
+        sharded: bool,
     ) -> None:
         self.remote = remote
         self.node: Node | None = None
         """The server's Redis Cluster node; None for a standalone server."""
-        self.mirror = Mirror(databases, 0, database_count)
+        self.mirror = Mirror(databases, 0, database_count, sharded=sharded)
         self.counts = Counts()
         self.lag = Lag(0.0, 0)
         self.link: Link | None = None
@@ -87,12 +96,25 @@ class Shard:
         with link.copy() as file:
             link.listen()
             reader = RdbReader(Source(file, f"the copy of {self.remote.name}"), self._skip_unsupported)
-            for event in with_lost_entries(reader):
-                if isinstance(event, Skipped):
+            for event in with_lost_entries(with_linked_rules(reader, sharded=self.mirror.sharded)):
+                if isinstance(event, IndexDefinition):
+                    self._skip(self.mirror.load_index(event))
+                    continue
+                if isinstance(event, Skipped) and event.advice:
+                    self._skip([event])
+                elif isinstance(event, Skipped):
                     self.counts.record(event, 0)
+                elif self.mirror.sharded and isinstance(event, Piece) and self.mirror.imports(event.database):
+                    self._skip(rules_across_slots([event]))
                 self.mirror.load(event)
         # A Redis replica forwards its master's stream, in which a database is already selected.
         self._stream = Stream(replace(link.position, database=max(0, int(reader.aux_fields.get("repl-stream-db", 0)))))
+
+    def _skip(self, items: Iterable[Skipped]) -> None:
+        for skipped in items:
+            if not self._skip_unsupported:
+                raise skipped.as_error(f"Redis at {self.remote.name}")
+            self.counts.record(skipped, 0)
 
     def _now_ms(self) -> int:
         return self._clock.wall_ms() + self._ahead_ms
@@ -157,10 +179,7 @@ class Shard:
         data = self.link.take(wait_s) if self.link is not None else b""
         now_ms = self._now_ms()
         for database, argv in self._stream.feed(data):
-            for skipped in self.mirror.run(database, argv, now_ms, batch, skip_unsupported=self._skip_unsupported):
-                if not self._skip_unsupported:
-                    raise skipped.as_error(f"Redis at {self.remote.name}")
-                self.counts.record(skipped, 0)
+            self._skip(self.mirror.run(database, argv, now_ms, batch, skip_unsupported=self._skip_unsupported))
         return bool(data)
 
     def committed(self, batch: MirrorBatch) -> None:

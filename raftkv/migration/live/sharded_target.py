@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Final
 
+from raftkv.client import RaftKV
 from raftkv.client.policy import Request, RequestKind
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv, lookup
@@ -27,6 +28,7 @@ from raftkv.migration.live.target import (
     RefusedError,
     Target,
     chunks,
+    is_harmless,
     with_selects,
 )
 from raftkv.migration.mirror import LIBRARIES, KeyRef, MirrorBatch, MirrorUnion, Step
@@ -44,10 +46,10 @@ def within_slots(batch: MirrorBatch) -> MirrorBatch:
     for database, argv in batch.steps:
         keys = lookup(argv).keys_of(argv)
         named = {(database, key) for key in keys}
-        if len({key_slot(key) for key in keys}) == 1 and rewritten.isdisjoint(named):
+        if len({key_slot(key) for key in keys}) <= 1 and rewritten.isdisjoint(named):
             steps.append((database, argv))
         else:
-            rewritten |= named & batch.changed
+            rewritten |= named.union(*(batch.destinations.get(ref, ()) for ref in named)) & batch.changed
     return replace(
         batch, steps=steps, rewrites=batch.rewrites | rewritten, valid_until_ms=batch.valid_until_ms - CLOCK_SKEW_MS
     )
@@ -89,23 +91,25 @@ class ShardedTarget(Target):
     def _write_chunk(self, chunk: list[Step]) -> None:
         by_slot: dict[int, list[Step]] = {}
         for database, argv in chunk:
-            if database == LIBRARIES:
-                self._run([Request([argv], RequestKind.WRITE)])
-            else:
-                by_slot.setdefault(key_slot(lookup(argv).keys_of(argv)[0]), []).append((database, argv))
+            if keys := lookup(argv).keys_of(argv):
+                by_slot.setdefault(key_slot(keys[0]), []).append((database, argv))
+            else:  # a library or an index
+                client = self._client if database == LIBRARIES else self._client_of(database)
+                self._run(client, [Request([argv], RequestKind.WRITE)])
         back = [b"SELECT", b"%d" % self.metadata_db]
         self._run(
+            self._client,
             [
                 Request([*with_selects(steps, self.metadata_db), back], RequestKind.WRITE, atomic=True)
                 for steps in by_slot.values()
-            ]
+            ],
         )
 
-    def _run(self, requests: list[Request]) -> None:
+    def _run(self, client: RaftKV[bytes], requests: list[Request]) -> None:
         """Run requests that are independent of each other, and repeat those that definitely had no effect."""
         refusal = None
         while requests:
-            self._client._run(requests)  # the public interface forbids SELECT, and sends one transaction at a time
+            client._run(requests)  # the public interface forbids SELECT, and sends one transaction at a time
             again = []
             for request in requests:
                 reply = request.reply
@@ -126,6 +130,6 @@ class ShardedTarget(Target):
 def _refusal(commands: list[Argv], result: object) -> RefusedError | None:
     replies = result if isinstance(result, list) else [result] * len(commands)
     for argv, reply in zip(commands, replies, strict=True):
-        if isinstance(reply, RaftKVError) and reply.code != PartialError.code and argv[:2] != [b"FUNCTION", b"DELETE"]:
+        if isinstance(reply, RaftKVError) and reply.code != PartialError.code and not is_harmless(argv, reply):
             return RefusedError(f"the cluster rejected '{printable_arg(b' '.join(argv[:2]))}': {reply}")
     return None

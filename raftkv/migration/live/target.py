@@ -29,7 +29,8 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.migration.live.state_database import KEY_PREFIX
-from raftkv.migration.mirror import LIBRARIES, KeyRef, MirrorBatch, MirrorUnion, Step
+from raftkv.migration.mirror import LIBRARIES, KeyRef, MirrorBatch, MirrorUnion, Step, is_key
+from raftkv.migration.search_indexes import is_already_removed
 from raftkv.protocol.decoder import ResponseError
 from raftkv.store.keyspace import DATABASES
 
@@ -52,6 +53,11 @@ class RefusedError(RaftKVError):
 
 class DisplacedError(RaftKVError):
     """The owner key no longer holds this import's token."""
+
+
+def is_harmless(argv: Argv, error: RaftKVError) -> bool:
+    """Return whether a command that failed was meant to remove a library or an index, which need not have existed."""
+    return argv[:2] == [b"FUNCTION", b"DELETE"] or is_already_removed(argv, error)
 
 
 def chunks(steps: Iterable[Step], bytes_max: int) -> Iterator[list[Step]]:
@@ -106,7 +112,7 @@ class Target:
             if client_of(number).execute("EXISTS", manifest, self._owner_of(manifest))
         )
         self.metadata_db, self.manifest = next(earlier, (homes[0], manifests[-1]))
-        self._client = client_of(self.metadata_db)
+        self._client_of, self._client = client_of, client_of(self.metadata_db)
         self._on_wait = on_wait
         self._owner, self._token = self._owner_of(self.manifest), secrets.token_hex(16).encode()
         self._timestamp_ms = 0
@@ -182,7 +188,7 @@ class Target:
         A key is added to the manifest (the set of imported keys) before it is written, and removed from the manifest
         only after it is deleted.
         """
-        if eventual := {*filter(self._is_eventual, {number for number, _ in db_keys} - {LIBRARIES})}:
+        if eventual := {*filter(self._is_eventual, {db_key[0] for db_key in db_keys if is_key(db_key)})}:
             raise RaftKVError(
                 f"database {min(eventual)} is eventual, and --follow needs a linearizable one: import into another "
                 "database (--database N:M), or copy the keys once, without --follow"
@@ -221,7 +227,7 @@ class Target:
             finally:
                 slow.cancel()
         for argv, reply in zip(commands, replies, strict=True):
-            if isinstance(reply, RaftKVError) and argv[:2] != [b"FUNCTION", b"DELETE"]:
+            if isinstance(reply, RaftKVError) and not is_harmless(argv, reply):
                 raise RefusedError(f"the cluster rejected '{printable_arg(b' '.join(argv[:2]))}': {reply}")
         self._timestamp_ms, self.committed_at = replies[-2] - _PROBE_MS, time.monotonic()
 

@@ -1,16 +1,18 @@
 """Validates and decodes DUMP payloads written by raftkv or by Redis.
 
-With ``newer``, as from cluster version 8 on, the payloads of Redis 7.4 to 8.8 and Valkey 9 are accepted too.
+With ``newer``, as from cluster version 8 on, the payloads of Redis 7.4 to 8.8 and Valkey 9 are accepted too. From
+version 10 on, so are those of the modules in :mod:`raftkv.store.rdb.modules`.
 """
 
 from __future__ import annotations
 
 import io
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.errors import RaftKVError
 from raftkv.store.rdb.footer import CRC64, VERSION
-from raftkv.store.rdb.reader import VALKEY_VERSION, RdbReader, Source
+from raftkv.store.rdb.reader import VALKEY_VERSION, RdbReader, Source, UnsupportedError
 from raftkv.store.value_types.base import PayloadError
 
 _VERSION_MAX: Final = 11
@@ -18,6 +20,8 @@ _NEWER_VERSIONS: Final = frozenset({12, 13, 14, VALKEY_VERSION})
 """The RDB versions that RESTORE accepts. They must not change when the RDB importer learns a newer version, because a log
 in which RESTORE rejected a payload has to replay to the same state.
 """
+ITEMS_MAX: Final = 1_000_000
+"""The most samples or JSON values in a payload of Redis. Decoding that many takes about a second."""
 _FOOTER_BYTES: Final = 10
 """The size of the footer, which holds the RDB version and the checksum."""
 _CHECKSUM_BYTES: Final = 8
@@ -46,16 +50,25 @@ def has_valid_footer(payload: bytes, *, newer: bool = False) -> bool:
     )
 
 
-def decode_payload(payload: bytes, *, newer: bool = False) -> Any:
+def decode_payload(payload: bytes, *, newer: bool = False, charge: Callable[[int], None] | None = None) -> Any:
     """Decode a DUMP payload that passed :func:`has_valid_footer`. Raises PayloadError.
 
     Return the value. For a type that only command handlers can build, return a ``Replay``, which supplies the commands
     that create the value.
+
+    The encodings of Redis's modules are accepted only with ``charge``, which is told how many of their items were
+    decoded. Then a payload that is merely unsupported raises UnsupportedError.
     """
     reader = RdbReader(Source(io.BytesIO(payload[:-_FOOTER_BYTES]), "the payload"), version=version_of(payload))
+    reader.items_max = ITEMS_MAX
     try:
-        value_type, elements = reader.value(reader.source.take(1)[0], newer=newer)
+        value_type, elements = reader.value(reader.source.take(1)[0], newer=newer, modules=charge is not None)
         items = list(elements)
     except RaftKVError as error:
+        if charge is not None and isinstance(error, UnsupportedError):
+            raise
         raise PayloadError(error.message) from error
+    finally:
+        if charge is not None:
+            charge(reader.items)
     return value_type.from_elements(items)

@@ -20,6 +20,9 @@ import anycrc
 
 from raftkv.errors import RaftKVError
 from raftkv.store.rdb.encodings import PackedError, lzf
+from raftkv.store.rdb.modules import search
+from raftkv.store.rdb.modules.readers import MODULE_IMPORT_ENCODINGS
+from raftkv.store.rdb.modules.search import IndexDefinition
 from raftkv.store.rdb.primitives import MODULE, MODULE_ENCODING_MASK, module_name
 from raftkv.store.rdb.rebuild import PIECE_BYTES_MAX, PIECE_ELEMENTS_MAX, Piece, element_bytes
 from raftkv.store.value_types.base import ValueType
@@ -28,6 +31,7 @@ from raftkv.store.value_types.registry import (
     RDB_ENCODINGS,
     REDIS_IMPORT_ENCODINGS,
     VALKEY_IMPORT_ENCODINGS,
+    RdbEncoding,
 )
 from raftkv.store.value_types.strings import STRING
 
@@ -47,6 +51,9 @@ _STRING: Final = STRING.rdb_type
 _OLD_MODULE: Final = 6
 _REDIS_ARRAY: Final = 28
 _OLD_FUNCTION: Final = "This library is in the format of Redis 7.0's release candidates: give its source a #!lua line and use FUNCTION LOAD"
+_UNKNOWN_INDEXES: Final = (
+    f"raftkv reads the encodings {search.VERSIONS[0]} to {search.VERSIONS[-1]}: create the indexes with FT.CREATE"
+)
 _CRC64: Final = anycrc.Model("CRC64-REDIS")
 
 
@@ -56,6 +63,11 @@ class ImportedFileError(RaftKVError):
 
 class UnsupportedError(ImportedFileError):
     """A file contains data of a type that raftkv does not support."""
+
+    def __init__(self, message: str, kind: str = "") -> None:
+        super().__init__(message)
+        self.kind = kind
+        """What is unsupported, without advice that concerns only files."""
 
 
 class Readable(Protocol):
@@ -82,7 +94,8 @@ class Skipped:
         """Return the error to raise when skipping was not requested."""
         return UnsupportedError(
             f"{where} contains data that raftkv does not support: {self.kind} ({self.name}); "
-            f"--skip-unsupported skips such data and lists it{self.advice and '. '}{self.advice}"
+            f"--skip-unsupported skips such data and lists it{self.advice and '. '}{self.advice}",
+            self.kind,
         )
 
 
@@ -176,9 +189,13 @@ class Source:
         return ImportedFileError(f"{self.name} at offset {self.at}: {reason}")
 
 
+def _module_encoding(module: int) -> RdbEncoding | None:
+    return MODULE_ENCODINGS.get(module) or MODULE_IMPORT_ENCODINGS.get(module)
+
+
 @dataclass(slots=True)
 class RdbReader:
-    """Iterates over the keys, function libraries and skipped items of an RDB file, in file order.
+    """Iterates over the keys, function libraries, search indexes and skipped items of an RDB file, in file order.
 
     Raises ImportedFileError, after which the rest of the file cannot be trusted.
     """
@@ -194,8 +211,11 @@ class RdbReader:
     """The name of the key being read."""
     _skipped: dict[str, Skipped] = field(default_factory=dict)
     """The unsupported features of the key being read, by kind."""
+    items: int = 0
+    """The samples and JSON values decoded so far. A few bytes can stand for very many."""
+    items_max: int | None = None
 
-    def __iter__(self) -> Iterator[Piece | Skipped | Library]:
+    def __iter__(self) -> Iterator[Piece | Skipped | Library | IndexDefinition]:
         source = self.source
         self._begin()
         while True:
@@ -287,7 +307,7 @@ class RdbReader:
         return self.source.error_here(reason)
 
     # ------------------------------------------------------------ opcodes
-    def _opcode(self, code: int) -> Iterator[Skipped | Library]:
+    def _opcode(self, code: int) -> Iterator[Skipped | Library | IndexDefinition]:
         take = self.source.take
         if code == _SELECT:
             self._database = self.length()
@@ -306,9 +326,7 @@ class RdbReader:
         elif code == _IDLE:
             self.length()
         elif code == _MODULE_AUX:
-            module, _form, _when = self.length(), self.length(), self.length()
-            if self.skip_module_fields():  # a module that is loaded but unused writes only zeros
-                yield self._unsupported("module data", module_name(module))
+            yield from self._module_data()
         elif code == _FUNCTION:  # Redis 7 release candidate format: library, engine and description come first
             name = self.string()
             self.string()
@@ -318,6 +336,17 @@ class RdbReader:
             self.string()
         elif code == _FUNCTION2:
             yield Library(self.string())
+
+    def _module_data(self) -> Iterator[Skipped | IndexDefinition]:
+        module, _form, _when = self.length(), self.length(), self.length()
+        name, encoding = module_name(module), module & MODULE_ENCODING_MASK
+        if name == search.MODULE_NAME and encoding in search.VERSIONS:
+            yield from search.read_indexes(self, encoding)
+        elif self.skip_module_fields():  # a module that is loaded but unused writes only zeros
+            if name == search.MODULE_NAME:
+                yield self._unsupported("search indexes", f"{name} in encoding {encoding}", _UNKNOWN_INDEXES)
+            else:
+                yield self._unsupported("module data", name)
 
     def _unsupported(self, kind: str, name: str, advice: str = "") -> Skipped:
         skipped = Skipped(kind, name, advice)
@@ -329,6 +358,13 @@ class RdbReader:
     def report_unsupported(self, kind: str) -> None:
         """Report that the key being read uses an unsupported feature."""
         self._skipped[kind] = self._unsupported(kind, self._name)
+
+    def spend(self, items: int) -> None:
+        """Count items before they are decoded. Raises UnsupportedError beyond :attr:`items_max`."""
+        if self.items_max is not None and self.items + items > self.items_max:
+            reason = f"value of more than {self.items_max:,} items, which only raftkv import can load"
+            raise UnsupportedError(f"{self.source.name} holds a {reason}", reason)
+        self.items += items
 
     def read_payload(self, key: bytes) -> Iterator[Piece | Skipped]:
         """Read the source as the DUMP payload of ``key`` rather than as a file."""
@@ -356,8 +392,8 @@ class RdbReader:
         valkey = self.version == VALKEY_VERSION
         if code == _STRING:  # the common case needs no splitting
             yield Piece(self._database, key, STRING, [self.string()], expire_at_ms)
-        elif code in RDB_ENCODINGS or (code == MODULE and self._peek_module() in MODULE_ENCODINGS):
-            value_type, elements = self.value(code)
+        elif code in RDB_ENCODINGS or (code == MODULE and _module_encoding(self._peek_module())):
+            value_type, elements = self.value(code, modules=True)
             has_value = yield from self._in_pieces(Piece(self._database, key, value_type, [], expire_at_ms), elements)
         elif code in (newer := VALKEY_IMPORT_ENCODINGS if valkey else REDIS_IMPORT_ENCODINGS):
             value_type, read = newer[code]
@@ -381,7 +417,7 @@ class RdbReader:
 
     def _module_value(self, module: int) -> Skipped:
         name = f"{self._name}, of {module_name(module)}"
-        for known, (value_type, _) in MODULE_ENCODINGS.items():
+        for known, (value_type, _) in (MODULE_ENCODINGS | MODULE_IMPORT_ENCODINGS).items():
             if module_name(known) == module_name(module):
                 name += f" in encoding {module & MODULE_ENCODING_MASK}"
                 return self._unsupported("module", name, value_type.module_advice)
@@ -404,17 +440,24 @@ class RdbReader:
             size += element_bytes(element)
         if held:
             yield whole._replace(elements=held, first=first)
-        else:  # an old Redis bug wrote empty containers, and Redis skips them too
+        elif not self._skipped:  # an old Redis bug wrote empty containers, and Redis skips them too
             yield Skipped(f"empty {whole.kind}", whole.key.decode(errors="backslashreplace"))
         return bool(held)
 
-    def value(self, code: int, *, newer: bool = False) -> tuple[ValueType[Any], Iterator[Any]]:
+    def value(self, code: int, *, newer: bool = False, modules: bool = False) -> tuple[ValueType[Any], Iterator[Any]]:
         """Read a value of RDB type ``code``. Return its type and its elements.
 
         This method defines what RESTORE accepts, including when old logs are replayed. It therefore rejects the
-        encodings of Redis 7.4 and later and of Valkey 9, unless ``newer`` is set.
+        encodings of Redis 7.4 and later and of Valkey 9, unless ``newer`` is set, and those of
+        :mod:`raftkv.store.rdb.modules`, unless ``modules`` is.
         """
-        encoding = MODULE_ENCODINGS.get(self.length()) if code == MODULE else RDB_ENCODINGS.get(code)
+        encoding = RDB_ENCODINGS.get(code)
+        if code == MODULE:
+            module = self.length()
+            encoding = _module_encoding(module) if modules else MODULE_ENCODINGS.get(module)
+            if encoding is None and modules:
+                kind = f"value of the module {module_name(module)} in encoding {module & MODULE_ENCODING_MASK}"
+                raise UnsupportedError(f"{self.source.name} holds a {kind}", kind)
         if encoding is None and newer:
             encoding = (VALKEY_IMPORT_ENCODINGS if self.version == VALKEY_VERSION else REDIS_IMPORT_ENCODINGS).get(code)
         if encoding is None:

@@ -36,6 +36,12 @@ class Piece(NamedTuple):
         """The name of the value's type, as the TYPE command reports it."""
         return self.value_type.name
 
+    @property
+    def replace_command(self) -> list[bytes] | None:
+        """The one command that recreates the key, if this is its whole value and the type has such a command."""
+        whole = self.first and self.last
+        return self.value_type.replace_command(self.key, self.elements, self.expire_at_ms) if whole else None
+
 
 def commands(piece: Piece) -> Iterator[list[bytes]]:
     """Yield the commands that recreate ``piece``, which holds a key and all or some of its elements.
@@ -44,7 +50,7 @@ def commands(piece: Piece) -> Iterator[list[bytes]]:
     some of its elements and without its TTL.
     """
     key, elements = piece.key, piece.elements
-    if replace := piece.value_type.replace_command(key, elements, piece.expire_at_ms):
+    if replace := piece.replace_command:
         yield replace
         return
     if piece.first:
@@ -83,7 +89,7 @@ def pieces(number: int, database: Database) -> Iterator[Piece]:
 def key_pieces(number: int, key: bytes, value: Any, expire_at_ms: int | None) -> Iterator[Piece]:
     """Yield a key of database ``number`` as one :class:`Piece`, or as several if it holds a large container."""
     value_type = value_type_of(value)
-    return split_piece(Piece(number, key, value_type, value_type.elements(value), expire_at_ms))
+    return split_piece(Piece(number, key, value_type, value_type.command_elements(value), expire_at_ms))
 
 
 def live_items(database: Database) -> Iterator[tuple[bytes, Any, int | None]]:

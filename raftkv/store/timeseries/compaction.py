@@ -1,7 +1,8 @@
 """Compaction rules, which write the aggregate of each closed bucket of a source series to a destination series.
 
 A bucket is closed once the source has a sample in a later one. Rules keep no running state: a bucket is computed from
-the source's samples when it closes, and again whenever they change.
+the source's samples when it closes, and again whenever they change. The exception is the open bucket of a rule that was
+imported from Redis (:mod:`raftkv.store.timeseries.partial_bucket`).
 
 The source names the destination, and the destination names the source. A rule is in force only while both agree, so
 deleting, overwriting, evicting or expiring either key ends it without a visit to the other key.
@@ -9,7 +10,7 @@ deleting, overwriting, evicting or expiring either key ends it without a visit t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -91,15 +92,19 @@ class Compactor:
         """Update the destinations. ``closed`` holds each timestamp that was the newest before an append, and
         ``inserted`` those of the other new or changed samples.
         """
+        _keep_partial_buckets(series, lambda rule, start: start not in map(rule.bucket, inserted))
         for rule in series.rules:
             changed = [*closed, *inserted]
             if rule.aggregator == "twa":
                 changed += [neighbour for at in inserted for neighbour in _neighbours(series, at, at)]
             self._update(key, series, rule, changed)
+        if (newest := series.samples.newest()) is not None:
+            _keep_partial_buckets(series, lambda rule, start: start == rule.bucket(newest[0]))
 
     def after_delete(self, key: bytes, series: TimeSeries, first: int, last: int) -> None:
         """Update the destinations after a deletion, given the timestamps of the first and last deleted samples."""
         newest = series.samples.newest()
+        _keep_partial_buckets(series, lambda _, start: last < start)
         for rule in series.rules:
             if (destination := self.destination(key, rule)) is None:
                 continue
@@ -139,7 +144,20 @@ class Compactor:
     def _aggregate(self, series: TimeSeries, rule: Rule, start: int) -> float | None:
         stop = start + rule.duration
         self.examined += 1 + series.samples.count(start, stop - 1)
+        if rule.partial is not None and rule.bucket(rule.partial.until) == start:
+            return rule.partial.aggregate(rule.aggregator, series.samples, stop)
         return aggregate(rule.aggregator, series.samples, max(start, 0), stop, stop - 1)
+
+
+def _keep_partial_buckets(series: TimeSeries, keep: Callable[[Rule, int], bool]) -> None:
+    """Drop the imported buckets for whose rule and start ``keep`` is false. Like Redis, a rule goes back to the samples
+    once any in its open bucket is changed.
+    """
+    if series.has_partial_buckets:
+        series.rules = tuple(
+            rule if rule.partial is None or keep(rule, rule.bucket(rule.partial.until)) else replace(rule, partial=None)
+            for rule in series.rules
+        )
 
 
 def _neighbours(series: TimeSeries, first: int, last: int) -> list[int]:

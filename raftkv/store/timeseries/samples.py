@@ -154,6 +154,14 @@ class Samples:
             self._starts.insert(number + 1, times[half])
         self._sealed = count - len(chunks[-1][0])
 
+    def extend(self, columns: Columns) -> None:
+        """Add samples that are all later than the newest one."""
+        added = Samples(columns)
+        if added.chunks:
+            self._sealed = len(self) + added._sealed
+            self.chunks += added.chunks
+            self._starts += added._starts
+
     def delete(self, first: int, last: int) -> None:
         """Remove the samples in a range."""
         spans = [*self._spans(first, last)]

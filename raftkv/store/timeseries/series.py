@@ -10,16 +10,18 @@ from __future__ import annotations
 import math
 import sys
 from array import array
-from itertools import islice
+from itertools import chain
 from operator import lt
 from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 
 import msgspec
-from msgspec import Meta
+from msgspec import Meta, Raw
+from msgspec.structs import astuple
 
 from raftkv.serialization import encode_msgpack
 from raftkv.store.timeseries.aggregation import AGGREGATORS, bucket_start
-from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Samples
+from raftkv.store.timeseries.partial_bucket import PartialBucket
+from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Columns, Samples
 
 T = TypeVar("T")
 
@@ -56,6 +58,8 @@ class Rule(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknow
     aggregator: str
     duration: Annotated[int, Meta(ge=1, le=TIMESTAMP_MAX)]
     alignment: _Time
+    partial: PartialBucket | None = None
+    """What Redis had aggregated of the open bucket when the series was imported. It is packed only if it is set."""
 
     def bucket(self, timestamp: int) -> int:
         """Return the start of the bucket that holds ``timestamp``."""
@@ -74,6 +78,12 @@ class _Packed(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 class _PackedSettings(msgspec.Struct, array_like=True):
     settings: Settings
+
+
+class _PackedRules(msgspec.Struct, array_like=True):
+    settings: Settings
+    source: bytes | None
+    rules: tuple[Rule, ...]
 
 
 class TimeSeries:
@@ -109,6 +119,11 @@ class TimeSeries:
         newest, retention_ms = self.samples.newest(), self.settings.retention_ms
         return max(newest[0] - retention_ms, 0) if retention_ms and newest is not None else 0
 
+    @property
+    def has_partial_buckets(self) -> bool:
+        """Whether a rule holds a bucket that Redis began, which needs cluster version 10."""
+        return any(rule.partial is not None for rule in self.rules)
+
     def trim(self) -> None:
         """Remove the hidden samples that no rule needs."""
         horizon = visible = self.oldest_visible
@@ -143,19 +158,18 @@ class TimeSeries:
 
     def pack(self) -> bytes:
         """Serialize the series as MessagePack, with the samples as two little-endian columns."""
-        times, values = self.samples.between(0, TIMESTAMP_MAX)
-        _swap_if_big_endian(times, values)
-        return encode_msgpack(_Packed(self.settings, self.source, self.rules, times.tobytes(), values.tobytes()))
+        rules = [rule if rule.partial is not None else astuple(rule)[:-1] for rule in self.rules]
+        columns = pack_columns(self.samples.between(0, TIMESTAMP_MAX))
+        return encode_msgpack((self.settings, self.source, rules, *columns))
 
     @classmethod
     def unpack(cls, raw: bytes) -> TimeSeries:
         """Deserialize the output of :meth:`pack`. Raises ValueError if it is malformed."""
         packed = _decode(raw, _Packed)
-        times, values = array("q", packed.times), array("d", packed.values)
-        if len(times) != len(values) or any(rule.aggregator not in AGGREGATORS for rule in packed.rules):
-            raise ValueError("a time series is malformed")
-        _swap_if_big_endian(times, values)
-        series = cls(packed.settings, Samples((times, values)))
+        for rule in packed.rules:
+            if rule.aggregator not in AGGREGATORS or not (rule.partial is None or rule.partial.suits(rule.aggregator)):
+                raise ValueError("a time series is malformed")
+        series = cls(packed.settings, Samples(unpack_columns(packed.times, packed.values)))
         series.source, series.rules = packed.source, packed.rules
         return series
 
@@ -165,8 +179,7 @@ class TimeSeries:
         labels = self.settings.labels
         return (
             len(times) == len(self)
-            and all(map(lt, times, islice(times, 1, None)))
-            and min(times, default=0) >= 0
+            and ascends_from(-1, times)
             and len(dict(labels)) == len(labels)
             and len({rule.destination for rule in self.rules}) == len(self.rules)
             and (self.source is None or not self.rules)
@@ -174,9 +187,40 @@ class TimeSeries:
         )
 
 
+def ascends_from(before: int, times: array[int]) -> bool:
+    """Return whether each timestamp is higher than the one before it, and the first is higher than ``before``."""
+    return all(map(lt, chain((before,), times), times))
+
+
+def pack_columns(columns: Columns) -> tuple[bytes, bytes]:
+    """Serialize timestamps and values as little-endian numbers. The arrays must not be used afterwards."""
+    _swap_if_big_endian(*columns)
+    return columns[0].tobytes(), columns[1].tobytes()
+
+
+def unpack_columns(times: bytes, values: bytes) -> Columns:
+    """Deserialize the output of :func:`pack_columns`. Raises ValueError if it is malformed."""
+    if len(times) != len(values):
+        raise ValueError("a time series is malformed")
+    columns = array("q", times), array("d", values)
+    _swap_if_big_endian(*columns)
+    return columns
+
+
 def packed_labels(raw: bytes) -> Labels:
     """Return the labels of a packed series, without unpacking its samples."""
     return _decode(raw, _PackedSettings).settings.labels
+
+
+def packed_rules(raw: bytes) -> tuple[Rule, ...]:
+    """Return the rules of a packed series, without unpacking its samples."""
+    return _decode(raw, _PackedRules).rules
+
+
+def packs_partial_buckets(raw: bytes) -> bool:
+    """Return whether a packed series, which must be well-formed, has a rule with the field ``partial``."""
+    rules = _decode(raw, tuple[Raw, Raw, tuple[tuple[Raw, ...], ...], Raw, Raw])[2]
+    return any(len(rule) == len(Rule.__struct_fields__) for rule in rules)
 
 
 def _decode(raw: bytes, form: type[T]) -> T:

@@ -187,6 +187,10 @@ class ValueType(ABC, Generic[T]):
         string, or a tuple of byte strings and numbers such as (member, score).
         """
 
+    def command_elements(self, value: T, /) -> list[Any]:
+        """Like :meth:`elements`, for :meth:`add_commands`. Override this if an element can be too large for a command."""
+        return self.elements(value)
+
     @abstractmethod
     def from_elements(self, elements: list[Any], /) -> T | Replay:
         """Build a value from the elements of a DUMP payload. Raises PayloadError if they are invalid."""

@@ -51,10 +51,7 @@ class JsonType(ValueType[Document]):
     length_costs_steps = False  # JSON commands are charged for their work instead
     rdb_type = MODULE
     module_readers: ClassVar[Mapping[int, ReadElements]] = dict.fromkeys(_TEXT_ENCODINGS, _read)
-    module_advice = (
-        "raftkv reads RedisJSON documents in encodings 2 and 3 only (RedisJSON 1 writes 0, RedisJSON 8 writes 4 or "
-        "later): copy these keys with JSON.GET and JSON.SET"
-    )
+    module_advice = "raftkv reads RedisJSON's encodings up to 4 (Redis 8.8): copy these keys with JSON.GET and JSON.SET"
     restore_version = V3
 
     def encoding(self, _value: Document, /) -> bytes:

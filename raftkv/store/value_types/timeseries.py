@@ -3,29 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import ClassVar, Final
+from functools import partial
+from typing import Any, ClassVar, Final
 
 from raftkv.fast.plain_accounting import measure_objects
 from raftkv.store.rdb.footer import with_footer
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
-from raftkv.store.timeseries.samples import SAMPLE_BYTES
-from raftkv.store.timeseries.series import TimeSeries
+from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Samples
+from raftkv.store.timeseries.series import TimeSeries, pack_columns, packs_partial_buckets, unpack_columns
 from raftkv.store.value_types.base import BYTES_OVERHEAD, PayloadError, ValueIndexes, ValueType
 from raftkv.store.value_types.registry import register
-from raftkv.versions import V8
+from raftkv.versions import V8, V10
 
 _ENCODING: Final = module_id("raftkv-ts", 1)
+_PARTIAL_ENCODING: Final = module_id("raftkv-ts", 2)
+"""The same, for a series that has partial buckets."""
+_PARTIAL_SNAPSHOT_VERSION: Final = 7
+PART_SAMPLES: Final = 65_536
+"""The samples that an import sends with one command."""
 _EMPTY_BYTES: Final = 600
 _RULE_BYTES: Final = 150
 
 
-def _read(reader: Reader) -> Iterator[bytes]:
+def _read(reader: Reader, *, partial_buckets: bool = False) -> Iterator[bytes]:
     if reader.length() != MODULE_STRING:
         raise reader.error_here("a module value is not a time series")
     packed = reader.string()
     reader.skip_module_fields()
     try:
-        is_valid = TimeSeries.unpack(packed).is_valid()
+        is_valid = TimeSeries.unpack(packed).is_valid() and (partial_buckets or not packs_partial_buckets(packed))
     except ValueError:
         is_valid = False
     if not is_valid:
@@ -33,13 +39,19 @@ def _read(reader: Reader) -> Iterator[bytes]:
     yield packed
 
 
+LATER_READERS: Final[dict[int, ReadElements]] = {_PARTIAL_ENCODING: partial(_read, partial_buckets=True)}
+"""For imports, and for RESTORE from cluster version 10 on."""
+
+
 def _module_value(packed: bytes) -> list[bytes]:
-    return [length(_ENCODING), length(MODULE_STRING), length(len(packed)), packed, length(MODULE_END)]
+    encoding = _PARTIAL_ENCODING if packs_partial_buckets(packed) else _ENCODING
+    return [length(encoding), length(MODULE_STRING), length(len(packed)), packed, length(MODULE_END)]
 
 
 class TimeSeriesType(ValueType[TimeSeries]):
     """The value type of time series. Generic code sees a series as a single element, its packed form, because no
-    sequence of commands on one key could recreate its compaction rules.
+    sequence of commands on one key could recreate its compaction rules. For an import, the packed form of a long series
+    has only the first samples, and each further element is a pair of packed columns.
     """
 
     name = "TSDB-TYPE"
@@ -53,7 +65,14 @@ class TimeSeriesType(ValueType[TimeSeries]):
     length_per_work_unit = 4096
     rdb_type = MODULE
     module_readers: ClassVar[Mapping[int, ReadElements]] = {_ENCODING: _read}
+    module_advice = "raftkv reads RedisTimeSeries' encodings 0 to 8: copy these keys with TS.RANGE and TS.MADD"
     restore_version = V8
+
+    def snapshot_version_of(self, value: TimeSeries, /) -> int:
+        return _PARTIAL_SNAPSHOT_VERSION if value.has_partial_buckets else self.snapshot_version
+
+    def cluster_version_of(self, value: TimeSeries, /) -> int:
+        return V10 if value.has_partial_buckets else V8
 
     def clone(self, value: TimeSeries, /) -> TimeSeries:
         return TimeSeries.unpack(value.pack())  # a copy lacks the rules and the hidden samples
@@ -86,19 +105,34 @@ class TimeSeriesType(ValueType[TimeSeries]):
     def elements(self, value: TimeSeries, /) -> list[bytes]:
         return [value.pack()]
 
-    def from_elements(self, elements: list[bytes], /) -> TimeSeries:
+    def command_elements(self, value: TimeSeries, /) -> list[Any]:
+        if len(value) <= PART_SAMPLES:
+            return self.elements(value)
+        times, values = value.samples.between(0, TIMESTAMP_MAX)
+        parts = [
+            (times[at : at + PART_SAMPLES], values[at : at + PART_SAMPLES]) for at in range(0, len(times), PART_SAMPLES)
+        ]
+        head = TimeSeries(value.settings, Samples(parts[0]))
+        head.source, head.rules = value.source, value.rules
+        return [head.pack(), *map(pack_columns, parts[1:])]
+
+    def from_elements(self, elements: list[Any], /) -> TimeSeries:
         try:
-            return TimeSeries.unpack(elements[0])
+            series = TimeSeries.unpack(elements[0])
         except ValueError as error:
             raise PayloadError("the payload holds a malformed time series") from error
+        for element in elements:
+            if type(element) is tuple:
+                series.samples.extend(unpack_columns(*element))
+        return series
 
-    def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
-        return [self.replace_command(key, elements, None)]
+    def add_commands(self, key: bytes, elements: list[Any], /) -> list[list[bytes]]:
+        head = [_restore(key, elements[0], None)] if type(elements[0]) is bytes else []
+        return head + [[b"TS.LOADCHUNK", key, *element] for element in elements if type(element) is tuple]
 
-    def replace_command(self, key: bytes, elements: list[bytes], expire_at_ms: int | None, /) -> list[bytes]:
+    def replace_command(self, key: bytes, elements: list[Any], expire_at_ms: int | None, /) -> list[bytes] | None:
         """Return a RESTORE, which leaves the key alone on a server that cannot load the payload."""
-        payload = with_footer(b"".join([bytes([MODULE]), *_module_value(elements[0])]))
-        return [b"RESTORE", key, b"%d" % (expire_at_ms or 0), payload, b"REPLACE", b"ABSTTL"]
+        return _restore(key, elements[0], expire_at_ms) if len(elements) == 1 else None
 
     def format_element(self, element: bytes, _text: Callable[[bytes], str], /) -> str:
         return repr(TimeSeries.unpack(element))
@@ -108,6 +142,11 @@ class TimeSeriesType(ValueType[TimeSeries]):
 
     def without_module(self, value: TimeSeries, /) -> bytes:
         return value.pack()
+
+
+def _restore(key: bytes, packed: bytes, expire_at_ms: int | None) -> list[bytes]:
+    payload = with_footer(b"".join([bytes([MODULE]), *_module_value(packed)]))
+    return [b"RESTORE", key, b"%d" % (expire_at_ms or 0), payload, b"REPLACE", b"ABSTTL"]
 
 
 def _rule_bytes(series: TimeSeries) -> int:

@@ -31,7 +31,7 @@ cases = pytest.mark.parametrize(
         ("TS.CREATE b; TS.CREATERULE k b AGGREGATION sum 10", "", "b"),
         ("RESTORE b 0 PAYLOAD; TS.ADD b 1 1", "", "b"),
         ("VADD b REDUCE 1 VALUES 2 1 1 x; VADD b VALUES 2 1 1 y", "", "b"),
-        ("SET b 1; BF.ADD new x; RENAME new b", "", "b"),
+        ("SET b 1; GRAPH.QUERY new x; RENAME new b", "", "b"),
         ("SET b 1; ARSET new 0 x; COPY new b REPLACE; COPY new c", "", "b c"),
         pytest.param(f"ARSET {LONG}1 0 x; ARSET {LONG}2 0 x", "", f"{LONG}1 {LONG}2", id="long names"),
         *((f"{line}; TS.ADD k 1 1", "k", "") for line in ("DEL k", "UNLINK k", "FLUSHDB", "FLUSHALL", "JSON.DEL k")),
