@@ -107,22 +107,20 @@ class _Highlighter:
             raise search_error("Cannot use highlight/summarize because NOOFSETS was specified at index level")
         self._marked = frozenset(self._highlight.fields if self._highlight else ())
         self._shortened = frozenset(self._summary.fields if self._summary else ())
-        self._named = dict.fromkeys(
-            [name for option in (self._highlight, self._summary) if option for name in option.fields]
-        )
+        self._named, self._leading = self._marked | self._shortened, options.leading
         self._only_named = bool(self._named) and options.returned is None
         self._texts = frozenset([field.name for field in self._schema.fields if field.kind == TEXT])
         known = {field.name for field in self._schema.fields}
-        for name in self._named:
+        for name in sorted(self._named):
             if name not in known:
                 raise search_error(f"No such property `{printable_arg(name)}`")
 
-    def __call__(self, _key: bytes, fields: Fields) -> Fields:
+    def __call__(self, key: bytes, fields: Fields) -> Fields:
         if not fields:
             return fields
-        self._work.spend(len(self._named) + len(fields))
-        words = {word: 1.0 for name in self._texts for word in self._matches.terms_in(name)}
-        changed = {name: fields[name] for name in self._named if name in fields} | fields
+        self._work.spend(len(self._leading) + len(fields))
+        words = self._matches.matched_words(key)
+        changed = {name: fields[name] for name in self._leading if name in fields} | fields
         for name, text in fields.items():
             if (name in self._named or not self._only_named) and name != b"$" and name not in self._matches.distances:
                 tags = self._highlight if name in self._marked or not self._marked else None

@@ -203,6 +203,8 @@ class Options(QueryOptions):
     """The attribute, hash field or path to return under each name, or None for the whole document."""
     highlight: Highlight | None = None
     summary: Summary | None = None
+    leading: list[bytes] = field(default_factory=list)
+    """The fields that HIGHLIGHT and SUMMARIZE name before any RETURN. Redis puts them first in a result."""
 
     @property
     def has_content(self) -> bool:
@@ -265,8 +267,10 @@ def parse_options(words: Arguments) -> Options:
                 filters.append(parse_radius(*words.take(option, 5)))
             case b"HIGHLIGHT":
                 options.highlight = _highlight(words)
+                options.leading += options.highlight.fields if options.returned is None else ()
             case b"SUMMARIZE":
                 options.summary = _summary(words)
+                options.leading += options.summary.fields if options.returned is None else ()
             case _ if option in _FLAGS:
                 options.flags.add(option)
             case _ if not options.read(option, words):
