@@ -114,6 +114,10 @@ class ReadingNode(Protocol):
         """Keep the results of a query for FT.CURSOR, and return the cursor's ID. Raises CommandError."""
         ...
 
+    def discard_cursor(self, number: int) -> None:
+        """Delete a cursor, if it exists."""
+        ...
+
 
 DenialCallback: TypeAlias = Callable[[bytes, str, bytes], object]
 """A callback for ACL denials in scripts. It receives the caller, the kind of object denied (command, key or channel)
@@ -172,6 +176,8 @@ class Context:
     """The node that runs such a read."""
     user: str = ""
     """The user who has sent such a read."""
+    opened_cursors: tuple[int, ...] = ()
+    """The cursors that such a read has opened. They must be deleted if its replies are discarded."""
     in_script: bool = False
     """Whether a script has called the command."""
     via_proxy: bool = False

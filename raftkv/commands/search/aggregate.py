@@ -59,7 +59,7 @@ class Aggregation(Request):
             count = matches.total if self.plan.rows_needed is None else min(self.plan.rows_needed, matches.total)
             self._work.spend(ROW_STEPS * count)
             rows = [*map(Row, matches.in_key_order(count))]
-        self._work.spend(len(self.plan.computed) * len(rows))
+        self._work.spend(self.plan.computing_steps * len(rows))
         for name in self.plan.computed:
             for row in rows:
                 row.values[name] = float(matches.score(row.key))

@@ -19,6 +19,7 @@ from raftkv.fast import HashValue
 from raftkv.indexes.expressions.values import Value, format_number, from_json, size_of, to_number
 from raftkv.indexes.schema import NUMERIC
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.serialization import encode_json
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import Database
 from raftkv.store.read_ahead import ReadAhead
@@ -28,8 +29,8 @@ from raftkv.versions import V8
 
 KEY: Final = b"__key"
 _LOAD_STEPS: Final = 2
-_REPLY_BYTES_PER_STEP: Final = 128
-"""The speed of serializing a document once, as a whole."""
+_REPLY_BYTES_PER_STEP: Final = 64
+"""The speed of serializing a document once, as a whole, in the log."""
 
 
 def loader(
@@ -115,6 +116,8 @@ class Documents:
         self._db, self._index, self._distances, self._node = db, index, distances, node
         self._in_arrays = dialect >= 3
         self._is_verbatim = index.schema.format == 1
+        # msgspec is six times faster, but may spell an exponent differently from one of its releases to the next.
+        self._write = text.write if node is None or self._is_verbatim else encode_json
 
     def load_values(self, rows: list[Row], columns: Mapping[bytes, Column], work: WorkBudget) -> None:
         """Give the rows values for the steps to read."""
@@ -162,6 +165,7 @@ class Documents:
             length = 0
             if name not in row.values and (found := read(row.key)) is not None:
                 value = found.value if found.text is None else found.text
+                assert not isinstance(value, list)
                 texts[name] = shown = format_number(value) if isinstance(value, float) else value
                 length = len(name) + size_of(shown)
             # All but the longest field are charged in full, because they may be copies of it.
@@ -180,7 +184,8 @@ class Documents:
         return size
 
     def _whole(self, document: Document) -> bytes:
-        return b"[%b]" % document.text() if self._in_arrays else document.text()
+        written = document.text() if document.parsed_bytes else self._write(document.open()[0])
+        return b"[%b]" % written if self._in_arrays else written
 
     def _reader(self, column: Column, walk: _Walk) -> _Reader:
         source, indexed = column.source, self._index.fields.get(column.source)
@@ -222,16 +227,17 @@ class Documents:
             items = [location.value for location in path.find(walk.open(key), walk.work)]
             if not items or (items[0] is None and self._is_verbatim and not in_arrays):
                 return None
-            first = from_json(items[0])
-            if in_arrays and not (is_sortable and len(items) == 1 and type(items[0]) is not list):
-                texts = [first if type(items[0]) in (list, dict) else text.write(items[0])]
-                for item in items[1:]:
-                    texts.append(written := text.write(item))
-                    walk.work.spend(1 + len(written) // BYTES_PER_STEP)
-                return _Loaded(first, b"[%b]" % b",".join(texts))
-            return _Loaded(
-                first, text.write(items[0]) if self._is_verbatim and type(items[0]) in (int, float) else None
-            )
+            item, is_container = items[0], type(items[0]) in (list, dict)
+            if not in_arrays or (is_sortable and len(items) == 1 and not is_container):
+                if is_container:
+                    return _Loaded(self._write(item))
+                is_exact = self._is_verbatim and type(item) in (int, float)
+                return _Loaded(from_json(item), self._write(item) if is_exact else None)
+            texts = [self._write(item)]
+            for other in items[1:]:
+                texts.append(self._write(other))
+                walk.work.spend(1 + len(texts[-1]) // BYTES_PER_STEP)
+            return _Loaded(texts[0] if is_container else from_json(item), b"[%b]" % b",".join(texts))
 
         return read
 

@@ -217,10 +217,10 @@ class Hybrid(Request):
         for side, name, weight in zip(self._sides, (_TEXT_SCORE, _VECTOR_SCORE), self._weights, strict=True):
             for position, row in enumerate(side, 1):
                 own = scores.setdefault(row.key, {SCORE: 0.0})
-                own[name] = row.rank if name == _VECTOR_SCORE else row.score
+                own[name] = row.rank if name == _VECTOR_SCORE else row.score or 0.0
                 own[SCORE] += weight * own[name] if self._is_linear else 1 / (self._constant + position)
         rows = [row for row in batch.rows if row.key in scores]
-        self._work.spend(len(rows) * len(self.plan.computed))
+        self._work.spend(len(rows) * self.plan.computing_steps)
         for row in rows:
             own = scores[row.key]
             row.values |= {name: own[source] for name, source in self.plan.computed.items() if source in own}

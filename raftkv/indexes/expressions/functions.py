@@ -7,6 +7,7 @@ import operator
 import re
 from collections.abc import Callable
 from decimal import ROUND_HALF_EVEN, Context, Decimal
+from itertools import islice
 from typing import Final, NamedTuple
 
 from raftkv.documents import powers
@@ -126,7 +127,7 @@ def _split(work: WorkBudget, value: Value, separators: Value = b",", padding: Va
     pieces = text.translate(bytes.maketrans(separators, first * len(separators))) if separators[1:] else text
     work.spend(pieces.count(first) // 4 if first else 0)
     stripped = [piece.strip(padding) for piece in (pieces.split(first) if first else [text])]
-    return [*filter(None, stripped)][:SPLIT_ITEMS_MAX]
+    return [*islice(filter(None, stripped), SPLIT_ITEMS_MAX)]
 
 
 def _startswith(work: WorkBudget, value: Value, prefix: Value) -> Value:

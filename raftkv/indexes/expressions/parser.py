@@ -8,6 +8,7 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
 from raftkv.documents import powers
@@ -85,7 +86,8 @@ def _constant(value: Value) -> _Node:
     return lambda _row, _work: value
 
 
-class _Property(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _Property:
     name: bytes
 
     def __call__(self, row: Properties, _work: WorkBudget) -> Value:

@@ -63,7 +63,7 @@ class Cursors(Component):
         """Delete the cursors that have been idle for too long."""
         now = self.monotonic()
         for number in [number for number, cursor in self._cursors.items() if cursor.expires_at <= now]:
-            self._remove(number)
+            self.discard_cursor(number)
 
     def open_cursor(self, user: str, total: int, results: list[Reply], page_size: int, idle_ms: int) -> int:
         """Keep results, and return the ID of their cursor. Raises CommandError."""
@@ -101,18 +101,20 @@ class Cursors(Component):
         cursor.size -= freed
         self._memory.cursor_bytes -= freed
         if not cursor.results:
-            self._remove(number)
+            self.discard_cursor(number)
         return cursor.total, page, number if cursor.results else 0
 
     def delete(self, user: str, number: int) -> None:
         """Delete a cursor. Raises CommandError."""
         if self._find(user, number) is None:
             raise search_error("Cursor does not exist")
-        self._remove(number)
+        self.discard_cursor(number)
 
     def _find(self, user: str, number: int) -> _Cursor | None:
         cursor = self._cursors.get(number)
         return cursor if cursor is not None and cursor.user == user and cursor.expires_at > self.monotonic() else None
 
-    def _remove(self, number: int) -> None:
-        self._memory.cursor_bytes -= self._cursors.pop(number).size
+    def discard_cursor(self, number: int) -> None:
+        """Delete a cursor, if it exists."""
+        if number in self._cursors:
+            self._memory.cursor_bytes -= self._cursors.pop(number).size

@@ -223,6 +223,7 @@ class Reader:
                 held[request].append(request)
                 continue
             context.db_index, context.user = request.database, "" if request.client is None else request.client.user
+            context.opened_cursors = ()
             try:
                 if request.raw is None:
                     request.raw = encode_commands(request.commands)
@@ -242,10 +243,12 @@ class Reader:
             index, context.awaited_index = context.awaited_index, None
             if keyspace.observed_expiry_ms > machine.stamp_ms or (behind and request in behind):
                 keyspace.observed_expiry_ms = 0
+                _discard_cursors(context)
                 ahead.append(request)
                 behind.update(request.successors())
                 continue
             if index is not None:
+                _discard_cursors(context)
                 self._hold(request, index, self._rerun(started, now_ms))
                 held |= self._held_successors([request])
                 continue
@@ -293,7 +296,7 @@ class Reader:
         machine, keyspace, context.db_index = self._machine, context.keyspace, batch.database
         size = missed = 0
         while (row := len(replies)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
-            context.user = batch.socket_states[row].owner.client.user
+            context.user, context.opened_cursors = batch.socket_states[row].owner.client.user, ()
             try:
                 result = machine.runner.run_row(context, batch, row, writes=False)
             except Exception as error:  # noqa: BLE001 -- fails this row only
@@ -303,11 +306,19 @@ class Reader:
                 result = encode_replies(commands, [InternalError()] * len(commands), batch.proto, batch.max_reply_bytes)
             if keyspace.observed_expiry_ms > machine.stamp_ms or context.awaited_index is not None:
                 keyspace.observed_expiry_ms, context.awaited_index = 0, None
+                _discard_cursors(context)
                 break
             replies.append(result if result.errors or not result.replies else result.replies)
             size += result.size
             missed += result.misses
         return missed
+
+
+def _discard_cursors(context: Context) -> None:
+    """Delete the cursors of a read that will run again."""
+    if context.node is not None:
+        for number in context.opened_cursors:
+            context.node.discard_cursor(number)
 
 
 def _abandon(requests: list[PendingRequest], error: Exception) -> None:

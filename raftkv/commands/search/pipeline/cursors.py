@@ -21,13 +21,15 @@ class CursorOptions(NamedTuple):
 
     def open(self, run: Run, total: int, results: list[Result], start: int = 0) -> int:
         """Return the ID of a cursor for the results from ``start`` on, or 0 if there are none. Raises CommandError."""
-        if run.node is None:
+        if run.node is None or not run.user:
             raise CommandError(
                 "WITHCURSOR cannot run in a transaction, a script or a pipeline with writes, because a cursor exists "
                 "on one node only; send the command by itself"
             )
-        rest = results[start:]
-        return run.node.open_cursor(run.user, total, rest, self.page_size, self.idle_ms) if rest else 0
+        if len(results) <= start:
+            return 0
+        run.cursors.append(run.node.open_cursor(run.user, total, results[start:], self.page_size, self.idle_ms))
+        return run.cursors[-1]
 
 
 def parse_cursor_options(words: Arguments) -> CursorOptions:

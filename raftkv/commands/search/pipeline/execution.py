@@ -58,6 +58,8 @@ class Run:
         self.node, self.user = node, user
         self.work = SearchBudget()
         self.timeout_ms = 0
+        self.cursors: list[int] = []
+        """The IDs of the cursors that it has opened."""
         self.stages: list[Stage] = []
         self.shard_stages: list[list[Stage]] = []
         self._started = 0.0 if node is None else node.monotonic()
@@ -215,7 +217,9 @@ def execute(ctx: Context, argv: Argv, parse: Parser) -> Reply:
             run.record("Loader", len(batch.rows))
     if is_shard:
         return encode_msgpack(_Part(batch.total, batch.rows, [], run.stages, request.neighbours))
-    return request.answer(batch, run)
+    reply = request.answer(batch, run)
+    ctx.opened_cursors += tuple(run.cursors)
+    return reply
 
 
 def merge(request: Request, replies: Sequence[bytes], run: Run) -> Reply:

@@ -13,7 +13,7 @@ from raftkv.commands.search.content import Column, Content
 from raftkv.commands.search.pipeline.reducers import Reducer, parse_reducer
 from raftkv.commands.search.pipeline.steps import Apply, Filter, Group, Page, Step
 from raftkv.commands.search.request import LIMIT_MAX, RETURNED_MAX, Arguments
-from raftkv.documents.budget import WorkBudget
+from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import CommandError, search_error
 from raftkv.indexes.expressions.parser import EXPRESSION_BYTES_MAX, Expression, parse_expression
 
@@ -56,6 +56,11 @@ class Plan:
         """How many leading rows decide the result, or None for all."""
         step = next((step for step in self.steps if not isinstance(step, Apply)), None)
         return step.start + step.size if isinstance(step, Page) and not (step.order and step.size) else None
+
+    @property
+    def computing_steps(self) -> int:
+        """The cost of putting the computed properties into one row."""
+        return len(self.computed) + sum(map(len, self.computed)) // BYTES_PER_STEP
 
     def load(self, name: bytes, source: bytes) -> None:
         """Give the rows a property under ``name``, unless that name is taken."""

@@ -29,7 +29,7 @@ SAMPLE_MAX: Final = 1000
 class Reducer(ABC):
     """One REDUCE clause. The constructor raises CommandError."""
 
-    arguments = (1,)
+    arguments: tuple[int, ...] = (1,)
     """The permitted numbers of arguments."""
 
     def __init__(self, name: bytes, args: list[bytes]) -> None:
