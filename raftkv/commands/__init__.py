@@ -47,6 +47,7 @@ import raftkv.commands.streams.info
 import raftkv.commands.streams.reads
 import raftkv.commands.streams.settling
 import raftkv.commands.strings
+import raftkv.commands.timeseries.loading
 import raftkv.commands.timeseries.queries
 import raftkv.commands.timeseries.reads
 import raftkv.commands.timeseries.writes

@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 from raftkv.client.commands.caller import Caller, T, flags, option
 from raftkv.client.conversion import Word, flatten_items, is_ok, members, named, report, text
 
-Params: TypeAlias = Mapping[str, Word | Sequence[float]]
+Params: TypeAlias = "Mapping[str, Word | Sequence[float]]"
 """The values of a query's parameters. A list of numbers is sent as a FLOAT32 vector."""
 _VECTOR: Final = "_hybrid_vector"
 
