@@ -17,6 +17,8 @@ from raftkv.protocol.replies import Reply
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import charged_length
+from raftkv.store.value_types.probabilistic import ProbabilisticType
+from raftkv.store.value_types.registry import known_type_of
 from raftkv.store.value_types.strings import STRING
 
 PUBLISH_STEPS: Final = 500
@@ -138,8 +140,9 @@ def copy_of(per_element: int) -> Cost:
     """Return the cost function of a command that copies or serializes the value at its first key."""
 
     def cost(run: ExecutedCommand) -> int:
-        is_string = holds_string(run.db, run.argv[1])
-        return 1000 + (run.size_before // 8 if is_string else run.size_before * per_element)
+        value_type = known_type_of(run.db.stored(run.argv[1]))
+        in_bytes = holds_string(run.db, run.argv[1]) or isinstance(value_type, ProbabilisticType)
+        return 1000 + (run.size_before // 8 if in_bytes else run.size_before * per_element)
 
     return cost
 

@@ -24,3 +24,8 @@ def counted_keys(argv: Argv) -> list[bytes]:
 def counted_keys_after_timeout(argv: Argv) -> list[bytes]:
     """Return the keys of ``COMMAND timeout numkeys key [key ...] ...``."""
     return counted_keys(argv[1:])
+
+
+def stored_keys(argv: Argv) -> list[bytes]:
+    """Return the keys of ``COMMAND destination numkeys key [key ...] ...``."""
+    return [argv[1], *counted_keys(argv[1:])]

@@ -173,7 +173,7 @@ def touch(ctx: Context, argv: Argv) -> Reply:
     group="generic",
     since="1.0.0",
     syntax="key",
-    summary="Get the type of a key: string, list, set, zset, hash, stream, ReJSON-RL, vectorset or TSDB-TYPE, or none if it does not exist.",
+    summary="Get the type of a key: string, list, set, zset, hash, stream, ReJSON-RL, vectorset, TSDB-TYPE, MBbloom--, MBbloomCF, CMSk-TYPE, TopK-TYPE or TDIS-TYPE, or none if it does not exist.",
     key_flags="RO",
     script_cost=costs.no_cost,
     ignores_values=always,

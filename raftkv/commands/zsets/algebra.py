@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
-from raftkv.commands.key_finders import counted_keys
+from raftkv.commands.key_finders import counted_keys, stored_keys
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth, NewOptions
 from raftkv.commands.zsets.members import members_reply
@@ -207,11 +207,6 @@ def _store(ctx: Context, argv: Argv, fold: Fold) -> Reply:
     result = ZSet(fold(_parse(ctx, argv, 2, Form.STORE, weighted=fold is not _difference)))
     ctx.db.store(argv[1], result)
     return len(result)
-
-
-def stored_keys(argv: Argv) -> list[bytes]:
-    """Return the keys of ``COMMAND destination numkeys key [key ...] ...``."""
-    return [argv[1], *counted_keys(argv[1:])]
 
 
 def _aggregate_count(numkeys_at: int) -> NewOptions:

@@ -8,7 +8,7 @@ from raftkv.commands.registry import Argv, command
 from raftkv.protocol.replies import Reply
 from raftkv.server.commands.common import declare_help
 from raftkv.server.context import Node, ServerContext
-from raftkv.versions import V8
+from raftkv.versions import V8, V10
 
 _VERSIONS: Final = {"search": 80800, "ReJSON": 80800, "timeseries": 80800, "vectorset": 1}
 """The module versions of Redis 8.8."""
@@ -16,6 +16,8 @@ _VERSIONS: Final = {"search": 80800, "ReJSON": 80800, "timeseries": 80800, "vect
 
 def module_versions(node: Node) -> dict[str, int]:
     """Return the version of each module whose commands the cluster accepts."""
+    if node.machine.cluster_version >= V10:
+        return _VERSIONS | {"bf": 80800}
     return _VERSIONS if node.machine.cluster_version >= V8 else {}
 
 

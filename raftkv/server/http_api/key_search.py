@@ -50,6 +50,11 @@ _WRITES: Final = {
     "zset": (b"ZADD", b"0", b""),
     "TSDB-TYPE": (b"TS.ADD", b"*", b"0"),
     "vectorset": (b"VADD", b"VALUES", b"1", b"0", b""),
+    "MBbloom--": (b"BF.ADD", b""),
+    "MBbloomCF": (b"CF.ADD", b""),
+    "CMSk-TYPE": (b"CMS.INCRBY", b"", b"0"),
+    "TopK-TYPE": (b"TOPK.ADD", b""),
+    "TDIS-TYPE": (b"TDIGEST.ADD", b"0"),
     "stream": (b"XADD", b"*", b"", b""),
     "ReJSON-RL": (b"JSON.SET", b"$", b"0"),
 }

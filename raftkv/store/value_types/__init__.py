@@ -8,6 +8,7 @@ import raftkv.store.value_types.expiring_hashes
 import raftkv.store.value_types.hashes
 import raftkv.store.value_types.json
 import raftkv.store.value_types.lists
+import raftkv.store.value_types.probabilistic
 import raftkv.store.value_types.sets
 import raftkv.store.value_types.streams
 import raftkv.store.value_types.strings

@@ -1,0 +1,117 @@
+"""What the commands of the probabilistic types share: declarations, errors, lookups and the checks on memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final, TypeVar
+
+from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int
+from raftkv.commands.registry import Argv, Context
+from raftkv.commands.traits import ExecutedCommand, Growth
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import OK, Reply
+from raftkv.store.probabilistic.sketch import BYTES_MAX, Sketch
+from raftkv.store.value_types.registry import value_type_of
+from raftkv.versions import V10
+
+_S = TypeVar("_S", bound=Sketch)
+_T = TypeVar("_T")
+_SCRIPT_STEPS: Final = 20
+"""What a script is charged for each step of a command's work."""
+_ALWAYS_FITS_BYTES: Final = 1024 * 1024
+"""What one log entry may reserve however little memory is free, like any write that finds memory not yet full."""
+
+
+def _cost(run: ExecutedCommand) -> int:
+    return 600 + _SCRIPT_STEPS * run.examined
+
+
+def declaration(group: str, since: str, flags: str) -> dict[str, Any]:
+    """Return the arguments of ``@command`` that follow from a command's type and flags."""
+    return {
+        "group": group,
+        "since": f"RedisBloom {since}",
+        "flags": flags,
+        "keys": (1, 1, 1),
+        "version": V10,
+        "script_cost": _cost,
+        "growth": Growth.AMPLIFYING if "denyoom" in flags else None,
+    }
+
+
+# ------------------------------------------------------------------ errors and arguments
+def error(line: str) -> CommandError:
+    """Return an error with exactly this text. Many of Redis's errors for these types do not begin with ERR."""
+    code, _, message = line.partition(" ")
+    return CommandError(message, code=code)
+
+
+def wrong_arity(argv: Argv) -> CommandError:
+    """Return the error for a number of arguments that the declared arity cannot exclude."""
+    return CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
+
+
+def integer(raw: bytes, line: str, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
+    """Parse an integer within bounds, or raise the error ``line``."""
+    try:
+        return parse_int(raw, low=low, high=high)
+    except CommandError:
+        raise error(line) from None
+
+
+def number(raw: bytes, line: str) -> float:
+    """Parse a double other than NaN, or raise the error ``line``."""
+    try:
+        return parse_float(raw)
+    except CommandError:
+        raise error(line) from None
+
+
+def until_error(items: Iterable[_T], change: Callable[[_T], Reply]) -> list[Reply]:
+    """Apply a change to each item. As in Redis, an error ends the replies, and the earlier changes remain."""
+    replies = []
+    try:
+        for item in items:
+            replies.append(change(item))  # noqa: PERF401 -- the replies before an error are needed
+    except CommandError as failure:
+        replies.append(failure.with_traceback(None))
+    return replies
+
+
+# ------------------------------------------------------------------ values
+def existing(ctx: Context, key: bytes, kind: type[_S], missing: str) -> _S:
+    """Return the value at ``key``. Raises WRONGTYPE, or the error ``missing``."""
+    value: _S | None = ctx.db.typed(key, kind)
+    if value is None:
+        raise error(missing)
+    return value
+
+
+def if_of_kind(ctx: Context, key: bytes, kind: type[_S]) -> _S | None:
+    """Return the value at ``key``, or None if it is missing or of another type."""
+    value = ctx.db.get(key)
+    return value if isinstance(value, kind) else None
+
+
+def check_size(size: int, remedy: str) -> None:
+    """Raise CommandError if a value cannot have tables of ``size`` bytes."""
+    if size > BYTES_MAX:
+        raise CommandError(f"the value would take more than {BYTES_MAX} bytes, the most for one key. {remedy}")
+
+
+def reserve(ctx: Context, size: int) -> None:
+    """Count bytes that are about to be added. Raises OOM if this log entry would exceed the logged free memory."""
+    limits = ctx.keyspace.job_limits
+    if limits is not None and ctx.added_bytes + size > max(limits.pending_bytes_max, _ALWAYS_FITS_BYTES):
+        message = f"maxmemory has no room for another {size} bytes. Raise maxmemory, or choose smaller dimensions"
+        raise CommandError(message, code="OOM")
+    ctx.added_bytes += size
+    ctx.examined += 100 + (size >> 14)
+
+
+def store(ctx: Context, key: bytes, value: Sketch) -> Reply:
+    """Store a new value, whose tables take no memory until they are written. Raises OOM."""
+    reserve(ctx, len(value))
+    ctx.keyspace.mark_used(value_type_of(value))
+    ctx.db.set(key, value)
+    return OK

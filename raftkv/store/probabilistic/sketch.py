@@ -1,0 +1,118 @@
+"""What the probabilistic types have in common: their packed form, and the limits on their size and work."""
+
+from __future__ import annotations
+
+import struct
+from abc import ABC, abstractmethod
+from copy import copy
+from decimal import Context, Decimal
+from typing import Final, Protocol, Self
+
+from raftkv.errors import CommandError
+from raftkv.store.probabilistic.pages import Pages
+
+BYTES_MAX: Final = 512 * 1024 * 1024
+"""The largest total size of a value's tables, which is that of the longest string."""
+DEPTH_MAX: Final = 4096
+"""The most rows of a count-min or top-k sketch."""
+COUNTER_MAX: Final = 2**32 - 1
+STEPS_MAX: Final = 10_000_000
+"""The work of one command. A step is about 0.2 microseconds. The steps affect how the log replays."""
+_VALUE_BYTES: Final = 200
+_TABLE_BYTES: Final = 500
+_HEADER_SIZE: Final = struct.Struct("<Q")
+_DECIMALS: Final = Context(prec=30)
+
+
+class Meter(Protocol):
+    """The running total of work for which a script is charged."""
+
+    examined: int
+
+
+class Work:
+    """The work budget of one command."""
+
+    __slots__ = ("_limit", "_meter")
+
+    def __init__(self, meter: Meter) -> None:
+        self._meter, self._limit = meter, meter.examined + STEPS_MAX
+
+    def spend(self, steps: int) -> None:
+        """Account for work that is about to be done. Raises CommandError if the budget does not cover it."""
+        if self._meter.examined + steps > self._limit:
+            raise CommandError(
+                f"this takes more than {STEPS_MAX} steps, the most for one command. Send fewer or shorter items at once"
+            )
+        self._meter.examined += steps
+
+
+class Sketch(ABC):
+    """A probabilistic value, which consists of a header and tables whose sizes follow from the header.
+
+    Its ``len`` is the memory in bytes that it uses once all its pages have been written.
+    """
+
+    __slots__ = ("_size", "tables")
+
+    def __init__(self) -> None:
+        self.tables: list[Pages] = []
+        self._size = _VALUE_BYTES
+
+    def __len__(self) -> int:
+        return self._size
+
+    @abstractmethod
+    def header(self) -> bytes:
+        """Serialize everything but the tables."""
+
+    @classmethod
+    @abstractmethod
+    def from_header(cls, header: bytes) -> Self:
+        """Return a value with empty tables. Raises ValueError or struct.error if the header is invalid."""
+
+    @property
+    def table_bytes(self) -> int:
+        """The total size of the tables."""
+        return sum(table.size for table in self.tables)
+
+    def copy(self) -> Self:
+        """Return an independent value. A subclass must also copy its own mutable attributes."""
+        other = copy(self)
+        other.tables = [table.copy() for table in self.tables]
+        return other
+
+    def pack(self) -> bytes:
+        """Serialize the header and the tables."""
+        header = self.header()
+        return b"".join([_HEADER_SIZE.pack(len(header)), header, *(page for t in self.tables for page in t.pages)])
+
+    @classmethod
+    def unpack(cls, raw: bytes) -> Self:
+        """Deserialize the output of :meth:`pack`. Raises ValueError or struct.error."""
+        at = _HEADER_SIZE.size + _HEADER_SIZE.unpack_from(raw)[0]
+        value = cls.from_header(raw[_HEADER_SIZE.size : at])
+        require(at + value.table_bytes == len(raw), "the tables have the wrong size")
+        for table in value.tables:
+            table.write(0, memoryview(raw)[at : at + table.size])
+            at += table.size
+        return value
+
+    def _add_tables(self, *sizes: int) -> None:
+        require(self.table_bytes + sum(sizes) <= BYTES_MAX, f"it is larger than {BYTES_MAX} bytes")
+        self.tables += map(Pages, sizes)
+        self._size += sum(sizes) + _TABLE_BYTES * len(sizes)
+
+    def _drop_table(self) -> None:
+        self._size -= self.tables.pop().size + _TABLE_BYTES
+
+
+def require(condition: object, problem: str) -> None:
+    """Raise ValueError unless a condition on decoded data holds."""
+    if not condition:
+        raise ValueError(problem)
+
+
+def logarithm(number: float, *, decimal: bool = False) -> float:
+    """Return the natural or decimal logarithm. Unlike that of the C library, it is the same on every machine."""
+    return float((_DECIMALS.log10 if decimal else _DECIMALS.ln)(Decimal(number)))
