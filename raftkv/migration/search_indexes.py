@@ -130,7 +130,7 @@ class SearchIndexes:
             self._point(name, self._resolve(rest[0]) if command == _SET_ALIAS and rest else None)
         elif command in {_DROP, _OLD_DROP}:
             self._drop([self._resolve(name)])
-            # Since RediSearch 2.2 or so, the deletions are propagated as DEL, and the drop keeps the documents.
+            # Current versions propagate the deletions as DEL, and then a drop that keeps the documents.
             options = {*map(bytes.upper, rest)}
             if b"DD" in options if command == _DROP else options.isdisjoint({b"KEEPDOCS", b"_FORCEKEEPDOCS"}):
                 self._refuse("deletion of the documents of a search index", name, "Delete them with DEL")

@@ -20,8 +20,8 @@ _NEWER_VERSIONS: Final = frozenset({12, 13, 14, VALKEY_VERSION})
 """The RDB versions that RESTORE accepts. They must not change when the RDB importer learns a newer version, because a log
 in which RESTORE rejected a payload has to replay to the same state.
 """
-ITEMS_MAX: Final = 1_000_000
-"""The most samples or JSON values in a payload of Redis. Decoding that many takes about a second."""
+ITEMS_MAX: Final = 250_000
+"""The most samples or JSON values in a payload of Redis. Decoding that many takes up to a second."""
 _FOOTER_BYTES: Final = 10
 """The size of the footer, which holds the RDB version and the checksum."""
 _CHECKSUM_BYTES: Final = 8

@@ -5,9 +5,9 @@ silently drops streams, does not verify the checksum, and reads only whole files
 preamble of an append-only file.
 
 This module reads the file structure. Each value type declares the readers of its own encodings
-(:mod:`raftkv.store.value_types`).
+(:mod:`raftkv.store.value_types`), and :mod:`raftkv.store.rdb.modules` has those that raftkv only imports.
 
-Unsupported data (such as most modules) either raises an error or is skipped and reported as :class:`Skipped`.
+Unsupported data (such as that of third-party modules) either raises an error or is skipped and reported as :class:`Skipped`.
 """
 
 from __future__ import annotations

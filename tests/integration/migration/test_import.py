@@ -119,8 +119,8 @@ def test_commands_from_standard_input_are_run_before_anything_is_sent(shared_clu
 
 def test_an_unknown_json_encoding_is_named_before_anything_is_sent(shared_cluster):
     strings = b"".join(b"\x00\x04%04d\x01v" % number for number in range(2000))
-    document = b"\x07\x03doc\x81" + bytes.fromhex("45e25238df912c04") + b"\x05\x01\xa0\x00"
+    document = b"\x07\x03doc\x81" + bytes.fromhex("45e25238df912c05") + b"\x05\x01\xa0\x00"
     done = run(shared_cluster, "-", stdin=b"REDIS0012" + strings + document + b"\xff" + bytes(8))
-    assert (done.returncode, b"doc, of ReJSON-RL in encoding 4" in done.stderr) == (1, True), done.stderr
+    assert (done.returncode, b"doc, of ReJSON-RL in encoding 5" in done.stderr) == (1, True), done.stderr
     with redis.Redis(port=shared_cluster.ports[0]) as client:
         assert client.dbsize() == 0

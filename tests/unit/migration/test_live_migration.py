@@ -127,8 +127,8 @@ def test_unsupported_features_are_named():
     assert "FPHA" in rounding.kind
     with pytest.raises(RaftKVError, match="whole slots"):
         Stream(Position()).feed(encode_commands([b"TRIMSLOTS RANGES 1 0 9".split()]))
-    with pytest.raises(UnsupportedError, match=r"BF\.ADD filter.*--skip-unsupported"):
-        Mirror(None, 0).run(0, [b"BF.ADD", b"filter", b"x"], 0, MirrorBatch(0))
+    with pytest.raises(UnsupportedError, match=r"FT\.SUGADD words.*--skip-unsupported"):
+        Mirror(None, 0).run(0, [b"FT.SUGADD", b"words", b"x", b"1"], 0, MirrorBatch(0))
     with pytest.raises(RaftKVError, match="--database 17:0"):
         Mirror(None, 0).run(17, [b"INCR", b"n"], 0, MirrorBatch(0))
 

@@ -2,6 +2,7 @@
 
 import json
 import struct
+from itertools import chain
 
 import pytest
 
@@ -39,7 +40,7 @@ def series(version, *rules, source=None, samples=((1, 2.0), (12, 5.0))):
     else:
         tail = [len(samples), *(part for sample in samples for part in sample)]
     head += [0, 0.0] * (version >= 8)
-    return module_value("TSDB-TYPE", version, *head, 1, b"a", b"b", len(rules), *sum(rules, []), *tail)
+    return module_value("TSDB-TYPE", version, *head, 1, b"a", b"b", len(rules), *chain(*rules), *tail)
 
 
 def steady(count, declared=None, data=None):
@@ -150,7 +151,7 @@ def test_a_chunk_must_continue_its_series(times, values):
 
 def test_restore_is_bounded_and_charged():
     node = Node()
-    with pytest.raises(CommandError, match="more than 1,000,000 items"):
+    with pytest.raises(CommandError, match="more than 250,000 items"):
         node("RESTORE", "k", 0, payload(steady(payloads.ITEMS_MAX + 1)))
     with pytest.raises(CommandError, match="module TSDB-TYPE in encoding 9"):
         node("RESTORE", "k", 0, payload(series(9)))
@@ -183,7 +184,8 @@ def test_a_stream_is_forwarded_with_the_timestamps_of_the_mirror():
     mirror, target = Mirror(None, 0), Unreliable()
     script = f"{RULE}; TS.ADD a * 1; TS.INCRBY a 2; ts.decrby a 1 TIMESTAMP *; TS.ADD a 900 4; TS.INCRBY a 1 LABELS x y"
     for number, argv in enumerate(parse(script)):
-        assert not mirror.run(0, argv, 7 * number, batch := MirrorBatch(0))
+        batch = MirrorBatch(0)
+        assert not mirror.run(0, argv, 7 * number, batch)
         assert not batch.rewrites
         target.deliver(mirror, batch)
     node = Node(target.keyspace)
