@@ -143,6 +143,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
 
 PURE: Final = (
     "raftkv.protocol",
+    "raftkv.geo",
     "raftkv.documents",
     "raftkv.indexes",
     "raftkv.store",
