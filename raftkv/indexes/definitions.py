@@ -48,6 +48,11 @@ class Definition(NamedTuple):
         """The command that creates the index."""
         return [b"JSON.INDEX", b"ADD", self.collection, self.path, b"PREFIX", self.prefix]
 
+    @property
+    def commands(self) -> list[list[bytes]]:
+        """The commands that create the index."""
+        return [[b"JSON.INDEX", b"ADD", self.collection, self.path, b"PREFIX", self.prefix]]
+
 
 AnyDefinition: TypeAlias = Definition | SearchDefinition
 
@@ -119,13 +124,14 @@ class Collections:
         self.defers = False
         """Whether changed keys are left to the builds."""
         self._meters: list[Meter] = []
+        self._synonym_bytes = 0
         self._prefixes: tuple[bytes, ...] = ()
         """The prefixes of all collections, used to skip unrelated keys quickly."""
 
     @property
     def memory(self) -> int:
         """The approximate size of all collections in bytes, excluding the documents."""
-        return sum([collection.memory for collection in self.all])
+        return self._synonym_bytes + sum([collection.memory for collection in self.all])
 
     def update_keys(self, keys: Iterable[bytes], value_at: Callable[[bytes], Any]) -> None:
         """Update the indexes for keys that were modified or deleted. ``value_at`` may return UNCHANGED."""
@@ -200,6 +206,16 @@ class Collections:
         self.search_indexes[definition.name] = index
         return index
 
+    def redefine(self, definition: SearchDefinition) -> None:
+        """Replace the definition of a search index. With other fields, it has yet to be built. Raises CommandError."""
+        index = self.search_indexes[definition.name]
+        if definition.layout == index.definition.layout:
+            index.definition, index.schema = definition, index.schema._replace(synonyms=dict(definition.synonyms))
+        else:
+            index = self.search_indexes[definition.name] = SearchIndex(definition)
+            index.build = Build()
+        self._relist()
+
     def remove(self, name: bytes, path: Path | None) -> int:
         """Drop one JSON index of a collection, or all of them if ``path`` is None. Return the number dropped."""
         collection = self.by_name.get(name)
@@ -220,6 +236,7 @@ class Collections:
     def _relist(self) -> None:
         self.all = [*self.by_name.values(), *self.search_indexes.values()]
         self._prefixes = tuple(prefix for collection in self.all for prefix in collection.prefixes)
+        self._synonym_bytes = sum([index.definition.synonym_bytes for index in self.search_indexes.values()])
 
 
 def definitions_of(collections: Collections | None) -> list[AnyDefinition]:

@@ -82,10 +82,3 @@ class Schema(NamedTuple):
 def parse_number(word: bytes) -> float | None:
     """Return the value of a decimal number or of ``inf``, or None if ``word`` is neither."""
     return float(word) if len(word) <= _NUMBER_BYTES_MAX and _NUMBER.fullmatch(word) else None
-
-
-def parse_schema(name: bytes, args: tuple[bytes, ...]) -> Schema:
-    """Parse a definition of format 1, until SearchIndex calls :meth:`SearchDefinition.parse`."""
-    from raftkv.indexes.schema_format1 import parse_format1
-
-    return parse_format1(name, args)

@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from raftkv.documents.paths import Path, parse_path
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.indexes.collection import NAME_BYTES_MAX
 from raftkv.indexes.expressions.parser import parse_expression
 from raftkv.indexes.schema import (
@@ -69,12 +69,6 @@ _INTEGER: Final = re.compile(rb"[+-]?[0-9]{1,18}")
 _MISSING: Final = "Expected an argument, but none provided"
 _WRONG_TYPE: Final = "Could not convert argument to expected type"
 _OUT_OF_BOUNDS: Final = "Value is outside acceptable bounds"
-
-
-def search_error(text: str) -> CommandError:
-    """Return an error that begins with ``text`` instead of ERR, as those of Redis's search module do."""
-    code, _, message = text.partition(" ")
-    return CommandError(message, code=code)
 
 
 def _shown(word: bytes) -> str:
@@ -234,6 +228,10 @@ def _with_options(field: Field, words: _Arguments) -> Field:
             field = field._replace(flags=field.flags | {option})
     if {"NOINDEX", "INDEXMISSING"} <= field.flags:
         raise search_error(f"'Field `{_shown(field.name)}` cannot be defined with both `NOINDEX` and `INDEXMISSING`'")
+    if "SORTABLE" in field.flags and (
+        field.kind == NUMERIC or field.path is not None or "CASESENSITIVE" in field.flags
+    ):
+        return field._replace(flags=field.flags | {"UNF"})
     return field
 
 

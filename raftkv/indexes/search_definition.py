@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import chain
-from typing import Literal, Self
+from typing import Final, Literal, Self
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
@@ -13,6 +15,8 @@ from raftkv.indexes.schema import Schema
 from raftkv.indexes.schema_format1 import parse_format1
 from raftkv.indexes.schema_syntax import add_fields, check_size, parse_schema
 from raftkv.serialization import encode_msgpack
+
+_TERM_BYTES: Final = 200
 
 
 class SearchDefinition(Struct, frozen=True, omit_defaults=True):
@@ -28,7 +32,13 @@ class SearchDefinition(Struct, frozen=True, omit_defaults=True):
     aliases: tuple[bytes, ...] = ()
     """In sorted order."""
     synonyms: tuple[tuple[bytes, tuple[bytes, ...]], ...] = ()
-    """The folded terms in sorted order, each with the groups in the order in which it joined them."""
+    """The folded terms in sorted order, each with its sorted groups."""
+
+    @classmethod
+    def from_parts(cls, parts: Sequence[bytes]) -> Self:
+        """Decode :attr:`parts`. Raises ValueError."""
+        name, *arguments = parts
+        return cls(name, tuple(arguments)) if arguments else msgspec.msgpack.decode(name, type=cls)
 
     @property
     def needs_version_10(self) -> bool:
@@ -54,6 +64,25 @@ class SearchDefinition(Struct, frozen=True, omit_defaults=True):
     def command(self) -> list[bytes]:
         """The command that creates the index."""
         return [b"FT.CREATE", self.name, *self.arguments]
+
+    @property
+    def commands(self) -> list[list[bytes]]:
+        """The commands that create the index. They cannot choose its format."""
+        groups: dict[bytes, list[bytes]] = {}
+        for term, names in self.synonyms:
+            for group in names:
+                groups.setdefault(group, []).append(term)
+        return [
+            [b"FT.CREATE", self.name, *self.arguments],
+            *([b"FT.ALTER", self.name, b"SCHEMA", b"ADD", *fields] for fields in self.additions),
+            *([b"FT.ALIASADD", alias, self.name] for alias in self.aliases),
+            *([b"FT.SYNUPDATE", self.name, group, *terms] for group, terms in groups.items()),
+        ]
+
+    @property
+    def synonym_bytes(self) -> int:
+        """The approximate memory that the synonyms take."""
+        return _TERM_BYTES * len(self.synonyms) + 2 * len(encode_msgpack(self.synonyms)) if self.synonyms else 0
 
     def parse(self) -> Schema:
         """Return the schema. Raises CommandError."""

@@ -27,6 +27,7 @@ from raftkv.commands.scripts.runtime import digest_of
 from raftkv.documents.paths import parse_path
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
 from raftkv.indexes.definitions import AnyDefinition, Definition, definitions_of
+from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.batch import Group
 from raftkv.machine.components import control_group
@@ -38,7 +39,7 @@ from raftkv.protocol.replies import OK, Reply
 from raftkv.schemas.commands import has_version_10_schema
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import set_shared_definitions, shared_definitions
-from raftkv.store.index_builds import add_index, finish_builds
+from raftkv.store.index_builds import add_index, finish_builds, redefine_index
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.rdb.functions import load_functions
 from raftkv.versions import V8, V9, V10
@@ -129,8 +130,9 @@ class Content(NamedTuple):
             yield AddScripts(self.generation, piece)
         copy = self._copy_after(base)
         has_more_databases = len(self.indexes) > DATABASES
-        is_extended = has_more_databases or self.extensions != ({} if base is None else base.extensions)
-        extended = Version10Copy if has_more_databases or self.needs_version_10 else ExtendedCopy
+        is_new = has_more_databases or _has_version_10_index(copy)
+        is_extended = is_new or self.extensions != ({} if base is None else base.extensions)
+        extended = Version10Copy if is_new or self.needs_version_10 else ExtendedCopy
         yield extended(**asdict(copy), extensions=self.extensions) if is_extended else copy
 
     def _copy_after(self, base: Content | None) -> Copy:
@@ -143,6 +145,10 @@ class Content(NamedTuple):
             None if self.functions == base.functions else self.functions,
             None if self.indexes == base.indexes and len(self.indexes) <= DATABASES else self.indexes,
         )
+
+
+def _has_version_10_index(copy: Copy) -> bool:
+    return any(isinstance(item, SearchDefinition) and item.needs_version_10 for item in chain(*copy.indexes or ()))
 
 
 class _State(Struct, array_like=True):
@@ -227,6 +233,11 @@ class Catalog:
             raise CommandError(
                 f"{command.full_name} needs cluster version {command.version}; upgrade the nodes of shard 0"
             )
+        if order.as_version_9 and command.version > V9:
+            raise CommandError(
+                f"{command.full_name} needs cluster version {command.version} on every shard; upgrade or start the "
+                "nodes of the other shards"
+            )
         context.keyspace[order.database]  # raises for an invalid number
         if (reply := self._reply_to_repetition(command.full_name, argv, library.functions)) is not None:
             return reply
@@ -286,8 +297,8 @@ class Catalog:
                 raise CommandError("hooks need cluster version 9 on every shard; upgrade the nodes of this shard")
             if context.version < V10 and isinstance(order, Version10Copy):
                 raise CommandError(
-                    "new schemas and more than 16 databases need cluster version 10 on every shard; upgrade the nodes "
-                    "of this shard"
+                    "new schemas, new search indexes and more than 16 databases need cluster version 10 on every "
+                    "shard; upgrade the nodes of this shard"
                 )
             if isinstance(order, Version10Copy):
                 keyspace.grow(len(order.indexes or ()))
@@ -320,13 +331,16 @@ class Catalog:
 
 
 def _set_indexes(keyspace: Keyspace, database: Database, wanted: list[AnyDefinition]) -> None:
-    """Drop and add indexes until the database has those in ``wanted``. The others are not rebuilt."""
+    """Drop, change and add indexes until the database has those in ``wanted``. The others are not rebuilt."""
+    searches = {item.name: item for item in wanted if isinstance(item, SearchDefinition)}
     if (collections := database.collections) is not None:
         for definition in definitions_of(collections):
             if definition in wanted:
                 continue
             if isinstance(definition, Definition):
                 collections.remove(definition.collection, parse_path(definition.path))
+            elif (successor := searches.get(definition.name)) is not None:
+                redefine_index(keyspace, database, successor)
             else:
                 collections.remove_search_index(definition.name)
         if not collections.all:

@@ -8,7 +8,8 @@ first byte of a body gives the frame type:
                 version that the value types need (u16)
 ``N``  count    the number of databases (u16), if it is above 16; before any key (cluster version 10)
 ``I``  index    database (u8), then the collection, prefix and path of a JSON index as a packed list of strings
-``S``  search   database (u8), then the arguments of FT.CREATE as a packed list of strings (version 5)
+``S``  search   database (u8), then the arguments of FT.CREATE as a packed list of strings (version 5), or a
+                list of one string, the ``SearchDefinition`` as a MessagePack map (version 7)
 ``K``  keys     database (u8), then a table stored by column: slots, key counts per slot, value types, key lengths,
                 value lengths, keys, values
 ``V``  values   database (u8), count (u32), then a table of cold values stored by column: value types (u8), ``len`` of
@@ -53,6 +54,9 @@ SEARCH_VERSION: Final = 5
 
 EXTENSIONS_VERSION: Final = 6
 """The first version that can hold extensions."""
+
+FULL_SEARCH_VERSION: Final = 7
+"""The first version that can hold search indexes of format 2, added fields, aliases and synonyms."""
 
 COLD_TYPE: Final = LONG_STRING_NUMBER
 TYPES_VERSION: Final = struct.Struct("<H")

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.indexes.definitions import AnyDefinition, Collections
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.store.cold import read_through
-from raftkv.store.dump_format import SEARCH_VERSION
+from raftkv.store.dump_format import FULL_SEARCH_VERSION, SEARCH_VERSION
 from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import known_type_of
 
@@ -41,12 +41,24 @@ def add_index(keyspace: Keyspace, database: Database, definition: AnyDefinition)
     collections = database.collections or Collections()
     added = collections.add(definition)
     database.collections = collections
+    _after_defining(keyspace, database, definition)
+    return added
+
+
+def redefine_index(keyspace: Keyspace, database: Database, definition: SearchDefinition) -> None:
+    """Replace the definition of a search index, which must exist, without building it. Raises CommandError."""
+    assert database.collections is not None
+    database.collections.redefine(definition)
+    _after_defining(keyspace, database, definition)
+
+
+def _after_defining(keyspace: Keyspace, database: Database, definition: AnyDefinition) -> None:
     keyspace.mark_used(JSON)
     if isinstance(definition, SearchDefinition):
-        keyspace.snapshot_version = max(keyspace.snapshot_version, SEARCH_VERSION)
+        needed = FULL_SEARCH_VERSION if definition.needs_version_10 else SEARCH_VERSION
+        keyspace.snapshot_version = max(keyspace.snapshot_version, needed)
     if not database.size:
         finish_builds(database)
-    return added
 
 
 def drop_search_indexes(database: Database, names: Iterable[bytes] | None = None) -> None:

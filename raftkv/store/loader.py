@@ -26,8 +26,8 @@ from raftkv.store.dump_format import (
     COUNT,
     END,
     EXPIRY,
-    EXTENSIONS_VERSION,
     FRAME,
+    FULL_SEARCH_VERSION,
     HEADER,
     KEYS,
     MAGIC,
@@ -224,7 +224,7 @@ class _FrameLoader:
         _, magic, version, now_ms = HEADER.unpack_from(body)
         if magic != MAGIC:
             raise corrupt_snapshot("it does not begin with a raftkv header")
-        newest = max(newest_snapshot_version(), EXTENSIONS_VERSION)
+        newest = max(newest_snapshot_version(), FULL_SEARCH_VERSION)
         if not 1 <= version <= newest:
             raise InvariantError(
                 f"snapshot version {version} is unknown to this program, which reads versions 1 to {newest}: "
@@ -251,7 +251,7 @@ class _FrameLoader:
         if self._awaited:
             raise corrupt_snapshot("frames are out of order")
         if body[:1] == b"S":
-            add_index(self.keyspace, database, SearchDefinition(name, tuple(rest)))
+            add_index(self.keyspace, database, SearchDefinition.from_parts([name, *rest]))
         else:
             prefix, path = rest
             add_index(self.keyspace, database, Definition(name, prefix, path))

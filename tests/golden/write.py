@@ -53,7 +53,7 @@ from raftkv.eventual.states import STRIPE_MARK, StripeState
 from raftkv.eventual.store import Store
 from raftkv.history.state import History
 from raftkv.hooks.table import HookTable
-from raftkv.indexes.definitions import Definition
+from raftkv.indexes.definitions import Definition, definitions_of
 from raftkv.machine import catalog
 from raftkv.machine.batch import (
     ALARM,
@@ -96,7 +96,7 @@ from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import files
 from raftkv.store.cold import ColdStore
-from raftkv.store.dump_format import COLD_VERSION, EXTENSIONS_VERSION
+from raftkv.store.dump_format import COLD_VERSION, EXTENSIONS_VERSION, FULL_SEARCH_VERSION
 from raftkv.store.jobs import JobLimits
 from raftkv.store.rdb.rebuild import index_commands
 from raftkv.versions import V4, V7, V8, V9, V10
@@ -412,6 +412,21 @@ def machine_with_more_databases() -> StateMachine:
     return machine
 
 
+def search_machine() -> StateMachine:
+    """Return a state with a search index of each format, and with added fields, aliases and synonyms."""
+    machine = StateMachine()
+    later = (
+        "FT.ALTER books SCHEMA ADD shop GEO",
+        "FT.ALIASADD novels books",
+        "FT.CREATE films LANGUAGE german FILTER @year>1950 NOHL SCHEMA title TEXT year NUMERIC area GEOSHAPE FLAT",
+        "FT.SYNUPDATE films kinds film kino",
+    )
+    for index, version, lines in ((9, V9, SEARCH), (10, V10, later)):
+        group = plain_group(*(line.encode().split() for line in lines))
+        machine.apply(index, header(STAMP_MS, version) + encode_group(group))
+    return machine
+
+
 def incarnation_orders() -> bytes:
     """Return an entry with a directory that has the incarnation of one of its two shards."""
     directory = Directory(1, (Shard(0, "c0", incarnation=INCARNATION), Shard(1, "c1")), id="sharded")
@@ -546,6 +561,11 @@ def read_snapshot(path: Path) -> Any:
         "written_databases": sorted(machine.keyspace.use.written),
         "claimed_databases": {node.decode(): numbers for node, numbers in machine.keyspace.use.claims.items()},
         "indexes": [b" ".join(argv).decode() for argv in index_commands(machine.keyspace[0])],
+        "search_indexes_of_format_2": [
+            item.name.decode()
+            for item in definitions_of(machine.keyspace[0].collections)
+            if not isinstance(item, Definition) and item.format == 2
+        ],
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
         "receipts": {name.hex(): item.hex() for name, item in machine.idempotency.by_name.items()},
         "cluster_version": machine.cluster_version if machine.cluster_version >= V4 else None,
@@ -819,6 +839,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"snapshot-1-state-6-keys-{EXTENSIONS_VERSION}", lambda path: write_machine_snapshot(path, history_machine())
     yield "snapshot-1-state-6-keys-6-branches", lambda path: write_machine_snapshot(path, branched_machine())
     yield "snapshot-1-state-6-keys-6-hooks", lambda path: write_machine_snapshot(path, hooked_machine())
+    yield f"snapshot-1-state-6-keys-{FULL_SEARCH_VERSION}", lambda path: write_machine_snapshot(path, search_machine())
     plugin = load_group(b"empty", b"\0asm\1\0\0\0", [b"f", b"g"], replace=False)
     yield "snapshot-1-state-6-plugins", lambda path: write_snapshot(path, plugin, cluster_version=V9)
     yield f"orders-{V7}", write_shard_orders
@@ -843,6 +864,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"catalog-{V9}", lambda path: write_extended_copy(path, hooked_machine())
     yield f"catalog-{V10}", lambda path: write_extended_copy(path, version_10_machine())
     yield f"catalog-{V10}-run", write_run_as_version_9
+    yield f"catalog-{V10}-search", lambda path: write_extended_copy(path, search_machine())
     founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())
     yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest

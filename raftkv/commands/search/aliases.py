@@ -1,1 +1,157 @@
-"""Aliases and synonyms of search indexes."""
+"""Commands for the aliases and synonyms of a search index. Neither affects its entries, so neither needs a rebuild."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.commands import costs
+from raftkv.commands.cluster_wide import cluster_wide
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, index_with_alias, search_indexes
+from raftkv.commands.traits import Growth, always
+from raftkv.errors import CommandError, search_error
+from raftkv.indexes.collection import NAME_BYTES_MAX
+from raftkv.indexes.search_index import SearchIndex
+from raftkv.indexes.tokens import fold
+from raftkv.protocol.replies import OK, Reply
+from raftkv.store.index_builds import redefine_index
+from raftkv.versions import V10
+
+ALIASES_MAX: Final = 64
+SYNONYMS_MAX: Final = 16_384
+"""The most terms in the groups of one index, where a term counts once for each of its groups."""
+SYNONYM_BYTES_MAX: Final = 128
+
+
+def _alias_target(ctx: Context, alias: bytes, name: bytes) -> SearchIndex:
+    """Return the index ``name``. Raises CommandError if it cannot have ``alias``."""
+    indexes = search_indexes(ctx)
+    if name not in indexes:
+        raise search_error("Unknown index name (or name is an alias itself)")
+    if alias in indexes:
+        raise search_error("Alias conflicts with an existing index name")
+    if len(alias) > NAME_BYTES_MAX or len({*indexes[name].definition.aliases, alias}) > ALIASES_MAX:
+        raise CommandError(f"a search index has at most {ALIASES_MAX} aliases, of at most {NAME_BYTES_MAX} bytes each")
+    return indexes[name]
+
+
+def _move_alias(ctx: Context, alias: bytes, target: SearchIndex | None) -> Reply:
+    for index in [*search_indexes(ctx).values()]:
+        aliases = {*index.definition.aliases}
+        if (alias in aliases) != (index is target):
+            redefine_index(ctx.keyspace, ctx.db, replace(index.definition, aliases=tuple(sorted(aliases ^ {alias}))))
+    return OK
+
+
+@command(
+    "FT.ALIASADD",
+    arity=3,
+    flags="write denyoom",
+    group="search",
+    since="raftkv 0.1.0",
+    version=V10,
+    syntax="alias index",
+    complexity="O(1)",
+    summary="Give a search index another name.",
+    reads_any_key=always,
+    script_cost=costs.fixed(300_000),
+    growth=Growth.PROPORTIONAL,
+)
+@cluster_wide
+def ft_aliasadd(ctx: Context, argv: Argv) -> Reply:
+    target = _alias_target(ctx, argv[1], argv[2])
+    if index_with_alias(ctx, argv[1]) is not None:
+        raise search_error("Alias already exists")
+    return _move_alias(ctx, argv[1], target)
+
+
+@command(
+    "FT.ALIASUPDATE",
+    arity=3,
+    flags="write denyoom",
+    group="search",
+    since="raftkv 0.1.0",
+    version=V10,
+    syntax="alias index",
+    complexity="O(1)",
+    summary="Give a search index another name, and take that alias from the index that had it.",
+    reads_any_key=always,
+    script_cost=costs.fixed(300_000),
+    growth=Growth.PROPORTIONAL,
+)
+@cluster_wide
+def ft_aliasupdate(ctx: Context, argv: Argv) -> Reply:
+    return _move_alias(ctx, argv[1], _alias_target(ctx, argv[1], argv[2]))
+
+
+@command(
+    "FT.ALIASDEL",
+    arity=2,
+    flags="write",
+    group="search",
+    since="raftkv 0.1.0",
+    version=V10,
+    syntax="alias",
+    complexity="O(1)",
+    summary="Remove an alias of a search index.",
+    reads_any_key=always,
+    script_cost=costs.fixed(300_000),
+)
+@cluster_wide
+def ft_aliasdel(ctx: Context, argv: Argv) -> Reply:
+    if index_with_alias(ctx, argv[1]) is None:
+        raise search_error("Alias does not exist")
+    return _move_alias(ctx, argv[1], None)
+
+
+@command(
+    "FT.SYNUPDATE",
+    arity=-4,
+    flags="write denyoom",
+    group="search",
+    since="raftkv 0.1.0",
+    version=V10,
+    syntax="index group [SKIPINITIALSCAN] term [term ...]",
+    complexity="O(N) for N synonyms of the index",
+    summary="Add terms to a group of synonyms, each of which then finds the others.",
+    reads_any_key=always,
+    script_cost=costs.fixed(300_000),
+    growth=Growth.AMPLIFYING,
+)
+@cluster_wide
+def ft_synupdate(ctx: Context, argv: Argv) -> Reply:
+    index, group, terms = find_index(ctx, argv[1]), argv[2], argv[3:]
+    too_many = CommandError(f"a search index has at most {SYNONYMS_MAX} synonyms, counting a term once per group")
+    if len(terms) > SYNONYMS_MAX + 1:
+        raise too_many
+    if max(map(len, argv[2:])) > SYNONYM_BYTES_MAX:
+        raise CommandError(f"a synonym and the ID of its group have at most {SYNONYM_BYTES_MAX} bytes each")
+    if terms[0].upper() == b"SKIPINITIALSCAN":
+        check_nothing_to_skip(ctx, index.prefixes)
+        terms = terms[1:]
+    synonyms = dict(index.schema.synonyms)
+    for term in {*map(fold, terms)}:
+        synonyms[term] = tuple(sorted({*synonyms.get(term, ()), group}))
+    if sum(map(len, synonyms.values())) > SYNONYMS_MAX:
+        raise too_many
+    redefine_index(ctx.keyspace, ctx.db, replace(index.definition, synonyms=tuple(sorted(synonyms.items()))))
+    return OK
+
+
+@command(
+    "FT.SYNDUMP",
+    arity=2,
+    flags="readonly",
+    group="search",
+    since="raftkv 0.1.0",
+    version=V10,
+    syntax="index",
+    complexity="O(N) for N synonyms of the index",
+    summary="List the synonyms of a search index, each with its groups.",
+    reads_any_key=always,
+    script_cost=costs.fixed(5_000, per_item=50),
+)
+def ft_syndump(ctx: Context, argv: Argv) -> Reply:
+    return {term: [*groups] for term, groups in find_index(ctx, argv[1]).definition.synonyms}

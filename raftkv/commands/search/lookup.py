@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from itertools import chain
 from typing import Final
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.registry import Context
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.fast import HashValue
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.expiring_hash import ExpiringHash
@@ -20,6 +22,8 @@ OUTDATED_BYTES_MAX: Final = 2 * 1024 * 1024
 """The most that a query reindexes in order to hide expired fields. Like the next two, it affects how the log replays."""
 _HASH_BYTES: Final = 128
 _BYTES_PER_STEP: Final = 4
+_SCANNED_KEYS_MAX: Final = 100_000
+_PLAIN_NAME: Final = re.compile(rb"[!-~]{1,128}")
 
 
 def search_indexes(ctx: Context) -> Mapping[bytes, SearchIndex]:
@@ -31,11 +35,33 @@ def search_indexes(ctx: Context) -> Mapping[bytes, SearchIndex]:
 
 
 def find_index(ctx: Context, name: bytes) -> SearchIndex:
-    """Return an index, which may be incomplete. Raises CommandError."""
-    index = search_indexes(ctx).get(name)
+    """Return the index that has a name, or else that alias. It may be incomplete. Raises CommandError."""
+    index = search_indexes(ctx).get(name) or index_with_alias(ctx, name)
     if index is None:
-        raise CommandError(f"{printable_arg(name)}: no such index")
+        # Clients and the proxy act on an error's first word, so only a plain name may take the place of ERR.
+        is_plain = ctx.version >= V10 and _PLAIN_NAME.fullmatch(name)
+        raise (search_error if is_plain else CommandError)(f"{printable_arg(name)}: no such index")
     return index
+
+
+def index_with_alias(ctx: Context, alias: bytes) -> SearchIndex | None:
+    """Return the index that has ``alias``, or None."""
+    return next((index for index in search_indexes(ctx).values() if alias in index.definition.aliases), None)
+
+
+def check_nothing_to_skip(ctx: Context, prefixes: tuple[bytes, ...]) -> None:
+    """Raise CommandError unless SKIPINITIALSCAN is sure to make no difference to an index on ``prefixes``.
+
+    Each node derives an index from the current documents, so it cannot tell which of them are older.
+    """
+    database = ctx.db
+    keys = chain.from_iterable(map(database.bucket, database.used_slots()))
+    is_unknown = ctx.keyspace.slot_states is not None or database.size > _SCANNED_KEYS_MAX
+    if is_unknown or any(key.startswith(prefixes) for key in keys):
+        raise CommandError(
+            "SKIPINITIALSCAN is not supported while keys may have a prefix of the index, because an index always "
+            "covers all of its documents; leave the option out"
+        )
 
 
 def _is_outdated(index: SearchIndex, value: ExpiringHash, now_ms: int) -> bool:

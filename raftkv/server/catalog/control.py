@@ -143,8 +143,9 @@ class CatalogControl:
                     )
 
     async def _serve_run(self, order: Run) -> bytes:
-        # A schema that a shard cannot copy would hold back all later changes there, including those of users.
-        if unwrap_script(order.argv or [b""])[0].upper() == b"SCHEMA.SET" and not await self._others_have_version_10():
+        # A definition that a shard cannot copy would hold back all later changes there, including those of users.
+        name = unwrap_script(order.argv or [b""])[0].upper()
+        if name.startswith((b"SCHEMA.SET", b"FT.")) and not await self._others_have_version_10():
             order = replace(order, as_version_9=True)
         reply = await self._replica.commit_group(catalog_group(order))
         return bytes(encode(reply, 2))  # on a follower it is a Raw, which msgspec cannot encode

@@ -5,11 +5,11 @@ from raftkv.commands.scripts.runtime import digest_of
 from raftkv.machine import catalog
 from raftkv.machine.batch import TXN, encode_group, header
 from raftkv.machine.catalog import Run, catalog_group
-from raftkv.machine.shards.orders import Stage, order_group
+from raftkv.machine.shards.orders import Enlist, Stage, order_group
 from raftkv.machine.users import UserTable, change_group
 from raftkv.offline.entries import explain, one_line
-from raftkv.versions import LATEST, V7
-from tests.unit.machine.shard_machines import ShardMachine, code_of
+from raftkv.versions import LATEST, V7, V9
+from tests.unit.machine.shard_machines import DIRECTORY, ShardMachine, code_of
 
 LIBRARY = "#!lua name=lib\nredis.register_function('f', function() return %d end)"
 
@@ -95,3 +95,33 @@ def test_offline_tools_show_orders_as_text():
     group = order_group(Stage(0, 7, 10, 12, 0, bytes(99)))
     line = one_line(explain(header(1, LATEST) + encode_group(group), 5))
     assert line.endswith("shards Stage source=0 move=7 first=10 last=12 part=0 data=99B")
+
+
+def test_a_shard_follows_the_changes_of_a_search_index_and_rebuilds_it_only_for_new_fields():
+    home, other = ShardMachine(0), ShardMachine(1)
+    home.apply(catalog_group(Run(0, b"FT.CREATE idx SCHEMA t TEXT".split(), as_version_9=True)))
+    send(other, content(home).orders_after(None))
+    indexes = other.machine.keyspace[0].collections.search_indexes
+    for line in ("FT.ALIASADD name idx", "FT.SYNUPDATE name group a b", "FT.ALTER name SCHEMA ADD g TAG"):
+        base, before = content(home), indexes[b"idx"]
+        assert change(home, *line.split()) == "OK"
+        send(other, content(home).orders_after(base))
+        assert content(other).indexes == content(home).indexes
+        assert (indexes[b"idx"] is not before) == line.startswith("FT.ALTER")
+    assert change(home, *["FT.CREATE", "new", "SCHEMA", "t", "TEXT"]) == "OK"
+    added = ShardMachine(2)
+    send(added, content(home).orders_after(None))
+    assert [(item.name, item.format) for item in content(added).indexes[0]] == [(b"idx", 1), (b"new", 2)]
+
+
+def test_a_shard_of_version_9_gets_no_search_index_that_it_would_misread():
+    home, other = ShardMachine(0), ShardMachine()
+    other.version = V9
+    other.order(Enlist(1, DIRECTORY))
+    lines = (b"FT.CREATE idx SCHEMA t TEXT", b"FT.ALIASADD name idx")
+    replies = [home.apply(catalog_group(Run(0, line.split(), as_version_9=True))) for line in lines]
+    assert "needs cluster version 10 on every shard" in str(replies[1])
+    base = content(home)
+    assert send(other, base.orders_after(None)) == base.revision
+    change(home, "FT.ALIASADD", "name", "idx")
+    assert "need cluster version 10" in str(send(other, content(home).orders_after(base)))
