@@ -171,7 +171,12 @@ class Nearest:
 
 def _read_only_data(reads: Sequence[Request]) -> bool:
     """Return whether all nodes give the same replies, which they do not to commands such as INFO."""
-    return all(argv[0].upper() in DATA_READS for request in reads for argv in request.commands)
+    return all(argv[0].upper() in DATA_READS and not _opens_cursor(argv) for read in reads for argv in read.commands)
+
+
+def _opens_cursor(argv: Sequence[bytes]) -> bool:
+    """A search cursor lives on one node, which must be the one that FT.CURSOR goes to."""
+    return argv[0][:3].upper() == b"FT." and b"WITHCURSOR" in map(bytes.upper, argv[3:])
 
 
 def _is_worth_moving(current: tuple[int, float], best: tuple[int, float]) -> bool:

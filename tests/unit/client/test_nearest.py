@@ -138,7 +138,8 @@ def test_only_reads_of_data_leave_the_leader():
     world.sent.clear()
     transaction = write()
     transaction.atomic = True
-    for requests in ([write()], [write(), read()], [transaction], [other()], [read("INFO")], [read(), read("ROLE")]):
+    reads = [read("INFO")], [read(), read("ROLE")], [read("FT.AGGREGATE", "idx", "*", "withcursor")]
+    for requests in ([write()], [write(), read()], [transaction], [other()], *reads):
         world.run(*requests)
     assert {address for address, _ in world.sent} == {"lead:1"}
     assert next(world.policy.watch(read("WATCH", "k"))).address == "lead:1"
