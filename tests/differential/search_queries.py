@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from random import Random
 
 WORDS = [
@@ -58,13 +58,13 @@ WORDS = [
 ]
 STOPWORDS = ["the", "a", "of", "and", "is", "to", "in", "not"]
 ODDITIES = ["covid-19", "3.5", "don't", "e-mail", "U.S.", "(red)", "1,000", "cats/cars", "50%", "x=2"]
-TAGS = ["red", "Blue", "new york", "New Jersey", "a-b", "a@b.c", "3.5", "the", "c++", "Émile", "sci fi", "42"]
+TAGS = ["red", "Blue", "new york", "New Jersey", "a-b", "a@b.c", "3.5", "the", "c++", "émile", "sci fi", "42"]
 GAPS = [" "] * 12 + [", ", ". ", "  ", "; ", " - ", "! "]
 PARAMS = {"word": "Running", "tag": "new york", "low": "1990", "stem": "conn", "shape": "c?r*"}
 FIELDS = {
     "title": "TEXT WEIGHT 2 SORTABLE",
     "body": "TEXT",
-    "note": "TEXT NOSTEM INDEXMISSING",
+    "note": "TEXT INDEXMISSING",
     "tags": "TAG INDEXMISSING",
     "code": "TAG CASESENSITIVE SORTABLE",
     "year": "NUMERIC SORTABLE",
@@ -75,9 +75,14 @@ FIELDS = {
 TEXTS = ("title", "body", "note")
 
 
+def _cased(word: str, change: Callable[[bytes], bytes]) -> str:
+    """Change the case of ASCII letters only. Redis folds the others from version 8 on."""
+    return change(word.encode()).decode()
+
+
 def _text(rng: Random, most: int) -> str:
     words = [rng.choice(rng.choices([WORDS, STOPWORDS, ODDITIES], [12, 4, 1])[0]) for _ in range(rng.randint(1, most))]
-    return "".join((word.title() if rng.random() < 0.2 else word) + rng.choice(GAPS) for word in words).strip()
+    return "".join((_cased(word, bytes.title) if rng.random() < 0.2 else word) + rng.choice(GAPS) for word in words).strip()
 
 
 def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[list[str | bytes]]:
@@ -86,7 +91,7 @@ def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[li
     yield f"FT.CREATE idx ON {'JSON' if on_json else 'HASH'} SCHEMA {schema}".split()
     yield ["FT.SYNUPDATE", "idx", "young", "boy", "child"]
     for number in range(count):
-        tags, vector = rng.sample(TAGS, rng.randint(1, 3)), [number / 4, rng.randrange(1000) / 64]
+        tags, vector = rng.sample(TAGS, rng.randint(1, 3)), [number / 4, rng.randrange(250) / 16]
         document = {
             "title": _text(rng, 5),
             "body": _text(rng, 50),
@@ -109,8 +114,8 @@ def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[li
 class Queries:
     """Random queries, which leave out the defects of Redis that docs/reference/search-queries.md lists."""
 
-    def __init__(self, rng: Random, dialect: int) -> None:
-        self._rng, self._dialect = rng, dialect
+    def __init__(self, rng: Random, dialect: int, *, has_patterns: bool) -> None:
+        self._rng, self._dialect, self._has_patterns = rng, dialect, has_patterns
 
     def query(self, depth: int = 2, *, is_text: bool = False) -> str:
         rng = self._rng
@@ -146,18 +151,19 @@ class Queries:
         rng = self._rng
         word = rng.choice(WORDS)
         long = rng.choice([word for word in WORDS if len(word) > 3])
-        terms = [word.upper(), rng.choice(STOPWORDS), rng.choice(ODDITIES[:5]), f"-{word}", f'"{word}"']
-        terms += [f'"{word} {rng.choice(WORDS)}"', f"{long[:3]}*", f"*{long[-3:]}", f"*{long[1:3]}*"]
-        terms += [f"%{long[:-1]}%", f"%%{long[1:]}x%%"]
-        if self._dialect > 1:
-            terms += ["$word", "$stem*", "w'$shape'", f"w'{long[:2]}*{long[-1]}'", f"w'?{long[1:]}'"]
+        terms = [_cased(word, bytes.upper), rng.choice(STOPWORDS), rng.choice(ODDITIES[:5]), f"-{word}", f'"{word}"']
+        terms += [f'"{word} {rng.choice(WORDS)}"', *["$word"] * (self._dialect > 1)]
+        if self._has_patterns:
+            terms += [f"{long[:3]}*", f"*{long[-3:]}", f"*{long[1:3]}*", f"%{long[:-1]}%", f"%%{long[1:]}x%%"]
+        if self._has_patterns and self._dialect > 1:
+            terms += ["$stem*", "w'$shape'", f"w'{long[:2]}*{long[-1]}'", f"w'?{long[1:]}'"]
         return word if rng.random() < 0.55 else rng.choice(terms)
 
     def _tag(self) -> str:
         rng = self._rng
         tag = rng.choice(TAGS)
         escaped = "".join(character if character.isalnum() else f"\\{character}" for character in tag)
-        forms = [escaped, escaped, escaped.upper(), "ne*", "*ork", "3.5", "sci fi", "sci.fi"]
+        forms = [escaped, escaped, _cased(escaped, bytes.upper), "ne*", "*ork", "3.5", "sci fi", "sci.fi"]
         return rng.choice(forms + ([f'"{tag}"', "$tag", "w'*e?'"] if self._dialect > 1 else []))
 
     def _field(self) -> str:

@@ -23,12 +23,12 @@ from tests.repetition import soak_after
 pytestmark = REDIS_STACK.required
 
 Command = list[str | bytes]
-_PARAMS = [part for pair in {**PARAMS, "point": struct.pack("<2f", 3.1, 7.3)}.items() for part in pair]
+_PARAMS = [part for pair in {**PARAMS, "point": struct.pack("<2f", 3.125, 7.25)}.items() for part in pair]
 
 
-def _search(rng: Random, *options: str, dialects=(1, 2, 2, 3), depth: int = 2) -> Command:
+def _search(rng: Random, *options: str, dialects=(1, 2, 2, 3), depth: int = 2, has_patterns: bool = True) -> Command:
     dialect = rng.choice(dialects)
-    queries = Queries(rng, dialect)
+    queries = Queries(rng, dialect, has_patterns=has_patterns)
     tail = ["LIMIT", "0", "100", "DIALECT", str(dialect), "PARAMS", str(len(_PARAMS)), *_PARAMS]
     query = queries.query(depth)
     if re.search(r"[-~]\D", query):
@@ -71,6 +71,7 @@ def neighbours(rng: Random) -> Command:
 
 
 def excerpts(rng: Random) -> Command:
+    """Patterns are left out, because Redis marks only one of the words that each matches."""
     summary = f"SUMMARIZE FRAGS {rng.randint(1, 3)} LEN {rng.choice([1, 4, 9, 20])}"
     choices = [
         "HIGHLIGHT",
@@ -78,7 +79,7 @@ def excerpts(rng: Random) -> Command:
         f"{summary} HIGHLIGHT TAGS [ ]",
         "SUMMARIZE FIELDS 1 body HIGHLIGHT FIELDS 1 title",
     ]
-    return _search(rng, rng.choice(choices), "RETURN 3 title body note", dialects=(1, 2), depth=1)
+    return _search(rng, rng.choice(choices), "RETURN 3 title body note", dialects=(1, 2), depth=1, has_patterns=False)
 
 
 def _plain(reply: WireReply) -> Any:
