@@ -82,7 +82,9 @@ def _cased(word: str, change: Callable[[bytes], bytes]) -> str:
 
 def _text(rng: Random, most: int) -> str:
     words = [rng.choice(rng.choices([WORDS, STOPWORDS, ODDITIES], [12, 4, 1])[0]) for _ in range(rng.randint(1, most))]
-    return "".join((_cased(word, bytes.title) if rng.random() < 0.2 else word) + rng.choice(GAPS) for word in words).strip()
+    return "".join(
+        (_cased(word, bytes.title) if rng.random() < 0.2 else word) + rng.choice(GAPS) for word in words
+    ).strip()
 
 
 def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[list[str | bytes]]:
@@ -124,10 +126,19 @@ class Queries:
             text += rng.choice([" ", " ", " | ", "|", ", "]) + self._operand(depth - 1, is_text=is_text)
         return text
 
-    def options(self) -> list[str]:
+    def nearby(self) -> str:
+        """Return words with a limit on their distance."""
+        rng = self._rng
+        words = " ".join(rng.sample(WORDS, rng.randint(2, 3)))
+        return f"({words})=>{{$slop: {rng.randint(0, 6)}; $inorder: {rng.choice(['true', 'false'])}}}"
+
+    def options(self, query: str, *, has_filters: bool) -> list[str]:
         """Return options that change which documents match."""
-        choices = ["VERBATIM", "INFIELDS 2 title note", "SLOP 2", "SLOP 1 INORDER", "FILTER year 1985 (1995"]
-        choices += ["INKEYS 4 d01 d02 d30 none", "GEOFILTER place 0 51 60 km", "LANGUAGE german"]
+        choices = ["VERBATIM", "INFIELDS 2 title note", "LANGUAGE german"]
+        if not re.search(r"[-~@*%']", query):  # Redis 7.4 finds no or arbitrary positions for other clauses
+            choices += ["SLOP 2", "SLOP 1 INORDER"]
+        if has_filters and '"' not in query and "$slop" not in query:  # Redis 7.4 makes a filter part of a phrase
+            choices += ["FILTER year 1985 (1995", "INKEYS 4 d01 d02 d30 none", "GEOFILTER place 0 51 60 km"]
         return self._rng.choice(choices).split() if self._rng.random() < 0.25 else []
 
     def _operand(self, depth: int, *, is_text: bool) -> str:
@@ -138,8 +149,7 @@ class Queries:
             case 2:
                 return f"({self.query(depth - 1, is_text=is_text)})"
             case 3:
-                attribute = rng.choice(["$weight: 2", "$weight: 0.5", "$slop: 3", "$slop: 4; $inorder: true"])
-                return f"({self.query(depth - 1, is_text=is_text)})=>{{{attribute}}}"
+                return f"({self.query(depth - 1, is_text=is_text)})=>{{$weight: {rng.choice([0.5, 2])}}}"
             case 4 if not is_text:
                 fields = "|".join(rng.sample(TEXTS, rng.choice([1, 1, 2])))
                 return f"@{fields}:" + rng.choice(["{}", "({})"]).format(self.query(depth - 1, is_text=True))

@@ -30,10 +30,11 @@ def _search(rng: Random, *options: str, dialects=(1, 2, 2, 3), depth: int = 2, h
     dialect = rng.choice(dialects)
     queries = Queries(rng, dialect, has_patterns=has_patterns)
     tail = ["LIMIT", "0", "100", "DIALECT", str(dialect), "PARAMS", str(len(_PARAMS)), *_PARAMS]
-    query = queries.query(depth)
+    query = queries.nearby() if rng.random() < 0.05 else queries.query(depth)
     if re.search(r"[-~]\D", query):
         tail.append("VERBATIM")  # unlike Redis 8, 7.4 does not expand the words below these operators, or before KNN
-    return ["FT.SEARCH", "idx", query, *queries.options(), *" ".join(options).split(), *tail]
+    words = " ".join(options).split()
+    return ["FT.SEARCH", "idx", query, *queries.options(query, has_filters="SCORER" not in words), *words, *tail]
 
 
 def plans(rng: Random) -> Command:
@@ -64,9 +65,10 @@ def neighbours(rng: Random) -> Command:
     argv = _search(
         rng, "VERBATIM", rng.choice(["RETURN 1 d", "RETURN 2 d year SORTBY d WITHSORTKEYS"]), dialects=(2,), depth=1
     )
-    argv[2] = rng.choice(
-        [f"({argv[2]})=>[KNN 5 @v $point AS d]", f"({argv[2]}) @v:[VECTOR_RANGE 30 $point]=>{{$yield_distance_as: d}}"]
-    )
+    if rng.random() < 0.5 or "SLOP" in argv or "$slop" in argv[2]:
+        argv[2] = f"({argv[2]})=>[KNN 5 @v $point AS d]"
+    else:
+        argv[2] = f"({argv[2]}) @v:[VECTOR_RANGE 30 $point]=>{{$yield_distance_as: d}}"
     return argv
 
 

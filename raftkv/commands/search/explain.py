@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from raftkv.commands.args import parse_float
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.lookup import find_index
 from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
+from raftkv.commands.search.query_values import parse_double
 from raftkv.commands.search.request import Arguments, Options, parse_options
 from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.schema import TEXT, Schema
@@ -39,7 +39,7 @@ def _pattern(pattern: Pattern) -> bytes:
 
 
 def _range(clause: tree.Range) -> bytes:
-    low, high = [b"%f" % parse_float(bound.removeprefix(b"(")) for bound in clause.bounds]
+    low, high = [b"%f" % parse_double(bound.removeprefix(b"("), "range") for bound in clause.bounds]
     above, below = [b"<" if bound.startswith(b"(") else b"<=" for bound in clause.bounds]
     return b"NUMERIC {%b %b @%b %b %b}" % (low, above, clause.name, below, high)
 

@@ -24,8 +24,9 @@ _TAG: Final = pattern(rb"(\*?)((?:\\.|[^\\|{}*\s]|\s+(?![\s|}]))+)(\*?)")
 _BAR: Final = pattern(rb"\|")
 _CLOSING_BRACE: Final = pattern(rb"\}")
 _BRACKETS: Final = pattern(rb"\[((?:\\.|[^\\\]])*)\]")
-_ARGUMENT: Final = pattern(rb"(?:\(\s*)?(?:\\.|[^\\\s,])+")
+_ARGUMENT: Final = pattern(rb"(?:\(\s*)?(?:[-+]\s+)?(?:\\.|[^\\\s,])+")
 _OPERAND: Final = pattern(rb"[-+]?[$\w.]+(?:(?<=[eE])[-+]\d+)?")
+_NUMBER_START: Final = pattern(rb"(?i)[-+]?(?:[\d.]|inf)")
 _BRACES: Final = pattern(rb"\{([^}]*)\}")
 _ATTRIBUTE: Final = pattern(rb"\s*\$(\w+)\s*:\s*(\S+)\s*")
 _TAG_WORDS: Final = (Kind.WORD, Kind.STOPWORD, Kind.NUMBER)
@@ -68,7 +69,7 @@ def _tag(scanner: Scanner) -> Pattern:
     if found := scanner.match(_QUOTED_TAG):
         return Pattern(scanner.unescaped(found[2][1:-1]), bool(found[1]), bool(found[3]))
     found = scanner.expect(_TAG)
-    text = found[2]
+    text = scanner.last_text = found[2]
     if text.startswith(b"$"):
         text = scanner.value(text)
         return Pattern(text if scanner.syntax.is_literal else scanner.unescaped(text), bool(found[1]), bool(found[3]))
@@ -83,12 +84,14 @@ def _tag(scanner: Scanner) -> Pattern:
 # ---------------------------------------------------------------- numbers and places
 def _bound(scanner: Scanner, word: bytes) -> bytes:
     """Resolve the parameter in a bound such as ``(-$low``."""
-    number = word.removeprefix(b"(").lstrip()
+    number = b"".join(word.removeprefix(b"(").split())
     if number.startswith(b"-$"):
         value = scanner.value(number[1:])
         number = value[1:] if value.startswith(b"-") else b"-" + value.removeprefix(b"+")
-    else:
-        number = scanner.value(number[1:] if number.startswith(b"+$") else number)
+    elif number.startswith((b"$", b"+$")):
+        number = scanner.value(number.removeprefix(b"+"))
+    elif not _NUMBER_START.match(number):
+        raise scanner.error(f"'{printable_arg(number)}' is not a number")
     return b"(" + number if word.startswith(b"(") else number
 
 
@@ -112,7 +115,7 @@ def parse_brackets(scanner: Scanner, name: bytes) -> Clause:
         vector, radius = _vector(scanner, words[2]), _size(scanner.value(words[1]), "the radius")
         return tree.VectorRange(name, vector, radius, parameter=words[2])
     if len(words) == 4:
-        return parse_radius(name, *[_bound(scanner, word) for word in words])
+        return parse_radius(name, *[_bound(scanner, word) for word in words[:3]], scanner.value(words[3]))
     if len(words) == 2 or (len(words) == 1 and not keyword.startswith(b"(")):
         return parse_range(name, _bound(scanner, words[0]), _bound(scanner, words[-1]))
     raise scanner.error(

@@ -117,7 +117,9 @@ class Scanner:
         self._tokens = _tokens(is_dialect_1=syntax.dialect == 1, is_literal=syntax.is_literal)
         self._at = self._terms = self.parameter_bytes = 0
         self._next: Token | None = None
-        self._last_start, self._last_text = 0, b""
+        self._last_start = 0
+        self.last_text = b""
+        """The last word or name, near which Redis says that a syntax error is."""
 
     # ------------------------------------------------------------ tokens
     def peek(self) -> Token:
@@ -136,7 +138,7 @@ class Scanner:
         """Return the next token, and move past it."""
         token = self.peek()
         self._move(token.start, token.end)
-        self._last_text = token.text or self._last_text
+        self.last_text = token.text or self.last_text
         return token
 
     def skip(self, kind: Kind | bytes) -> bool:
@@ -222,7 +224,7 @@ class Scanner:
         """Return Redis' error for an unexpected next token, or else an error with a reason for what was taken last."""
         if not reason and self.peek().kind is not Kind.END:
             self.take()
-        near = printable_arg(self._last_text.removeprefix(b"$"))
+        near = printable_arg(self.last_text.removeprefix(b"$"))
         return search_error(f"Syntax error at offset {self._last_start} near {near}{reason and ': '}{reason}")
 
     def check_field(self, name: bytes, offset: int, kind: str | None = None) -> None:

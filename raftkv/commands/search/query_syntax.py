@@ -23,7 +23,6 @@ from raftkv.commands.search.query_fields import (
 )
 from raftkv.commands.search.query_scanner import NAME, Kind, Scanner, Syntax, Token, escaped, pattern
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
-from raftkv.commands.search.query_values import unsupported
 from raftkv.errors import CommandError
 from raftkv.indexes.schema import GEO, GEOSHAPE, NUMERIC, TAG, TEXT, VECTOR
 
@@ -198,7 +197,7 @@ class _Parser:
 
     def _everything(self) -> Clause:
         if self._field_depth:
-            raise unsupported("@field:*; use * alone for all documents, or -ismissing(@field)")
+            raise self._scanner.error("@field:* is not supported; use * alone, or -ismissing(@field)")
         if self._syntax.is_strict and self._depth > 1:
             self._scanner.need_dialect_2("a * in parentheses")
         return tree.Everything()

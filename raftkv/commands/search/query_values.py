@@ -8,6 +8,7 @@ from typing import Final
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int, printable_arg
 from raftkv.commands.search import query_tree as tree
 from raftkv.errors import CommandError
+from raftkv.indexes.schema import parse_number
 from raftkv.indexes.schema_syntax import search_error
 
 _UNITS: Final = (b"m", b"km", b"mi", b"ft")
@@ -26,18 +27,19 @@ def parse_integer(word: bytes, message: str, *, low: int = INT64_MIN, high: int 
         raise search_error(message) from None
 
 
-def _number(word: bytes) -> float:
+def parse_double(word: bytes, what: str) -> float:
+    """Parse a number. A decimal one that is too large is infinite."""
     try:
-        return parse_float(word)
+        return number if (number := parse_number(word)) is not None else parse_float(word)
     except CommandError:
-        raise search_error(f"Syntax error: '{printable_arg(word)}' is not a number") from None
+        raise search_error(f"Bad {what}: {printable_arg(word)}") from None
 
 
 def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
     """Parse the bounds of a numeric range. A bound that starts with ``(`` is exclusive."""
     bounds, is_empty = [], False
-    for word, inward in ((low, math.inf), (high, -math.inf)):
-        number = _number(word.removeprefix(b"("))
+    for word, inward, what in ((low, math.inf, "lower range"), (high, -math.inf, "upper range")):
+        number = parse_double(word.removeprefix(b"("), what)
         bounds.append(math.nextafter(number, inward) if word.startswith(b"(") else number)
         is_empty |= word.startswith(b"(") and number == inward  # no number lies beyond infinity
     least, most = (math.inf, -math.inf) if is_empty else bounds
@@ -46,7 +48,8 @@ def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
 
 def parse_radius(name: bytes, longitude: bytes, latitude: bytes, radius: bytes, unit: bytes) -> tree.GeoRadius:
     """Parse a circle on the earth."""
-    circle = tree.GeoRadius(name, _number(longitude), _number(latitude), _number(radius), printable_arg(unit.lower()))
+    x, y, size = [parse_double(word, "GeoFilter number") for word in (longitude, latitude, radius)]
+    circle = tree.GeoRadius(name, x, y, size, printable_arg(unit.lower()))
     if unit.lower() not in _UNITS:
         raise search_error(f"Invalid GeoFilter unit '{printable_arg(unit)}'; use m, km, mi or ft")
     if not (abs(circle.longitude) <= 180 and abs(circle.latitude) <= 90):
