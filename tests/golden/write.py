@@ -172,6 +172,11 @@ TIME_SERIES = (
     "TS.CREATERULE raw hourly AGGREGATION twa 10 3",
     "TS.MADD raw 4 1.5 raw 9 nan raw 25 -2",
 )
+IMPORTED_SERIES = bytes.fromhex(
+    "0781ada7ed92ffadb00205405995979192c40161c4016200a46c61737400cb000000000000000030c2c09195c40162a373756d0a00930c0191"
+    "cb4044000000000000c41001000000000000000c00000000000000c41000000000000000400000000000001440000900807f12897eb76ada"
+)
+"""The DUMP of a time series with a compaction rule whose bucket Redis began."""
 LIBRARY = b"#!lua name=lib\nredis.register_function('answer', function() return 42 end)"
 SCRIPTS = ([b"SCRIPT", b"LOAD", b"return 1"], [b"EVAL", b"return 2", b"0"], [b"FUNCTION", b"LOAD", LIBRARY])
 ADA = User(
@@ -840,6 +845,9 @@ def current() -> Iterator[tuple[str, Any]]:
     yield "snapshot-1-state-6-keys-6-branches", lambda path: write_machine_snapshot(path, branched_machine())
     yield "snapshot-1-state-6-keys-6-hooks", lambda path: write_machine_snapshot(path, hooked_machine())
     yield f"snapshot-1-state-6-keys-{FULL_SEARCH_VERSION}", lambda path: write_machine_snapshot(path, search_machine())
+    imported = plain_group([b"RESTORE", b"imported", b"0", IMPORTED_SERIES])
+    name = "snapshot-1-state-6-keys-7-timeseries"
+    yield name, lambda path: write_snapshot(path, clear_alarm, imported, cluster_version=V10)
     plugin = load_group(b"empty", b"\0asm\1\0\0\0", [b"f", b"g"], replace=False)
     yield "snapshot-1-state-6-plugins", lambda path: write_snapshot(path, plugin, cluster_version=V9)
     yield f"orders-{V7}", write_shard_orders

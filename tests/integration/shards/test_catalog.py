@@ -138,13 +138,14 @@ def test_revoked_passwords_end_on_a_shard_that_was_down_and_changes_wait_for_an_
 
 def test_a_search_index_reaches_a_new_shard_and_follows_a_move(make_sharded):
     def documents(node):
-        reply = node.request("FT.INFO", "people")
+        reply = node.request("FT.INFO", "everyone")
         return reply[reply.index(b"num_docs") + 1]
 
     sharded = make_sharded(1, spares=1)
     with sharded.connect(0) as home:
         home.request("HSET", "people:1", "age", 36)
         home.request("FT.CREATE", "people", "SCHEMA", "age", "NUMERIC")
+        home.request("FT.ALIASADD", "everyone", "people")
     sharded.add(1)
     with sharded.connect(0) as home, sharded.connect(1) as other:
         for owner in (1, 0):
@@ -152,6 +153,10 @@ def test_a_search_index_reaches_a_new_shard_and_follows_a_move(make_sharded):
                 sharded.move_key("people:1", owner)
             wait_until(lambda at=owner: [documents(home), documents(other)] == [1 - at, at], "the document has moved")
         assert other.request("FT.CREATE", "more", "SCHEMA", "name", "TAG") == "OK"
+        assert other.request("FT.ALTER", "everyone", "SCHEMA", "ADD", "age", "AS", "years", "TAG") == "OK"
+        assert home.request("FT.TAGVALS", "people", "years") == [b"36"]
+        assert other.request("FT.SYNUPDATE", "people", "group", "boy") == "OK"
+        assert [node.request("FT.SYNDUMP", "everyone") for node in (home, other)] == [[b"boy", [b"group"]]] * 2
         assert "DD in a sharded cluster" in other.call("FT.DROPINDEX", "people", "DD")
         assert other.request("FT.DROPINDEX", "people") == "OK"
         assert other.request("FLUSHDB") == "OK"
