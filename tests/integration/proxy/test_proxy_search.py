@@ -8,6 +8,7 @@ import pytest
 import redis
 from redis.commands.search.query import Query
 
+from raftkv.admin.connection import ReplyError
 from raftkv.client import RaftKV
 from raftkv.protocol.decoder import ResponseError
 
@@ -106,18 +107,22 @@ def test_a_cursor_belongs_to_its_user_on_one_node(sharded, proxy, other):
     (total, *rows), cursor = proxy.request(
         *["FT.AGGREGATE", "points", "*", "SORTBY", "1", "@n", "MAX", "99", "WITHCURSOR", "COUNT", "15"]
     )
-    assert "Cursor not found" in str(other.request("FT.CURSOR", "READ", "points", cursor))
+    with pytest.raises(ReplyError, match="Cursor not found"):
+        other.request("FT.CURSOR", "READ", "points", cursor)
     proxy.request("ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all")
     with sharded.connect_proxy() as pooled, sharded.connect_proxy() as ann:
         ann.request("AUTH", "ann", "secret")
-        assert "Cursor not found" in str(ann.request("FT.CURSOR", "READ", "points", cursor))
+        with pytest.raises(ReplyError, match="Cursor not found"):
+            ann.request("FT.CURSOR", "READ", "points", cursor)
         while cursor:
             (_, *page), cursor = pooled.request("FT.CURSOR", "READ", "points", cursor)
             rows += page
         _, cursor = ann.request(*["FT.AGGREGATE", "points", "*", "WITHCURSOR", "COUNT", "1"])
         proxy.request("ACL", "SETUSER", "ann", "resetkeys", "~p1")
-        assert "NOPERM" in str(ann.request("FT.CURSOR", "READ", "points", cursor))
-        assert "NOPERM" in str(ann.request("FT.AGGREGATE", "points", "*"))
+        with pytest.raises(ReplyError, match="NOPERM"):
+            ann.request("FT.CURSOR", "READ", "points", cursor)
+        with pytest.raises(ReplyError, match="NOPERM"):
+            ann.request("FT.AGGREGATE", "points", "*")
         assert ann.request("FT.CURSOR", "DEL", "points", cursor) == "OK"
     proxy.request("ACL", "DELUSER", "ann")
     assert (total, rows) == (40, [[b"n", b"%d" % n] for n in range(40)])

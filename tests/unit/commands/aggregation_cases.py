@@ -36,7 +36,7 @@ AGGREGATIONS = {
     "h @n:[1,10] SORTBY 4 @c DESC @n DESC": "[c a n 10] [c a n 2.5] [c A,b n 1]",
     "h * LIMIT 0 0": "",
     "h nothing GROUPBY 0 REDUCE COUNT 0": "",
-    "h * GROUPBY 1 @u REDUCE COUNT 0 SORTBY 1 @u": "[u up __generated_aliascount 2] [u nil __generated_aliascount 2]",
+    "h * GROUPBY 1 @u REDUCE COUNT 0 SORTBY 1 @u": "[u nil __generated_aliascount 2] [u up __generated_aliascount 2]",
     "h * GROUPBY 1 @c REDUCE COUNT 0 AS k FILTER @k>1": "[c a k 2]",
     "h @c:{b} LOAD 1 c APPLY split(@c) AS p GROUPBY 1 @p REDUCE TOLIST 1 @p AS l SORTBY 1 @p": (
         "[p A l [[A b]]] [p b l [[A b]]]"
@@ -57,7 +57,7 @@ AGGREGATIONS = {
     "j * LOAD * SORTBY 1 @t": f"[t Hi $ {DOCUMENT}]",
 }
 SEARCHES = {
-    "h * RETURN 6 t n m al __key pl LIMIT 0 1": "4 h:1 [t Hello n 1 m 1.5 al R __key h:1]",
+    "h @c:{b} RETURN 6 t n m al __key pl": "1 h:1 [t Hello n 1 m 1.5 al R __key h:1]",
     "h * SORTBY al LIMIT 0 1 WITHSORTKEYS WITHPAYLOADS": "4 h:1 PAY $R [al R t Hello n 1.0 c A,b s Bob m 1.50 u Up raw R]",
     "h * SORTBY m WITHSORTKEYS RETURN 2 t m LIMIT 0 1": "4 h:1 #1.5 [m 1.5 t Hello]",
     "h * SORTBY s DESC WITHSORTKEYS RETURN 1 n LIMIT 0 1": "4 h:1 $bob [n 1]",

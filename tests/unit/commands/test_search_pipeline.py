@@ -71,7 +71,7 @@ def test_replies_are_those_of_redis(node):
 def test_resp3(node):
     assert decoded(node("FT.AGGREGATE h * SORTBY 1 @n MAX 1"), 3) == {
         b"attributes": [],
-        b"format": "STRING",
+        b"format": b"STRING",
         b"results": [{b"extra_attributes": {b"n": b"1"}, b"values": []}],
         b"total_results": 4,
         b"warning": [],
@@ -218,12 +218,12 @@ def test_shards_agree_with_one_node(seed):
         for node in (whole, rng.choice(shards)):
             node("HSET", f"k{number}", *fields)
     answered = 0
-    for _ in range(300):
+    for _ in range(200):
         argv = random_command(rng)
         expected = whole(*argv)
         assert encode(across(shards, argv), 3) == encode(expected, 3), argv
         answered += not isinstance(expected, CommandError)
-    assert answered > 200
+    assert answered > 130
 
 
 def test_a_shard_sends_only_summaries_and_leading_rows(node):

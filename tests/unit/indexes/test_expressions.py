@@ -140,7 +140,7 @@ def test_results():
         ('geodistance("a","b")', "Invalid geo string"),
         pytest.param("1" + "+1" * 40_000, "at most 65536 bytes", id="long"),
         *(pytest.param(nest * 1000 + "1", "nests at most", id=nest) for nest in ("(", "!", "-", "2^", "abs(")),
-        pytest.param("+".join(["2^0.5"] * 10_000), "more than 2000000 steps", id="costly"),
+        pytest.param("+".join(["1^1"] * 10_000), "more than 2000000 steps", id="costly"),
     ],
 )
 def test_errors(text, message):

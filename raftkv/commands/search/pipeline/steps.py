@@ -74,7 +74,8 @@ class Page(NamedTuple):
 
 
 def _getter(name: bytes) -> Callable[[Row], Value]:
-    return lambda row: row.values.get(name)
+    """Return the value to sort by. Only a missing property comes last, while null sorts as the least number."""
+    return lambda row: -math.inf if (value := row.values.get(name)) is None and name in row.values else value
 
 
 class Group(NamedTuple):
