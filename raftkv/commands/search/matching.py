@@ -145,12 +145,15 @@ class Matcher:
                 excluded = self._match(child, within).numbers
                 return Node(Kind.UNSCORED, difference(self._explicit(within), excluded, self._work))
             case tree.Preference(child):
-                return Node(Kind.ANY, self._explicit(within), [self._match(child, within)])
+                node = self._match(child, within)
+                if not self._is_legacy:
+                    node.weight = 1.0  # Redis replaces it by the weight of the optional clause
+                return Node(Kind.ANY, self._explicit(within), [node])
             case tree.Weighted(tree.Phrase() as phrase, weight):
                 return self._phrase(phrase, within, weight)
             case tree.Weighted(child, weight):
                 node = self._match(child, within)
-                return replace(node, weight=node.weight * weight)
+                return node if node.kind is Kind.FILTER else replace(node, weight=node.weight * weight)
             case tree.Everything():
                 return Node(Kind.EVERYTHING, self._explicit(within))
             case tree.Phrase():
@@ -294,7 +297,7 @@ class Matcher:
             for field in fields:
                 _require_empty_values(field)
         if len(words) == 1:
-            return self._word(words[0], fields, within, weight, expands=not clause.is_exact)
+            return self._word(clause, words[0], fields, within, weight)
         if self._is_legacy:  # the words must be in one field
             node = self._any([self._consecutive(words, [field], [field], within) for field in fields])
         else:
@@ -312,19 +315,19 @@ class Matcher:
         node.numbers = within_slop(self._index, positioned, node, 0, self._work, in_order=True)
         return node
 
-    def _word(
-        self, word: bytes, fields: list[TextIndex], within: Numbers | None, weight: float, *, expands: bool
-    ) -> Node:
+    def _word(self, clause: tree.Phrase, word: bytes, fields: list[TextIndex], within: Numbers | None, weight: float) -> Node:
         """Match a word, its synonyms and the words with its stem. As in Redis, only the word itself has the weight."""
         vocabulary, selection = Vocabulary(self._index, fields, self._work), self._selection
         node = vocabulary.read([vocabulary.word(word)], within)
         node.weight = weight
-        if not (expands and word) or selection.verbatim:
+        if clause.is_exact or not word or selection.verbatim:
             return node
         others = [] if selection.expander == "SBSTEM" else vocabulary.synonyms(word)
         if vocabulary.stemmed and selection.expander != "SYNONYM":
             self._work.spend(_STEM_STEPS * min(len(word), WORD_BYTES_MAX))
             root = stem(word, selection.language or self._index.schema.language)
-            others += [vocabulary.forms(root), vocabulary.word(root, as_stem=True) if root != word else ()]
+            others.append(vocabulary.forms(root))
+            if root != word:  # Redis leaves out NOSTEM fields only if the query names fields
+                others.append(vocabulary.word(root, if_stemmed=clause.scope is not None))
         nodes = [vocabulary.read([term], within) for term in others if term]
         return self._any([node, *nodes]) if nodes else node

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, compress, pairwise
 from typing import Final
 
 from raftkv.commands.search.match_tree import Kind, Node
@@ -20,30 +20,39 @@ from raftkv.indexes.search_index import SearchIndex
 
 _GAP_POSITIONS: Final = 99
 """The unused positions between the texts of a JSON array."""
-_WORDS_PER_STEP: Final = 32
+_WORDS_PER_STEP: Final = 24
 
 
 def _positions(
     keys: Sequence[bytes], fields: Sequence[TextIndex], nodes: Sequence[Node], work: WorkBudget
 ) -> Iterator[list[list[int]]]:
     """Return for each document the positions of each node."""
-    word_sets = [node.words for node in nodes]
+    owners: dict[bytes, list[int]] = {}
+    for at, node in enumerate(nodes):
+        work.spend(len(node.words) // 4)
+        for word in node.words:
+            owners.setdefault(word, []).append(at)
+    is_wanted, is_json = owners.__contains__, fields[0].field.path is not None
     for key in keys:
-        words = fields[0].terms_of(key) if len(fields) == 1 else [word for f in fields for word in f.terms_of(key)]
-        work.spend(len(fields) + len(nodes) * (1 + len(words) // _WORDS_PER_STEP))
-        found = [[at for at, word in enumerate(words) if word in wanted] for wanted in word_sets]
-        if fields[0].field.path is not None and GAP in words:
-            shifted = [*accumulate([_GAP_POSITIONS if word == GAP else 1 for word in words])]
-            found = [[shifted[at] for at in positions] for positions in found]
-        work.spend(sum(map(len, found)) * len(nodes) // 4)
+        words = fields[0].terms_of(key) if len(fields) == 1 else [*chain(*[field.terms_of(key) for field in fields])]
+        places = [*compress(range(len(words)), map(is_wanted, words))]
+        work.spend(len(fields) + len(nodes) + len(words) // _WORDS_PER_STEP + len(places) * len(nodes) // 4)
+        positions: Sequence[int] = range(len(words))
+        if is_json and GAP in words:
+            positions = [*accumulate([_GAP_POSITIONS if word == GAP else 1 for word in words])]
+        found: list[list[int]] = [[] for _ in nodes]
+        for place in places:
+            for at in owners[words[place]]:
+                found[at].append(positions[place])
         yield found
 
 
 def _is_in_order(lists: list[list[int]], slop: float, step: int) -> bool:
     """Return whether one position of each list can be chosen so that each is at least ``step`` after the last."""
-    for start in lists[0]:
+    first, *rest = lists
+    for start in first:
         position, between = start, 0
-        for positions in lists[1:]:
+        for positions in rest:
             at = bisect_left(positions, position + step)
             if at == len(positions):
                 return False

@@ -171,8 +171,8 @@ class _Scorer:
         return K1 * (1 - B + B * self._lengths / self._mean_length)
 
     def _highest_frequencies(self) -> list[int]:
-        """Return the weighted frequency of the commonest word or stem of each document."""
-        index, highest = self._index, []
+        """Return the weighted frequency of the commonest word, stem or synonym group of each document."""
+        index, synonyms, highest = self._index, self._index.schema.synonyms, []
         for number, key in zip(self._numbers.tolist(), index.numbering.keys_of(self._numbers), strict=True):
             by_word: dict[bytes, int] = {}
             by_stem: dict[bytes, int] = {}
@@ -184,7 +184,12 @@ class _Scorer:
                     if word in stems:
                         by_stem[stems[word]] = by_stem.get(stems[word], 0) + count * field.stem_frequency
             by_word.pop(GAP, None)
-            highest.append(max([0, *by_word.values(), *by_stem.values()]))
+            by_group: dict[bytes, int] = {}
+            for word in filter(synonyms.__contains__, by_word) if synonyms else ():
+                self._work.spend(len(synonyms[word]))
+                for group in synonyms[word]:
+                    by_group[group] = by_group.get(group, 0) + by_word[word]
+            highest.append(max([0, *by_word.values(), *by_stem.values(), *by_group.values()]))
         return highest
 
     def _hamming(self, key: bytes) -> float:

@@ -39,10 +39,10 @@ class Vocabulary:
         self._fields: Sequence[TermIndex] = index.texts if self._is_text and fields else fields
         self.stemmed = [field for field in fields if isinstance(field, TextIndex) and field.is_stemmed]
 
-    def word(self, word: bytes, *, as_stem: bool = False) -> Term:
-        """Return the term for exactly ``word``. With ``as_stem``, it matches only in fields that are stemmed."""
+    def word(self, word: bytes, *, if_stemmed: bool = False) -> Term:
+        """Return the term for exactly ``word``. With ``if_stemmed``, it matches only in fields that are stemmed."""
         self._work.spend(len(self._fields))
-        searched = self.stemmed if as_stem else self._searched
+        searched = self.stemmed if if_stemmed else self._searched
         return [Source(field, word, field.frequency, field in searched) for field in self._fields if field.count(word)]
 
     def forms(self, stem: bytes) -> Term:

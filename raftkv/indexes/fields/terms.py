@@ -14,7 +14,7 @@ from raftkv.indexes import postings
 from raftkv.indexes.collection import INDEXED_BYTES, sorted_list
 from raftkv.indexes.fields.base import VALUE_BYTES, FieldIndex, InvalidValueError, scalars, source_of
 from raftkv.indexes.numbering import Column, Numbering
-from raftkv.indexes.postings import COUNT, FREQUENCY_BITS, Postings
+from raftkv.indexes.postings import FREQUENCY_BITS, Postings
 from raftkv.indexes.schema import Field, Schema
 from raftkv.indexes.stemming import LANGUAGES, Stems
 from raftkv.indexes.tokens import fold, tokenize
@@ -113,7 +113,9 @@ class TermIndex(FieldIndex):
     def _replace(self, number: int, old: dict[bytes, int], new: dict[bytes, int]) -> tuple[list[bytes], list[bytes]]:
         """Change the postings of a document. Return the terms that the field has gained, and those that it has lost."""
         by_term, base, gained, lost = self.postings, number << FREQUENCY_BITS, [], []
-        for term, frequency in new.items() - old.items() if old else new.items():
+        for term, frequency in new.items():
+            if old and old.get(term) == frequency:
+                continue
             found = by_term.get(term)
             if found is None:
                 by_term[term], self._interned[term] = postings.new_postings(base + frequency), term
@@ -122,9 +124,8 @@ class TermIndex(FieldIndex):
                 gained.append(term)
             else:
                 found.append(base + frequency)
-                found[COUNT] += 1
-        for term, frequency in old.items() - new.items():
-            if not postings.remove(by_term[term], base + frequency):
+        for term, frequency in old.items():
+            if new.get(term) != frequency and not postings.remove(by_term[term], base + frequency):
                 del by_term[term], self._interned[term]
                 self.terms.remove(term)
                 self.term_bytes -= len(term)
@@ -152,7 +153,7 @@ class TermIndex(FieldIndex):
     def count(self, term: bytes) -> int:
         """Return the number of documents that contain ``term``."""
         found = self.postings.get(term)
-        return 0 if found is None else found[COUNT]
+        return 0 if found is None else postings.count(found)
 
     def terms_with_prefix(self, prefix: bytes) -> Iterator[bytes]:
         """Return the terms that start with ``prefix``, in order."""
