@@ -39,7 +39,7 @@ class _Match(NamedTuple):
     word: bytes
 
 
-def _find(text: bytes, words: Mapping[bytes, float], schema: Schema) -> list[_Match]:
+def _find(text: bytes, words: Mapping[bytes, tuple[int, float]], schema: Schema) -> list[_Match]:
     spans = (span for span in word_spans(text, schema.format) if span[2] not in schema.stopwords)
     return [_Match(start, end, position, word) for position, (start, end, word) in enumerate(spans) if word in words]
 
@@ -52,7 +52,9 @@ def _marked(text: bytes, start: int, end: int, matches: Sequence[_Match], tags: 
     return b"".join([*parts, text[start:end]])
 
 
-def _best_fragments(matches: Sequence[_Match], words: Mapping[bytes, float], count: int) -> list[list[_Match]]:
+def _best_fragments(
+    matches: Sequence[_Match], words: Mapping[bytes, tuple[int, float]], count: int
+) -> list[list[_Match]]:
     """Group nearby matches, and return the groups with the rarest words in the order of the text."""
     fragments: list[list[_Match]] = []
     for match in matches:
@@ -62,8 +64,8 @@ def _best_fragments(matches: Sequence[_Match], words: Mapping[bytes, float], cou
 
     def score(fragment: list[_Match]) -> float:
         total = 0.0
-        for word in dict.fromkeys([match.word for match in fragment]):
-            total += words[word]
+        for _, rarity in dict.fromkeys([words[match.word] for match in fragment]):
+            total += rarity
         return total
 
     return sorted(sorted(fragments, key=score, reverse=True)[:count])
@@ -130,7 +132,7 @@ class _Highlighter:
         return changed
 
     def _changed(
-        self, text: bytes, words: Mapping[bytes, float], tags: Highlight | None, summary: Summary | None
+        self, text: bytes, words: Mapping[bytes, tuple[int, float]], tags: Highlight | None, summary: Summary | None
     ) -> bytes:
         self._work.spend(len(text) // (_SCANNED_BYTES_PER_STEP if words else BYTES_PER_STEP))
         matches = _find(text, words, self._schema) if words else []

@@ -110,20 +110,18 @@ class Matches:
             keys = shortlist(index, self._numbers, ranks, count, lambda rank: is_exact(sign * rank), self._work)
         return self._first(keys, self._sort_values(field, keys), count, descending=descending)
 
-    def terms_in(self, name: bytes) -> frozenset[bytes]:
-        """Return the words of a text attribute that the query matches, for highlighting."""
-        found = () if self._root is None else self._root.searched_words()
-        return frozenset([word for field, word, _ in found if field.field.name == name])
-
-    def matched_words(self, key: bytes) -> dict[bytes, float]:
-        """Return the words through which a document can have matched, each with the rarity of its term."""
-        index, words = self._index, {}
-        for node in () if self._root is None else self._root.terms_of(index.numbering.numbers[key], self._work):
+    def matched_words(self, key: bytes) -> dict[bytes, tuple[int, float]]:
+        """Return the words through which a document can have matched, each with the place and rarity of its term."""
+        words: dict[bytes, tuple[int, float]] = {}
+        number = self._index.numbering.numbers[key]
+        for place, node in enumerate(() if self._root is None else self._root.terms_of(number, self._work)):
             assert node.statistics is not None
             self._work.spend(len(node.sources) // 4)
             _, counts, choices = node.statistics
-            count = counts[0 if choices is None else choices[node.numbers.searchsorted(index.numbering.numbers[key])]]
-            words |= dict.fromkeys(node.words - {b""}, float(coarse_rarity(len(index.keys), count)))
+            count = counts[0 if choices is None else choices[node.numbers.searchsorted(number)]]
+            rarity = float(coarse_rarity(len(self._index.keys), count))
+            for word in node.words - {b""}:
+                words.setdefault(word, (place, rarity))
         return words
 
     def _first(

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from raftkv.commands.args import printable_arg
 from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.match_tree import Kind, Node
-from raftkv.commands.search.number_sets import KeySet, charge, difference, locate, nothing, union
+from raftkv.commands.search.number_sets import KeySet, charge, difference, kept, locate, nothing, union
 from raftkv.commands.search.proximity import within_slop
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope, Selection
 from raftkv.commands.search.vocabulary import Vocabulary
@@ -166,7 +166,9 @@ class Matcher:
                 return words.read(words.similar(fold(text), distance), within)
             case tree.Tags():
                 return self._tags(clause, within)
-        return self._condition(clause, within)
+        node = self._condition(clause, within)
+        kept(node.numbers, self._work)
+        return node
 
     def _intersection(
         self, clauses: Sequence[Clause], within: Numbers | None, slop: int | None, *, in_order: bool
@@ -257,7 +259,7 @@ class Matcher:
                 if clause.alias is not None:
                     self._name_distances(clause.alias, near)
                 return Node(Kind.UNSCORED, self.numbers_of(near))
-            case tree.Missing(name) if self._field(name, FieldIndex) is not None:  # type: ignore[type-abstract]
+            case tree.Missing(name) if self._field(name, FieldIndex) is not None:  # type: ignore[type-abstract]  # it is only for isinstance
                 if name not in self._index.missing:
                     raise search_error(
                         f"'ismissing' requires field '{printable_arg(name)}' to be defined with 'INDEXMISSING'"
@@ -315,7 +317,9 @@ class Matcher:
         node.numbers = within_slop(self._index, positioned, node, 0, self._work, in_order=True)
         return node
 
-    def _word(self, clause: tree.Phrase, word: bytes, fields: list[TextIndex], within: Numbers | None, weight: float) -> Node:
+    def _word(
+        self, clause: tree.Phrase, word: bytes, fields: list[TextIndex], within: Numbers | None, weight: float
+    ) -> Node:
         """Match a word, its synonyms and the words with its stem. As in Redis, only the word itself has the weight."""
         vocabulary, selection = Vocabulary(self._index, fields, self._work), self._selection
         node = vocabulary.read([vocabulary.word(word)], within)

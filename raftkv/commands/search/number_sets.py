@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from functools import cached_property
-from typing import Final
+from typing import Any, Final
 
 from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.numbering import Mask, Numbering, Numbers
 
 _CALL_STEPS: Final = 8
 _ITEMS_PER_STEP: Final = 32
+_KEPT_PER_STEP: Final = 8
 _SPARSE: Final = 32
 """A set with less than one in this many numbers is quicker to search or sort than to spread over a table."""
 
@@ -18,6 +19,12 @@ _SPARSE: Final = 32
 def charge(work: WorkBudget, items: int) -> None:
     """Charge for a few passes over arrays of ``items`` items."""
     work.spend(_CALL_STEPS + items // _ITEMS_PER_STEP)
+
+
+def kept(numbers: Numbers, work: WorkBudget) -> Numbers:
+    """Charge for a set that stays in memory until the query ends, so that the budget also bounds memory."""
+    work.spend(len(numbers) // _KEPT_PER_STEP)
+    return numbers
 
 
 def nothing() -> Numbers:
@@ -58,7 +65,7 @@ def locate(numbers: Numbers, others: Numbers, work: WorkBudget) -> Numbers:
 def difference(numbers: Numbers, others: Numbers, work: WorkBudget) -> Numbers:
     """Return those of ``numbers`` that are not in ``others``."""
     charge(work, len(numbers))
-    return numbers[~_table(locate(numbers, others, work), len(numbers))]
+    return kept(numbers[~_table(locate(numbers, others, work), len(numbers))], work)
 
 
 def union(sets: Sequence[Numbers], work: WorkBudget) -> Numbers:
@@ -71,9 +78,9 @@ def union(sets: Sequence[Numbers], work: WorkBudget) -> Numbers:
     charge(work, sum(map(len, sets)))
     joined, size = np.concatenate(sets), max([int(numbers[-1]) for numbers in sets]) + 1
     if len(joined) * _SPARSE > size:
-        return _table(joined, size).nonzero()[0]
+        return kept(_table(joined, size).nonzero()[0], work)
     joined.sort()
-    return joined.take(run_starts(joined))
+    return kept(joined.take(run_starts(joined)), work)
 
 
 def run_starts(items: Numbers) -> Numbers:
@@ -97,10 +104,10 @@ class KeySet(Collection[bytes]):
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._numbering.keys_of(self._numbers))
 
-    def __contains__(self, key: object) -> bool:
-        number = self._numbering.numbers.get(key)  # type: ignore[call-overload]
-        return number is not None and number < len(self._flags) and self._flags[number]
+    def __contains__(self, key: Any) -> bool:
+        number = self._numbering.numbers.get(key)
+        return number is not None and number < len(self._flags) and bool(self._flags[number])
 
     @cached_property
-    def _flags(self) -> Sequence[bool]:
-        return _table(self._numbers, int(self._numbers[-1]) + 1).data if len(self._numbers) else ()  # type: ignore[return-value]
+    def _flags(self) -> Sequence[int]:
+        return _table(self._numbers, int(self._numbers[-1]) + 1).data if len(self._numbers) else ()

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final, TypeAlias
 
 from raftkv.commands.search.match_tree import Kind, Node, Source, TermStatistics
-from raftkv.commands.search.number_sets import charge, locate, nothing, run_starts
+from raftkv.commands.search.number_sets import charge, kept, locate, nothing, run_starts
 from raftkv.commands.search.query_tree import Pattern
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
 from raftkv.indexes import postings
@@ -25,6 +25,8 @@ _TERMS_PER_STEP: Final = 4
 _INFIX_BYTES_PER_STEP: Final = 256
 _SOURCE_STEPS: Final = 4
 _MERGE_STEPS: Final = 50
+_MERGED_PER_STEP: Final = 16
+_MERGED_MAX: Final = 4_000_000
 _COMPILATION_STEPS: Final = 20
 _WILDCARD_PART: Final = re.compile(rb"\\?.", re.DOTALL)
 _CHARACTER: Final = rb"(?:.[\x80-\xbf]*+)"
@@ -150,8 +152,13 @@ class Vocabulary:
             return Node(Kind.TERM, nothing())
         sizes = [source.field.count(source.word) for source in sources]
         charge(self._work, sum(sizes))
+        is_single = len(sources) == 1 and sources[0].language < 0
+        if not is_single:  # the square bounds the memory of the merge
+            self._work.spend(
+                _MERGE_STEPS + sum(sizes) // _MERGED_PER_STEP + STEPS_MAX * sum(sizes) ** 2 // _MERGED_MAX**2
+            )
         numbers, frequencies = postings.read([source.field.postings[source.word] for source in sources])
-        if len(sources) == 1 and sources[0].language < 0:
+        if is_single:
             statistics = TermStatistics(frequencies * sources[0].weight, sizes, None)
         else:
             numbers, statistics = self._merged(terms, sizes, numbers, frequencies)
@@ -159,7 +166,8 @@ class Vocabulary:
             at, (frequencies, counts, choices) = locate(numbers, within, self._work), statistics
             numbers = numbers.take(at)
             statistics = TermStatistics(frequencies.take(at), counts, None if choices is None else choices.take(at))
-        return Node(Kind.TERM, numbers, sources=sources, statistics=statistics)
+        kept(statistics.frequencies, self._work)
+        return Node(Kind.TERM, kept(numbers, self._work), sources=sources, statistics=statistics)
 
     def _merged(
         self, terms: Sequence[Term], sizes: list[int], numbers: Numbers, frequencies: Numbers
@@ -167,8 +175,6 @@ class Vocabulary:
         """Combine the postings of several sources into one per document."""
         import numpy as np
 
-        self._work.spend(_MERGE_STEPS)
-        charge(self._work, 2 * len(numbers))
         rows = [(at, *source[2:]) for at, term in enumerate(terms) for source in term]
         positions, weights, searched, languages = np.array(rows, np.int64).T
         pairs = numbers * len(terms) + positions.repeat(sizes)
@@ -185,8 +191,8 @@ class Vocabulary:
         frequencies, (numbers, choices) = summed(frequencies * weights.repeat(sizes)), divmod(pairs[starts], len(terms))
         counts = np.bincount(choices, minlength=len(terms)).tolist()
         if not searched.all():
-            kept = summed(searched.repeat(sizes)).nonzero()[0]
-            numbers, frequencies, choices = numbers[kept], frequencies[kept], choices[kept]
+            at = summed(searched.repeat(sizes)).nonzero()[0]
+            numbers, frequencies, choices = numbers[at], frequencies[at], choices[at]
         if len(terms) == 1:
             return numbers, TermStatistics(frequencies, counts, None)
         first = run_starts(numbers)

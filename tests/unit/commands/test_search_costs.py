@@ -10,12 +10,12 @@ from raftkv.commands.search.query import ft_search
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError
 from raftkv.indexes.fields import terms as fields
-from raftkv.indexes.search_index import SearchIndex
+from raftkv.indexes.search_index import STEMMED_BYTES_MAX, SearchIndex
 from raftkv.store.index_builds import advance_build, estimated_bytes, finish_builds, unfinished
 from tests.unit.commands.json_nodes import Node, to_argv
 
 LONG = " ".join(f"w{number}" for number in range(200))
-ARTICLE = " ".join(f"w{number}" for number in range(2000))
+ARTICLE = " ".join(f"w{number}" for number in range(5000))
 
 
 def steps(node, *words):
@@ -58,7 +58,7 @@ def test_the_length_of_a_text_is_known_without_reading_its_words():
 
 def test_a_long_text_is_split_again_only_when_it_changes(monkeypatch):
     node, split, tokenize = Node(), [], fields.tokenize
-    monkeypatch.setattr(fields, "tokenize", lambda text, stopwords: split.append(text) or tokenize(text, stopwords))
+    monkeypatch.setattr(fields, "tokenize", lambda text, *rest: split.append(text) or tokenize(text, *rest))
     node("FT.CREATE idx SCHEMA t TEXT")
     node("HSET", "a", "t", LONG)
     node.apply("HINCRBY a views 1", "EXPIRE a 100")
@@ -129,7 +129,7 @@ def test_a_step_of_a_build_ends_after_a_long_document():
 
 def test_the_size_of_an_index_is_estimated_from_few_long_documents(monkeypatch):
     node, split, tokenize = Node(), [], fields.tokenize
-    monkeypatch.setattr(fields, "tokenize", lambda text, stopwords: split.append(text) or tokenize(text, stopwords))
+    monkeypatch.setattr(fields, "tokenize", lambda text, *rest: split.append(text) or tokenize(text, *rest))
     node.apply(*[("HSET", key, "t", ARTICLE) for key in range(10)], "FT.CREATE idx SCHEMA t TEXT")
     database = node.machine.keyspace[0]
     estimate = estimated_bytes(database)
@@ -142,7 +142,7 @@ def test_one_long_document_does_not_inflate_the_estimate():
     node = Node()
     node.apply(*[("HSET", key, "t", "word") for key in range(1000)])
     database = node.machine.keyspace[0]
-    node.apply(("HSET", database.stored_keys()[5], "t", ARTICLE * 20), "FT.CREATE idx SCHEMA t TEXT")
+    node.apply(("HSET", database.stored_keys()[5], "t", ARTICLE * 10), "FT.CREATE idx SCHEMA t TEXT")
     estimate = estimated_bytes(database)
     finish_builds(database)
     assert estimate == database.collections.all[0].document_bytes
@@ -162,4 +162,31 @@ def test_an_infix_is_charged_for_the_length_of_the_terms():
     node = Node()
     node("FT.CREATE idx SCHEMA g TAG")
     node("HSET", "a", "g", "x" * 320_000)
-    assert steps(node, "FT.SEARCH idx @g:{*y*}") > 1000
+    assert steps(node, "FT.SEARCH idx @g:{*yy*}") > 1000
+
+
+def test_a_document_with_too_many_words_to_stem_is_left_out():
+    node, text = Node(), " ".join(f"w{number:063}" for number in range(STEMMED_BYTES_MAX // 64 + 1))
+    node.apply("FT.CREATE idx SCHEMA t TEXT plain TEXT NOSTEM", ("HSET", "a", "t", text), ("HSET", "b", "plain", text))
+    node("HSET", "d", "t", "repeated " * (STEMMED_BYTES_MAX // 8))
+    assert sorted(found(node, "*")) == [b"b", b"d"]
+    assert b"NOSTEM" in node("FT.INFO idx")[b"Index Errors"][b"last indexing error"]
+
+
+@pytest.fixture(scope="module")
+def crowd():
+    node = Node()
+    node("FT.CREATE idx SCHEMA t TEXT g TAG n NUMERIC")
+    node.apply(*[("HSET", key, "t", f"word w{key % 50}", "g", key % 2, "n", key) for key in range(2000)])
+    return node
+
+
+@pytest.mark.parametrize("query", ["word", "words", "word SORTBY n DESC", "word SORTBY g", "'word @g:{1}'", "*"])
+def test_the_first_page_takes_less_than_two_steps_per_match(crowd, query):
+    assert steps(crowd, f"FT.SEARCH idx {query}") < 2 * 2000
+
+
+def test_a_wildcard_does_not_backtrack():
+    node = Node()
+    node.apply("FT.CREATE idx SCHEMA g TAG", ("HSET", "a", "g", "a" * 5000))
+    assert node("FT.SEARCH", "idx", "@g:{w'" + "*a" * 40 + "*b'}", "DIALECT", 2).resp2 == [0]

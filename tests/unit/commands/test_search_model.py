@@ -8,15 +8,17 @@ from random import Random
 
 import pytest
 
-from raftkv.commands.search.request import parse_request
-from raftkv.commands.search.results import merge
+from raftkv.documents.budget import metered
+from raftkv.versions import LATEST, V9
 from tests.unit.commands.json_nodes import Node, to_argv
+from tests.unit.commands.test_search_pipeline import across
 
-WORDS = ["ant", "ante", "bee", "beet", "cat", "scat"]
-TAGS = ["x", "x y", "xy", "a-b", "z"]
+WORDS = ["ant", "ants", "anthem", "bee", "beet", "cat", "cats", "scat"]
+TAGS = ["xx", "xx y", "xxy", "a-b", "z"]
 VECTOR = "VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2"
 ORIGIN = struct.pack("<2f", 0, 0)
 SHARDS = 3
+SCORERS = ["BM25STD", "BM25STD.NORM", "BM25STD.TANH", "BM25", "TFIDF", "TFIDF.DOCNORM", "DISMAX"]
 
 
 def random_document(rng):
@@ -33,16 +35,37 @@ def distance(document):
     return document["v"][0] ** 2 + document["v"][1] ** 2
 
 
-def random_leaf(rng):
+def words_of(document):
+    return document.get("text", "").split()
+
+
+def gaps(document, one, other):
+    """Return the distances from each occurrence of one word to each of another."""
+    words = [*enumerate(words_of(document))]
+    return [end - start for start, first in words if first == one for end, second in words if second == other]
+
+
+def random_leaf(rng, *, is_legacy):
     """Return a query, and a function that tests a document for it."""
-    word, other, tag = rng.choice(WORDS), rng.choice(WORDS), rng.choice(TAGS)
+    (word, other), tag = rng.sample(WORDS, 2), rng.choice(TAGS[:-1])
     low, high = rng.randint(-6, 3), rng.randint(-3, 6)
     escaped = tag.replace(" ", "\\ ").replace("-", "\\-")
+
+    def terms_of(document):
+        """A stem is also a term."""
+        return words_of(document) + [item.rstrip("s") for item in words_of(document) if not is_legacy]
+
+    forms = {word} if is_legacy else {word.rstrip("s"), word.rstrip("s") + "s"}
     return rng.choice(
         [
-            (word.upper(), lambda d: word in d.get("text", "").split()),
+            (word.upper(), lambda d: not forms.isdisjoint(words_of(d))),
+            (f'"{word}"', lambda d: word in words_of(d)),
+            ("w'?e*t'", lambda d: "beet" in words_of(d)),
+            ("%beat%", lambda d: "beet" in words_of(d)),
+            (f'("{word}" "{other}")=>{{$slop: 1}}', lambda d: any(abs(gap) <= 2 for gap in gaps(d, word, other))),
+            (f'("{word}" "{other}")=>{{$inorder: true}}', lambda d: any(gap > 0 for gap in gaps(d, word, other))),
             (f"@text:{word}*", lambda d: f" {word}" in " " + d.get("text", "")),
-            (f"*{word}", lambda d: f"{word} " in d.get("text", "") + " "),
+            (f"*{word}", lambda d: any(item.endswith(word) for item in terms_of(d))),
             (f'"{word} {other}"', lambda d: f" {word} {other} " in f" {d.get('text', '')} "),
             (f"@tags:{{{escaped} | z}}", lambda d: bool({tag, "z"} & set(d.get("tags", ())))),
             (f"@tags:{{{escaped}*}}", lambda d: any(item.startswith(tag) for item in d.get("tags", ()))),
@@ -55,17 +78,18 @@ def random_leaf(rng):
     )
 
 
-def random_query(rng, depth):
+def random_query(rng, depth, *, is_legacy=False):
     if not depth or rng.random() < 0.2:
-        return random_leaf(rng)
-    (one, f), (two, g), (three, h) = (random_query(rng, depth - 1) for _ in range(3))
+        return random_leaf(rng, is_legacy=is_legacy)
+    (one, f), (two, g), (three, h) = (random_query(rng, depth - 1, is_legacy=is_legacy) for _ in range(3))
     return rng.choice(
         [
             (f"({one} {two})", lambda d: f(d) and g(d)),
             (f"({one} | {two})", lambda d: f(d) or g(d)),
             (f"({one} {two} | {three})", lambda d: (f(d) and g(d)) or h(d)),
-            (f"(-{one} {two})", lambda d: not f(d) and g(d)),
-            (f"-({one})", lambda d: not f(d)),
+            (f"((-{one}) {two})", lambda d: not f(d) and g(d)),
+            (f"({one} ~{two})", f),
+            (f"(-({one}))", lambda d: not f(d)),
         ]
     )
 
@@ -73,14 +97,16 @@ def random_query(rng, depth):
 class World:
     """The model, a node with all documents, and nodes with a share of them each."""
 
-    def __init__(self, on_json):
-        self.on_json, self.documents = on_json, {}
+    def __init__(self, on_json, version):
+        self.on_json, self.is_legacy, self.documents = on_json, version == V9, {}
         self.node, self.shards = Node(), [Node() for _ in range(SHARDS)]
         kinds = {"text": "TEXT", "tags": "TAG", "n": "NUMERIC INDEXMISSING", "v": VECTOR}
         paths = {name: f"$.{name}{'[*]' * (name == 'tags')} AS {name}" if on_json else name for name in kinds}
         schema = " ".join(f"{paths[name]} {kind}" for name, kind in kinds.items())
         for node in (self.node, *self.shards):
-            assert node(f"FT.CREATE idx ON {'JSON' if on_json else 'HASH'} SCHEMA {schema}") == "OK"
+            assert node.apply(f"FT.CREATE idx ON {'JSON' if on_json else 'HASH'} SCHEMA {schema}", version=version) == [
+                "OK"
+            ]
 
     def change(self, rng):
         number = rng.randrange(40)
@@ -108,7 +134,7 @@ class World:
         return "HSET", key, *[word for name, value in document.items() for word in (name, forms.get(name, str)(value))]
 
     def check(self, rng):
-        query, test = random_query(rng, rng.randint(0, 3))
+        query, test = random_query(rng, rng.randint(0, 3), is_legacy=self.is_legacy)
         documents = self.documents
         keys = sorted(key for key, document in documents.items() if test(document))
         if rng.random() < 0.3:
@@ -123,24 +149,40 @@ class World:
             key for key in keys if key not in having
         ]
         offset, count = rng.choice([0, 0, 3]), rng.choice([0, 4, 50])
-        expected = [len(keys)]
-        for key in keys[offset : offset + count]:
-            expected += [key, {b"n": b"%d" % documents[key]["n"]} if "n" in documents[key] else {}]
-        options = f"RETURN 1 n SORTBY {name} {'DESC' if descending else 'ASC'} LIMIT {offset} {count} DIALECT 2"
+        expected = [len(keys), *keys[offset : offset + count]]
+        options = f"NOCONTENT SORTBY {name} {'DESC' if descending else 'ASC'} LIMIT {offset} {count} DIALECT 2"
         argv = to_argv(["FT.SEARCH", "idx", query, "PARAMS", 2, "v", ORIGIN, *options.split()])
         # This read's clock is ahead of the log, so it meets keys and fields that have expired but are not yet removed.
         machine = self.node.machine
         assert machine.read(0, [argv], machine.index + 1, rng)[0].resp2 == expected, argv
         assert self.node(*argv).resp2 == expected, argv
-        assert merge([shard(*argv, "_PARTIAL") for shard in self.shards], *parse_request(argv)).resp2 == expected, argv
+        assert across(self.shards, argv).resp2 == expected, argv
 
 
-@pytest.mark.parametrize("on_json", [False, True], ids=["hash", "json"])
+def scored(node, query, scorer, count):
+    """Return the reply to a query, and its steps."""
+    with metered() as budgets:
+        options = f"NOCONTENT WITHSCORES SCORER {scorer} LIMIT 0 {count} DIALECT 2".split()
+        reply = node("FT.SEARCH", "idx", query, "PARAMS", 2, "v", ORIGIN, *options)
+    return reply.resp2, sum(budget.spent for budget in budgets)
+
+
+@pytest.mark.parametrize(("on_json", "version"), [(False, LATEST), (True, LATEST), (False, V9)])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
-def test_search_agrees_with_the_model(seed, on_json):
-    rng, world = Random(seed), World(on_json)
-    for _ in range(300):
+def test_search_agrees_with_the_model(seed, on_json, version):
+    rng, world = Random(seed), World(on_json, version)
+    for _ in range(100):
+        world.change(rng)
         world.change(rng)
         world.check(rng)
-    scored = ("FT.SEARCH", "idx", "ant* | bee | cat", "WITHSCORES", "LIMIT", 0, 50)
-    assert world.node.restarted()(*scored) == world.node(*scored)
+    # A restart numbers the documents anew, and has no obsolete postings.
+    world.node("DBSIZE")
+    restarted = world.node.restarted()
+    restarted("FT.SEARCH idx *")
+    for scorer in SCORERS * 3:
+        query, _ = random_query(rng, 2)
+        reply, steps = scored(world.node, query, scorer, 50)
+        assert scored(restarted, query, scorer, 50) == (reply, steps), (query, scorer)
+        hits = [*zip(reply[1::2], reply[2::2], strict=True)]
+        assert hits == sorted(hits, key=lambda hit: (-hit[1], hit[0]))
+        assert scored(restarted, query, scorer, 3)[0] == reply[:7]

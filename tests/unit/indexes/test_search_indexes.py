@@ -13,13 +13,13 @@ from chaos.tier import MemoryEngine
 from raftkv.commands.search.lookup import open_index
 from raftkv.errors import CommandError
 from raftkv.indexes.fields.terms import GAP, TEXT_BYTES_MAX
-from raftkv.indexes.tokens import DEFAULT_STOPWORDS, fold, tokenize
+from raftkv.indexes.tokens import DEFAULT_STOPWORDS, fold, tokenize, word_spans
 from raftkv.machine.batch import TXN
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.cold import ColdStore, is_cold
 from raftkv.store.index_builds import unfinished
 from raftkv.store.rdb.rebuild import index_commands
-from raftkv.versions import V7
+from raftkv.versions import V7, V9
 from tests.unit.commands.json_nodes import Node, to_argv
 
 VECTOR = "VECTOR HNSW 8 TYPE FLOAT32 DIM 2 DISTANCE_METRIC COSINE M 8"
@@ -41,6 +41,14 @@ def test_words_are_split_at_ascii_punctuation_and_folded():
     assert tokenize(text, DEFAULT_STOPWORDS) == [*map(str.encode, words), b"\xffa"]
 
 
+def test_format_2_drops_control_characters_as_redis_does():
+    text = b"One\ntwo\tthree a\x7fb c\\-d e\\f ~ g\0h"
+    words = [b"onetwo", b"three", b"ab", b"c-d", b"ef", b"g"]
+    assert tokenize(text, index_format=2) == words
+    assert tokenize(text.replace(b"\\", b""), index_format=2) == [*words[:3], b"c", b"d", *words[4:]]
+    assert [*word_spans(text, 2)][:2] == [(0, 7, b"onetwo"), (8, 13, b"three")]
+
+
 def test_the_folding_table_agrees_with_unicode():
     letters = [chr(code) for code in range(min(sys.maxunicode, 0x2000))]
     changed = {letter: folded for letter in letters if (folded := fold(letter.encode()).decode()) != letter}
@@ -57,8 +65,8 @@ def test_the_fields_of_a_hash_are_indexed():
     assert [*index.keys] == [b"a:1", b"b:1"]
     assert ([*n.between(*EVERYTHING)], n.count_between(1.6, 2)) == ([b"b:1", b"a:1"], 0)
     assert (g.terms_of(b"a:1"), g.has(b"b:1"), [*g.terms_with_prefix(b"b")]) == ((b"red", b"blue"), False, [b"blue"])
-    assert (t.postings(b"cat"), t.total_length, v.vectors) == ({b"a:1": 2}, 2, {b"a:1": vector})
-    assert t.sort_value(b"a:1", node.machine.keyspace[0].get) == b"to be a cat, a cat"
+    assert (t.count(b"cat"), t.total_length, v.vector_of(b"a:1")) == (1, 2, vector)
+    assert t.sort_value(b"a:1", node.machine.keyspace[0].get) == b"To be a cat, a CAT"
 
 
 def test_the_fields_of_a_document_are_indexed():
@@ -180,8 +188,8 @@ def test_entries_before_version_8_build_at_once():
 
 def test_definitions_are_in_digests_snapshots_and_exports():
     node, plain = Node(), Node()
-    node.apply(HASHES, "JSON.INDEX ADD h $")
-    plain.apply(HASHES.replace("WEIGHT 2", "WEIGHT 3"), "JSON.INDEX ADD h $")
+    node.apply(HASHES, "JSON.INDEX ADD h $", version=V9)
+    plain.apply(HASHES.replace("WEIGHT 2", "WEIGHT 3"), "JSON.INDEX ADD h $", version=V9)
     restarted = node.restarted()
     assert plain.machine.digest() != node.machine.digest() == restarted.machine.digest()
     assert restarted.machine.keyspace.snapshot_version == 5
@@ -204,10 +212,9 @@ def test_dropping_with_dd_deletes_only_the_indexed_documents():
     assert sorted(node("KEYS *")) == [b"a:bad", b"c:1"]
 
 
-def test_info_describes_the_fields():
+def test_info_describes_the_fields_in_version_9():
     node = Node()
-    node(HASHES.replace("SCHEMA", "STOPWORDS 1 Foo SCHEMA"))
-    info = node("FT.INFO h")
+    _, info = node.apply(HASHES.replace("SCHEMA", "STOPWORDS 1 Foo SCHEMA"), "FT.INFO h", version=V9)
     assert info[b"index_definition"] == {b"key_type": b"HASH", b"prefixes": [b"a:", b"b:"], b"default_score": 1}
     assert info[b"stopwords_list"] == [b"foo"]
     _, tag, _, vector = info[b"attributes"]
@@ -240,10 +247,10 @@ def test_info_describes_the_fields():
         ("FT.INFO x", "x: no such index"),
     ],
 )
-def test_what_is_unsupported_is_refused_by_name(line, message):
+def test_what_version_9_lacks_is_refused_by_name(line, message):
     node = Node()
     node(HASHES)
-    reply = node(line)
+    (reply,) = node.apply(line, version=V9)
     assert isinstance(reply, CommandError)
     assert message in str(reply)
     assert node("FT._LIST") == [b"h"]
