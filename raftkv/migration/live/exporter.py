@@ -30,6 +30,7 @@ from raftkv.store.rdb.rebuild import Piece, commands
 from raftkv.store.slots import SLOTS
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.json import JSON
+from raftkv.store.value_types.probabilistic import PROBABILISTIC_TYPES
 from raftkv.store.value_types.timeseries import TIME_SERIES
 from raftkv.store.value_types.vectors import VECTOR_SET
 from raftkv.util.clock import SystemClock
@@ -40,6 +41,7 @@ _UNLOADABLE: Final[dict[object, str]] = {
     TIME_SERIES: "time series, which only raftkv loads (copy the samples with TS.RANGE and TS.MADD)",
     VECTOR_SET: "vector set, which only raftkv loads from a file (export to a running Redis 8)",
     JSON: "JSON document, which needs RedisJSON",
+    **dict.fromkeys(PROBABILISTIC_TYPES, "filter or sketch, which needs Redis 8 or RedisBloom"),
     EXPIRING_HASH: "hash with field TTLs, which needs Redis 7.4",
 }
 """The types that make some or all Redis servers refuse the whole file, or the commands that create them."""
@@ -155,16 +157,17 @@ def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None
                 "replaced, not duplicated."
             ) from error
         skipped |= counts.skipped_report()
-        refusals = []
+        refusals: list[str] = []
+        refused: list[Skipped] = []
         for value_type in postponed:  # one at a time, so that a type that Redis lacks costs no other keys
             try:
                 send(value_type)
             except RaftKVError as error:
                 refusals.append(error.message)
-                skipped |= _report(_unloadable(events(value_type)))
+                refused += _unloadable(events(value_type))
     if refusals:
         outcome = "All keys were exported except the following, which may be missing or incomplete in Redis."
-        raise RaftKVError("\n".join([*refusals, outcome, *format_skipped(skipped, limit=None)]))
+        raise RaftKVError("\n".join([*refusals, outcome, *format_skipped(skipped | _report(refused), limit=None)]))
     return {
         "to": remote.name,
         "bytes": size,

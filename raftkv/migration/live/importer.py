@@ -153,6 +153,8 @@ class Sender:
                 self._commands.append(argv)
             return
         for argv in commands(event) if self._whole_keys is None else self._whole_keys.commands(event):
+            if self._bytes >= BATCH_BYTES:  # one piece can take many commands
+                self.flush()
             self._commands.append(argv)
             self._bytes += sum(map(len, argv))
             if argv[0] == b"RESTORE" and not event.last:  # if it is refused, the rest must not reach the old value

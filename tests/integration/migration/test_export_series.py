@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
 import pytest
 import redis
 
@@ -26,15 +28,15 @@ def node(shared_cluster):
 def test_redis_gets_all_other_keys_and_keeps_its_own(node, tmp_path):
     with redis.Redis(port=node.connection_pool.connection_kwargs["port"], db=1) as second:
         second.set("text", 1)
-    do(node, "JSON.SET document $ 1", "VADD vectors VALUES 1 1 a")
+    do(node, "JSON.SET document $ 1", "VADD vectors VALUES 1 1 a", "BF.ADD bloom a", "CF.ADD cuckoo a")
     with running(tmp_path, REDIS_7.binary) as other:
         other.set("series", "its own")
         done = FORKS.run("export", f"redis://{address(other)}", "--from", address(node))
         assert (other.get("series"), other.info("keyspace")["db1"]["keys"]) == (b"its own", 1)
         assert done.returncode == 1
         assert "All keys were exported except the following" in done.stderr
-        left_out = [line.rpartition(": ")[2] for line in done.stderr.splitlines() if line.startswith("LEFT OUT")]
-        assert sorted(left_out) == ["document", "series", "vectors"]
+        left_out = [line.rpartition(": ")[2].split(", ") for line in done.stderr.splitlines() if line.startswith("LEFT OUT")]
+        assert sorted(chain(*left_out)) == ["bloom", "cuckoo", "document", "series", "vectors"]
 
 
 def test_a_series_keeps_its_ttl_and_database_in_raftkv(node):
