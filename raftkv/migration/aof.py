@@ -34,6 +34,8 @@ class AofCommands:
 
     database: int
     commands: list[list[bytes]]
+    are_own: bool = False
+    """Whether the importer made them up, so that they need no translation."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,7 +78,7 @@ class AofLoader:
             event = AofCommands(0, [[b"FUNCTION", b"LOAD", b"REPLACE", event.text]])
         if isinstance(event, AofCommands):
             for argv in event.commands:
-                self._replay(event.database, argv)
+                self._replay(event.database, argv, is_own=event.are_own)
                 self.trim()
             return
         if event.expire_at_ms is not None:
@@ -120,9 +120,9 @@ class AofLoader:
         self.has_placeholders |= bool(keys)
         return [leave_out(key) for key in keys]
 
-    def _replay(self, database: int, argv: Argv) -> None:
+    def _replay(self, database: int, argv: Argv, *, is_own: bool) -> None:
         try:
-            for item in self.translate(database, argv, self._context.wall_ms):
+            for item in [argv] if is_own else self.translate(database, argv, self._context.wall_ms):
                 if not isinstance(item, Skipped):  # the AOF reader has already reported it
                     self.failures |= dict.fromkeys(self.run(database, item, self._context.wall_ms))
         except RaftKVError:

@@ -13,6 +13,8 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from typing import Final, TypeAlias
 
+from msgspec import structs
+
 from raftkv.commands.args import printable_arg
 from raftkv.commands.hashes.options import TIME_OPTIONS
 from raftkv.commands.registry import Argv
@@ -25,7 +27,9 @@ from raftkv.store.keyspace import Database
 from raftkv.store.rdb import payloads
 from raftkv.store.rdb.primitives import MODULE
 from raftkv.store.rdb.reader import ImportedFileError, RdbReader, Skipped, Source
-from raftkv.store.rdb.rebuild import Piece, commands, split_piece
+from raftkv.store.rdb.rebuild import Piece, commands, key_pieces, split_piece
+from raftkv.store.timeseries.partial_bucket import PartialBucket
+from raftkv.store.value_types.timeseries import TIME_SERIES
 from raftkv.store.value_types.zsets import ZSET
 
 _Translation: TypeAlias = Iterator[Argv | Skipped]
@@ -154,6 +158,25 @@ def _json_set(argv: Argv, _: Database) -> _Translation:
     yield argv
 
 
+# ------------------------------------------------------------------ time series
+def _create_rule(argv: Argv, database: Database) -> _Translation:
+    """Leave the samples that are older than the rule out of its first bucket, as Redis does."""
+    yield argv
+    key = argv[1]
+    if database.type_at(key) is not TIME_SERIES:
+        return
+    series, expire_at_ms = TIME_SERIES.clone(database.get(key)), database.expiries.get(key)
+    if (newest := series.samples.newest()) is None or not series.rules:
+        return
+    rule, bucket = series.rules[-1], PartialBucket(newest[0], 0, ())
+    if rule.destination == argv[2] and bucket.suits(rule.aggregator):
+        series.rules = (*series.rules[:-1], structs.replace(rule, partial=bucket))
+        for piece in key_pieces(0, key, series, None):
+            yield from commands(piece)
+        if expire_at_ms is not None:
+            yield [b"PEXPIREAT", key, b"%d" % expire_at_ms]
+
+
 # ------------------------------------------------------------------ payloads
 def _restore(argv: Argv, _: Database) -> _Translation:
     key, ttl, payload = argv[1:4]
@@ -193,6 +216,7 @@ _TRANSLATIONS: Final[dict[bytes, Callable[[Argv, Database], _Translation]]] = {
     b"ZUNIONSTORE": _zstore,
     b"ZINTERSTORE": _zstore,
     b"JSON.SET": _json_set,
+    b"TS.CREATERULE": _create_rule,
     b"RESTORE": _restore,
     b"RESTORE-ASKING": _restore,
     b"FUNCTION": _function,

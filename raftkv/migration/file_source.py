@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, TypeAlias, TypeVar
 
@@ -138,7 +138,7 @@ class ImportSource:
             elif isinstance(event, AofCommands):
                 for argv in event.commands:
                     indexes.run(argv)
-                yield AofCommands(event.database, [argv for argv in event.commands if not is_index_command(argv)])
+                yield replace(event, commands=[argv for argv in event.commands if not is_index_command(argv)])
             else:
                 yield event
         if (target := 0 if self.databases is None else self.databases.get(0)) is not None:

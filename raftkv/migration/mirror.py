@@ -34,6 +34,7 @@ from raftkv.store.rdb.modules.search import IndexDefinition
 from raftkv.store.rdb.reader import Library, Skipped, UnsupportedError
 from raftkv.store.rdb.rebuild import Piece, commands, key_pieces
 from raftkv.store.slots import key_slot
+from raftkv.store.value_types.vectors import VECTOR_SET
 
 KeyRef: TypeAlias = tuple[int, bytes]
 """A (target database, key) pair, (LIBRARIES, function library name) or (INDEXES, search index name)."""
@@ -125,6 +126,7 @@ class Mirror:
         """Discard all data before a new full copy is loaded."""
         self._loader = AofLoader(now_ms, self._database_count)
         self._indexes = SearchIndexes()
+        self.had_vector_sets = False
         self._left_out: set[KeyRef] = set()
         """The keys that hold placeholders."""
         self._keyspace = self._loader.keyspace
@@ -157,6 +159,7 @@ class Mirror:
             self._database(event.database)
         self._changed.clear()
         self._loader.apply(event)
+        self.had_vector_sets |= isinstance(event, Piece) and event.value_type is VECTOR_SET and bool(self._changed)
         if isinstance(event, Skipped):
             self._left_out |= self._changed
         elif self._loader.failed:
@@ -243,6 +246,7 @@ class Mirror:
         if not changed:
             return False
         batch.changed |= changed
+        self.had_vector_sets |= command.name == "VADD"
         wrote = not (is_expiry or (command.name in {"DEL", "UNLINK"} and max(deadlines) <= now_ms))
         named = {(self._targets.get(source), key) for key in keys}
         after = [database.expiries.get(key, INT64_MAX) for key in keys]

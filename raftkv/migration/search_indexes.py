@@ -59,6 +59,13 @@ def is_already_removed(argv: Argv, error: RaftKVError) -> bool:
     return argv[0] in {_DELETE_ALIAS, _DROP} and any(words in error.message.lower() for words in absent)
 
 
+def _without_skipping(command: bytes, args: Argv) -> Argv:
+    """Drop SKIPINITIALSCAN. raftkv always indexes all documents, as Redis does after a restart."""
+    words = [*map(bytes.upper, args), b"SCHEMA"]
+    start, end = (1, 2) if command == _SYNONYMS else (0, words.index(b"SCHEMA"))
+    return [word for at, word in enumerate(args) if not (start <= at < end and words[at] == b"SKIPINITIALSCAN")]
+
+
 class IndexChange(NamedTuple):
     """The effect of a command of Redis."""
 
@@ -121,6 +128,8 @@ class SearchIndexes:
             self._drop({*self._commands, *self._refusals})
             return
         command, name, rest = _NAMES[argv[0].upper()], argv[1], argv[2:]
+        if command in {_CREATE, _ALTER, _SYNONYMS}:
+            rest = _without_skipping(command, rest)
         if command == _CREATE:
             if not self._exists(name):
                 self._create([command, name, *rest])

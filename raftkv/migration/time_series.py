@@ -14,7 +14,7 @@ from raftkv.store.rdb.modules.timeseries import UnlinkedRule
 from raftkv.store.rdb.reader import Skipped
 from raftkv.store.rdb.rebuild import Piece
 from raftkv.store.slots import key_slot
-from raftkv.store.timeseries.series import packed_rules
+from raftkv.store.timeseries.series import packed_destinations
 from raftkv.store.value_types.timeseries import TIME_SERIES
 
 _Event = TypeVar("_Event")
@@ -88,7 +88,7 @@ def rules_across_slots(events: Iterable[object]) -> Iterator[Skipped]:
     """Like :func:`across_slots`, for the rules of the keys in ``events``."""
     for event in events:
         if isinstance(event, Piece) and event.value_type is TIME_SERIES and event.first:
-            yield from across_slots((event.key, rule.destination) for rule in packed_rules(event.elements[0]))
+            yield from across_slots((event.key, other) for other in packed_destinations(event.elements[0]))
 
 
 def with_linked_rules(events: Iterable[_Event], *, sharded: bool) -> Iterator[_Event | AofCommands | Skipped]:
@@ -112,4 +112,4 @@ def with_linked_rules(events: Iterable[_Event], *, sharded: bool) -> Iterator[_E
             yield skipped
         else:
             argv = [b"TS.CREATERULE", source, destination, b"AGGREGATION", rule.aggregator, b"%d" % rule.duration]
-            yield AofCommands(database, [argv])
+            yield AofCommands(database, [argv], are_own=True)

@@ -85,9 +85,9 @@ _SKETCHES = [
 
 @contextmanager
 def redis_stack(**settings: str) -> Iterator[tuple[redis.Redis, Path]]:
-    """Run the server in a folder that it can write to even if it drops its privileges."""
+    """Run the server in a temporary folder."""
     with tempfile.TemporaryDirectory() as name:
-        Path(name).chmod(0o777)
+        Path(name).chmod(0o777)  # the server may drop its privileges
         with running(Path(name), REDIS_STACK.binary, repl_diskless_sync_delay="0", **settings) as client:
             yield client, Path(name)
 

@@ -50,6 +50,10 @@ RECONNECT_S: Final = 0.25
 STOP_GRACE_S: Final = 10.0
 """How long to keep catching up with Redis after Ctrl-C."""
 EXIT_BEHIND: Final = 3
+_LOST_UPDATES: Final = (
+    "Redis does not replicate a VADD that changes an existing element. If your applications do that, import once more "
+    "without --follow before you switch over"
+)
 
 
 def _warn(text: str) -> None:
@@ -165,7 +169,8 @@ class Follower:
             text = f"the cluster has all {self._union.size:,} keys of Redis{masters}; switch over now"
         else:
             text = "the cluster had caught up with Redis a moment ago, but Redis may still be receiving writes"
-        text = "\n".join([text, *format_skipped(skipped)])
+        warnings = [_LOST_UPDATES] if any(shard.mirror.had_vector_sets for shard in self._shards) else []
+        text = "\n".join([text, *format_skipped(skipped), *warnings])
         self._show("ended", text, complete=complete, safe=quiet, skipped=skipped, **self._figures())
         return 0 if complete else EXIT_BEHIND
 

@@ -63,7 +63,7 @@ def commands(piece: Piece) -> Iterator[list[bytes]]:
 
 def index_commands(database: Database) -> list[list[bytes]]:
     """Return the commands that recreate a database's JSON indexes and search indexes."""
-    return [definition.command for definition in definitions_of(database.collections)]
+    return [argv for definition in definitions_of(database.collections) for argv in definition.commands]
 
 
 def elements_of(value: Any) -> list[Any]:

@@ -81,9 +81,9 @@ class _PackedSettings(msgspec.Struct, array_like=True):
 
 
 class _PackedRules(msgspec.Struct, array_like=True):
-    settings: Settings
-    source: bytes | None
-    rules: tuple[Rule, ...]
+    settings: Raw
+    source: Raw
+    rules: tuple[tuple[Raw, ...], ...]
 
 
 class TimeSeries:
@@ -212,15 +212,14 @@ def packed_labels(raw: bytes) -> Labels:
     return _decode(raw, _PackedSettings).settings.labels
 
 
-def packed_rules(raw: bytes) -> tuple[Rule, ...]:
-    """Return the rules of a packed series, without unpacking its samples."""
-    return _decode(raw, _PackedRules).rules
+def packed_destinations(raw: bytes) -> list[bytes]:
+    """Return the destinations of the rules of a packed series, without unpacking its samples."""
+    return [_decode(bytes(rule[0]), bytes) for rule in _decode(raw, _PackedRules).rules]
 
 
 def packs_partial_buckets(raw: bytes) -> bool:
     """Return whether a packed series, which must be well-formed, has a rule with the field ``partial``."""
-    rules = _decode(raw, tuple[Raw, Raw, tuple[tuple[Raw, ...], ...], Raw, Raw])[2]
-    return any(len(rule) == len(Rule.__struct_fields__) for rule in rules)
+    return any(len(rule) == len(Rule.__struct_fields__) for rule in _decode(raw, _PackedRules).rules)
 
 
 def _decode(raw: bytes, form: type[T]) -> T:

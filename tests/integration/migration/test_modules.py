@@ -82,9 +82,9 @@ def test_following_while_writes_go_on(target, follow):
         def write():
             number = next(numbers)
             do(theirs, [f"TS.ADD {{now}} * {number} ON_DUPLICATE sum", "TS.INCRBY counter 2", f"BF.ADD seen {number}"])
-            do(theirs, [f"TS.MADD {{now}} {number} 1 other {number} 1", f"HSET live:{number % 50} n {number}"])
+            do(theirs, [f"TS.MADD {{now}} {number} 1 second {number} 1", f"HSET live:{number % 50} n {number}"])
 
-        do(theirs, [*commands[:-35], "TS.CREATE {now} DUPLICATE_POLICY sum", "TS.CREATE {now}max", "TS.CREATE other"])
+        do(theirs, [*commands[:-35], "TS.CREATE {now} DUPLICATE_POLICY sum", "TS.CREATE {now}max", "TS.CREATE second"])
         do(theirs, ["TS.ADD {now} * 0", "TS.CREATERULE {now} {now}max AGGREGATION count 20", "TS.ADD {now} * 0"])
         with in_background(write):
             following = follow(node, f"redis://{address(client)}")
@@ -93,7 +93,7 @@ def test_following_while_writes_go_on(target, follow):
             caught_up(client, cluster)
         caught_up(client, cluster)
         assert answers(ours) == answers(theirs)
-        for line in ("TS.RANGE {now} - +", "TS.RANGE {now}max - +", "TS.RANGE other - +", "BF.INFO seen ITEMS"):
+        for line in ("TS.RANGE {now} - +", "TS.RANGE {now}max - +", "TS.RANGE second - +", "BF.INFO seen ITEMS"):
             assert ours(*line.split()) == theirs(*line.split()), line
         assert ours("TS.GET", "counter")[1] == theirs("TS.GET", "counter")[1]
         assert ours("FT.SEARCH", "live", "*", "LIMIT", 0, 0) == theirs("FT.SEARCH", "live", "*", "LIMIT", 0, 0)
@@ -122,6 +122,7 @@ def test_following_vector_sets(target, follow, tmp_path):
 
         def write():
             kind, name = rng.choice(kinds), rng.randrange(30)
+            theirs("VREM", kind, name)  # Redis does not propagate updates
             vector = struct.pack("<9f", *(rng.uniform(-3, 3) for _ in range(9)))
             extra = rng.choice([(), ("CAS",), ("EF", 50), ("SETATTR", f'{{"n":{name}}}')])
             theirs("VADD", kind, "FP32", vector, name, kind, "M", 5, *extra)
@@ -141,4 +142,5 @@ def test_following_vector_sets(target, follow, tmp_path):
                 assert ours("VGETATTR", kind, name) == theirs("VGETATTR", kind, name)
                 found, expected = ([*map(float, run("VEMB", kind, name))] for run in (ours, theirs))
                 assert found == pytest.approx(expected, rel=1e-5)
-        assert following.end()["complete"]
+        ended = following.end()
+        assert (ended["complete"], "does not replicate a VADD" in ended["text"]) == (True, True)

@@ -5,6 +5,7 @@ import io
 import re
 import tracemalloc
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -88,6 +89,7 @@ def test_values_in_files(value, edits):
         Node().load(b"REDIS0012\7\1k" + edited(value, edits) + b"\xff" + bytes(8), skip_unsupported=True)
 
 
+@pytest.mark.extended
 @FUZZ
 @given(EDITS)
 def test_indexes(edits):

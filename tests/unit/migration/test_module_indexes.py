@@ -96,6 +96,10 @@ SCRIPTS = pytest.mark.parametrize(
         (f"{CREATE}; FT._ALIASADDIFNX b a; FT._DROPINDEXIFX b _FORCEKEEPDOCS", {}),
         (f"{CREATE}; FT.CREATE c SCHEMA y TAG; FT._DROPIFX a KEEPDOCS; FT.ALIASADD a c", {"a": "y", "c": "y"}),
         (f"{CREATE}; FT.ALIASADD b a; {REFUSED}; FT.ALIASUPDATE b bad", {"a": "x"}),
+        (
+            "HSET k x 1; FT.CREATE a SKIPINITIALSCAN SCHEMA x TAG; FT.ALTER a SKIPINITIALSCAN SCHEMA ADD z TAG",
+            {"a": "x z"},
+        ),
         (f"{CREATE}; FLUSHDB; FT.CREATE c SCHEMA y TAG", {"c": "y"}),
     ],
 )

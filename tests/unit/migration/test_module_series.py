@@ -193,3 +193,10 @@ def test_a_stream_is_forwarded_with_the_timestamps_of_the_mirror():
     assert node("TS.RANGE", "b", "-", "+") == [[20, b"4"], [30, b"2"]]
     (refused,) = mirror.run(0, parse("TS.MADD a 900 1 a 901 1")[0], 0, MirrorBatch(0))
     assert (refused.kind, refused.name) == ("sample of TS.MADD", "a")
+
+
+def test_a_replayed_rule_does_not_count_older_samples():
+    script = "TS.ADD a 1 5; PEXPIREAT a 99999; TS.CREATE b; TS.CREATERULE a b AGGREGATION sum 10; TS.ADD a 2 1"
+    node = Node().load(encode_commands(parse(script)))
+    node("TS.ADD", "a", 10, 0)
+    assert (node("TS.GET", "b"), node("PEXPIRETIME", "a")) == ([0, b"1"], 99999)
