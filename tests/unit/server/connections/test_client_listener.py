@@ -275,3 +275,20 @@ def test_closing_the_listener_closes_loading_connections():
             await connect()
 
     run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("standalone", "cluster_enabled", "mode"),
+    [(False, True, b"cluster"), (True, True, b"standalone"), (False, False, b"standalone")],
+)
+def test_the_mode_during_recovery_is_that_of_the_port(standalone, cluster_enabled, mode):
+    async def scenario(listener, connect):
+        listener.standalone = standalone
+        reader, writer = await connect()
+        writer.write(b"HELLO 2\r\nINFO\r\n")
+        replies = await reader.readuntil(b"loading:1")
+        assert b"mode\r\n$%d\r\n%b\r\n" % (len(mode), mode) in replies
+        assert b"redis_mode:" + mode in replies
+        writer.close()
+
+    run(scenario, cluster_enabled=cluster_enabled)
