@@ -31,7 +31,8 @@ def items(buffer: Any, kind: str) -> NDArray[Any]:
 
     stored = np.frombuffer(buffer, "<" + _CODES[kind])
     if kind == "BFLOAT16":  # the upper half of a float32
-        return np.left_shift(stored, 16, dtype=np.uint32).view(np.float32)
+        bits: NDArray[np.uint32] = np.left_shift(stored, 16, dtype=np.uint32)
+        return bits.view(np.float32)
     return stored if kind == "FLOAT64" else stored.astype(np.float32, copy=False)
 
 

@@ -157,7 +157,7 @@ def _widened_halves(block: NDArray[np.uint8]) -> NDArray[np.float32]:
     """Return finite FLOAT16 numbers as float32, divided by ``_HALF_SCALE``. NumPy's own conversion is much slower."""
     import numpy as np
 
-    bits = np.left_shift(block.view("<i2"), 13, dtype=np.int32)
+    bits: NDArray[np.int32] = np.left_shift(block.view("<i2"), 13, dtype=np.int32)
     bits &= ~0x70000000  # the copies of the sign
     return bits.view(np.float32)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.documents.budget import WorkBudget
@@ -23,6 +24,7 @@ _SCREENED_DIMENSIONS_PER_STEP: Final = 512
 _MEASURED_DIMENSIONS_PER_STEP: Final = 128
 _LISTED_SHARE_MAX: Final = 0.2
 """Beyond this share of a field, screening all vectors is faster than picking out the candidates or pending ones."""
+_BATCH_KEYS: Final = 1024
 _LINKS: Final = 16
 _EFFORT_MIN: Final = 50
 """The fewest candidates to take from a graph. Redis's default of 10 misses many neighbours."""
@@ -160,10 +162,12 @@ class VectorIndex(FieldIndex):
             candidates = self._within_in(graph, query, radius, keys, work)
         if candidates is None:
             candidates = self._screen(query, keys, work, None, radius)
-        found = {
-            key: distance for key, distance in self.matrix.measure(query, candidates).items() if distance <= radius
-        }
-        self._charge(len(found), _MEASURED_DIMENSIONS_PER_STEP, work)
+        found: dict[bytes, float] = {}
+        remaining = iter(candidates)
+        while measured := self.matrix.measure(query, islice(remaining, _BATCH_KEYS)):
+            near = {key: distance for key, distance in measured.items() if distance <= radius}
+            self._charge(len(near), _MEASURED_DIMENSIONS_PER_STEP, work)
+            found |= near
         return found
 
     def _query(self, vector: bytes) -> bytes:

@@ -16,10 +16,12 @@ from raftkv.indexes.fields.base import InvalidValueError
 from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.indexes.schema import VECTOR, Field, VectorOptions
 from raftkv.server.vectors import VectorIndexer
+from raftkv.store.usage import MemoryUsage
 from raftkv.vectors import indexing
 from raftkv.vectors.distances import ITEM_BYTES, METRICS, distances, is_normalized, pack
 from raftkv.vectors.graph import Graph
 from raftkv.vectors.matrix import Matrix
+from tests.unit.commands.json_nodes import Node, to_argv
 
 
 def field(kind="FLOAT32", dimensions=2, metric="L2", algorithm="FLAT", schema_format=2):
@@ -219,3 +221,30 @@ class TestGraph:
         index = self.indexed()
         index.set_values(b"1", index.values_of(b"1"))
         assert not index.matrix.graphs[0].pending
+
+    def node(self):
+        node = Node()
+        node("FT.CREATE i SCHEMA v VECTOR HNSW 6 TYPE UINT8 DIM 8 DISTANCE_METRIC L2")
+        node.apply(*[("HSET", number, "v", self.rng.bytes(8)) for number in range(600)])
+        return node
+
+    def test_only_reads_outside_the_log_use_it_and_it_is_freed_with_its_index(self):
+        node = self.node()
+        query = to_argv(("FT.SEARCH", "i", "*=>[KNN 3 @v $q]", "PARAMS", 2, "q", bytes(8), "DIALECT", 2))
+        expected = node(*query)
+        assert not indexing.searched
+        for searches in (0, 1):
+            assert node.machine.read(0, [query], 0, Random(0))[0] == expected
+            asyncio.run(VectorIndexer().catch_up())
+            assert node(*query) == expected
+            assert len(self.searches) == searches
+        node("FT.DROPINDEX i")
+        assert not indexing.searched
+
+    def test_it_counts_toward_maxmemory_but_not_in_apply(self, monkeypatch):
+        database = self.node().machine.keyspace[0]
+        usage = MemoryUsage(database, 0)
+        used, replicated = usage.used, database.collections.memory
+        monkeypatch.setattr(indexing, "is_available", lambda: False)
+        assert usage.used < used - 200 * 600
+        assert database.collections.memory == replicated
