@@ -259,7 +259,7 @@ def _errors(index: SearchIndex, count: int, key: bytes | None) -> Info:
 
 def merge_info(replies: list[Info]) -> Reply:
     """Return the reply to FT.INFO, given that of each shard in RESP3. ``num_terms`` counts a word once per shard."""
-    info = dict(min(replies, key=len))  # a shard of an earlier cluster version has fewer fields
+    info = min(replies, key=len).copy()  # a shard of an earlier cluster version has fewer fields
     for name in info:
         if name.startswith((b"num_", b"max_", b"hash_")) or name.endswith(b"_mb"):
             info[name] = sum([reply[name] for reply in replies])

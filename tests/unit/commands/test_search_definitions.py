@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import chain
+from random import Random
+
 import pytest
 
 from raftkv.commands.search.aliases import ALIASES_MAX, SYNONYMS_MAX
@@ -11,7 +14,8 @@ from raftkv.machine.batch import TXN
 from raftkv.protocol.encoder import encode
 from raftkv.store.index_builds import unfinished
 from raftkv.store.rdb.rebuild import index_commands
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
+from tests.repetition import soak_after
 from tests.unit.commands.index_definitions import ERRORS, FULL, SETUP
 from tests.unit.commands.json_nodes import Node
 from tests.unit.server.test_background_jobs import COUNT, HASHES, LIMIT, Pair, code
@@ -238,3 +242,25 @@ def test_the_replies_of_shards_merge_to_that_of_one_node():
     assert merge_tag_values(node("FT.TAGVALS idx g") for node in (whole, *shards)) == [b"x", b"y"]
     (old,) = shards[0].apply("FT.INFO idx", version=V9)
     assert merge_info([info_of(shards[1]), {**old, b"attributes": []}])[b"num_docs"] == 3
+
+
+@pytest.mark.parametrize("seed", soak_after(2, range(40)))
+def test_a_mutated_definition_is_refused_or_indexes_documents_and_survives_a_restart(seed):
+    rng = Random(seed)
+    on_json = (
+        f"FT.CREATE full ON JSON SCHEMA $..t AS t TEXT $.n[0:2] NUMERIC $.v[*] AS {VECTOR.format('FLAT 6', 'INT8')}"
+    )
+    lines = (FULL, on_json, "FT.ALTER idx SCHEMA ADD " + FULL.partition(" SCHEMA t ")[2].replace("TEXT", "u TEXT", 1))
+    valid = [line.replace(" g ", " h ").replace(" n ", " m ").encode().split() for line in lines]
+    words = [*chain(*valid), b"", b"-1", b"0", b"inf", b"9" * 30, b"\xff\r\n", b"$[", b"SVS-VAMANA", b"COMPRESSION"]
+    accepted = 0
+    for _ in range(60):
+        node, argv = node_with(SETUP[0], version=rng.choice([V9, V10])), [*rng.choice(valid)]
+        at = rng.randrange(2, len(argv))
+        argv[at : at + rng.randrange(3)] = rng.choices(words, k=rng.randrange(3))
+        if node(*argv) == "OK":
+            accepted += 1
+            node.apply("HSET a:1 u word m 1 place 1,2 v abcd", """JSON.SET a:2 $ '{"t":"x","n":[1],"v":[[1,2]]}'""")
+            ours, theirs = (item("FT.INFO", argv[1]) for item in (node, node.restarted()))
+            assert encode(ours, 3) == encode(theirs, 3)
+    assert accepted
