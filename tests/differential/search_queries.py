@@ -91,7 +91,7 @@ def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[li
     """Yield the commands that create the index ``idx`` and its documents."""
     schema = " ".join(f"$.{name} AS {name} {kind}" if on_json else f"{name} {kind}" for name, kind in FIELDS.items())
     yield f"FT.CREATE idx ON {'JSON' if on_json else 'HASH'} SCHEMA {schema}".split()
-    yield ["FT.SYNUPDATE", "idx", "young", "boy", "child"]
+    yield ["FT.SYNUPDATE", "idx", "7", "boy", "child"]
     for number in range(count):
         tags, vector = rng.sample(TAGS, rng.randint(1, 3)), [number / 4, rng.randrange(250) / 16]
         document = {
@@ -135,8 +135,8 @@ class Queries:
     def options(self, query: str, *, has_filters: bool) -> list[str]:
         """Return options that change which documents match."""
         choices = ["VERBATIM", "INFIELDS 2 title note", "LANGUAGE german"]
-        if not re.search(r"[-~@*%']", query):  # Redis 7.4 finds no or arbitrary positions for other clauses
-            choices += ["SLOP 2", "SLOP 1 INORDER"]
+        if not re.search(r"[-~@*%'|]", query):  # Redis 7.4 finds no or arbitrary positions for other clauses
+            choices += ["SLOP 2 VERBATIM", "SLOP 1 INORDER VERBATIM"]
         if has_filters and '"' not in query and "$slop" not in query:  # Redis 7.4 makes a filter part of a phrase
             choices += ["FILTER year 1985 (1995", "INKEYS 4 d01 d02 d30 none", "GEOFILTER place 0 51 60 km"]
         return self._rng.choice(choices).split() if self._rng.random() < 0.25 else []

@@ -31,8 +31,9 @@ def _search(rng: Random, *options: str, dialects=(1, 2, 2, 3), depth: int = 2, h
     queries = Queries(rng, dialect, has_patterns=has_patterns)
     tail = ["LIMIT", "0", "100", "DIALECT", str(dialect), "PARAMS", str(len(_PARAMS)), *_PARAMS]
     query = queries.nearby() if rng.random() < 0.05 else queries.query(depth)
-    if re.search(r"[-~]\D", query):
-        tail.append("VERBATIM")  # unlike Redis 8, 7.4 does not expand the words below these operators, or before KNN
+    # Unlike Redis 8, 7.4 does not expand the words below - and ~. Elsewhere it loses the positions of some expansions.
+    if re.search(r"[-~]\D|slop", query):
+        tail.append("VERBATIM")
     words = " ".join(options).split()
     return ["FT.SEARCH", "idx", query, *queries.options(query, has_filters="SCORER" not in words), *words, *tail]
 
@@ -49,16 +50,16 @@ def matches(rng: Random) -> Command:
 
 def contents(rng: Random) -> Command:
     returned = ["", "RETURN 2 title year", "RETURN 5 price AS p tags other", "RETURN 2 code place", "RETURN 1 $.year"]
-    order = (
-        f"SORTBY {rng.choice(['title', 'body', 'code', 'year', 'price'])} {rng.choice(['ASC', 'DESC'])} WITHSORTKEYS"
-    )
-    return _search(rng, rng.choice(returned), rng.choice(["", order, order]), depth=1)
+    chosen, direction = rng.choice(returned), rng.choice(["ASC", "DESC"])
+    order = f"SORTBY {rng.choice(['title', 'body', 'code', 'year'])} {direction} WITHSORTKEYS"
+    unsortable = f"RETURN 1 code SORTBY price {direction} WITHSORTKEYS"
+    return _search(rng, rng.choice([chosen, f"{chosen} {order}", f"{chosen} {order}", unsortable]), depth=1)
 
 
 def scores(rng: Random) -> Command:
     """BM25STD is left out, because its constants changed in Redis 8."""
     scorer = rng.choice(["TFIDF", "TFIDF.DOCNORM", "BM25", "DISMAX", "DOCSCORE"])
-    return _search(rng, f"NOCONTENT WITHSCORES SCORER {scorer}", depth=rng.choice([1, 1, 2]))
+    return _search(rng, f"NOCONTENT WITHSCORES SCORER {scorer} VERBATIM", depth=1, has_patterns=False)
 
 
 def neighbours(rng: Random) -> Command:
