@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.commands.search import scoring
 from tests.differential.harness import Subject, redis_server
 from tests.differential.oracles import REDIS_STACK
 from tests.differential.resp import Connection, WireReply
@@ -57,9 +58,12 @@ def contents(rng: Random) -> Command:
 
 
 def scores(rng: Random) -> Command:
-    """BM25STD is left out, because its constants changed in Redis 8."""
-    scorer = rng.choice(["TFIDF", "TFIDF.DOCNORM", "BM25", "DISMAX", "DOCSCORE"])
-    return _search(rng, f"NOCONTENT WITHSCORES SCORER {scorer} VERBATIM", depth=1, has_patterns=False)
+    """Other clauses than words are left out of the scorers that measure distances, which Redis 7.4 makes up for them."""
+    scorer = rng.choice(["BM25STD", "BM25STD", "TFIDF", "TFIDF.DOCNORM", "BM25", "DISMAX", "DOCSCORE"])
+    while True:
+        argv = _search(rng, f"NOCONTENT WITHSCORES SCORER {scorer} VERBATIM", depth=1, has_patterns=False)
+        if "$weight" not in argv[2] and (scorer in ("BM25STD", "DISMAX") or not re.search("[-~@]", argv[2])):
+            return argv
 
 
 def neighbours(rng: Random) -> Command:
@@ -152,7 +156,8 @@ def port(tmp_path_factory):
 
 @pytest.mark.parametrize("seed", soak_after(4, range(24)))
 @pytest.mark.parametrize("generate", [plans, matches, contents, scores, neighbours, excerpts])
-def test_answers_are_those_of_redis(port, generate, seed):
+def test_answers_are_those_of_redis(port, generate, seed, monkeypatch):
+    monkeypatch.setattr(scoring, "B", 0.5)  # BM25STD's constant before Redis 8
     answers = list(compare(port, generate, seed, 100))
     assert len(answers) > 15
     for command, ours, theirs in answers:
