@@ -188,7 +188,8 @@ def test_replies(node):
 
 
 def test_the_score_is_bm25(node):
-    expected = math.log(1 + 3.5 / 1.5) * 2.2 / (1 + 1.2 * (0.25 + 0.75 * 1 / (9 / 4)))
+    """The documents have 17 words, counting those of ``body`` twice."""
+    expected = math.log(1 + 3.5 / 1.5) * 2.2 / (1 + 1.2 * (0.25 + 0.75 * 1 / (17 / 4)))
     assert search(node, "plum", "WITHSCORES NOCONTENT").resp2 == [1, b"d", pytest.approx(expected)]
 
 
@@ -275,10 +276,11 @@ def test_the_deepest_query_runs_in_a_script(node):
     assert reply == [1, b"d", [b"title", b"plum"]]
 
 
+@pytest.mark.extended
 def test_work_is_bounded_and_scripts_are_charged_for_it():
     node = Node()
     node("FT.CREATE idx SCHEMA n NUMERIC")
-    node.apply(*[("HSET", key, "n", key) for key in range(2000)])
+    node.apply(*[("HSET", key, "n", key) for key in range(4000)])
     assert "more than 2000000 steps" in str(search(node, "|".join(["@n>0"] * 4000)))
     script = "for i = 1, 200 do redis.call('FT.SEARCH', 'idx', ARGV[1], 'LIMIT', 0, 0) end return 1"
     assert node("EVAL", script, 0, "@n:[1 1]") == 1

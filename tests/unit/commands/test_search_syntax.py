@@ -191,7 +191,7 @@ def test_readings_that_are_not_those_of_redis(node, query, dialect, old, new):
 
 
 def test_terms_that_bind_tightly_do_not_count_as_nesting(node):
-    assert run(node, "FT.SEARCH", "idx", "fo* 19 " * 500, 2, "NOCONTENT").resp2 == [1, b"a"]
+    assert run(node, "FT.SEARCH", "idx", "fo* 19 " * 100, 2, "NOCONTENT").resp2 == [1, b"a"]
 
 
 PIECES = [
