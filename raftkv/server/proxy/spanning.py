@@ -19,7 +19,7 @@ from raftkv.commands.registry import Argv
 from raftkv.commands.scan_args import parse_cursor
 from raftkv.commands.search.aggregate import Aggregation
 from raftkv.commands.search.hybrid import Hybrid
-from raftkv.commands.search.indexes import attribute_reply
+from raftkv.commands.search.info import merge_info, merge_tag_values
 from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Parser, Run, merge
 from raftkv.commands.search.profile import parse_profile
 from raftkv.commands.search.query import Search
@@ -175,19 +175,11 @@ async def _label_query(router: Router, sender: Sender, argv: Argv) -> Reply:
 
 
 async def _ft_info(router: Router, sender: Sender, argv: Argv) -> Reply:
-    """Add up the shards' sizes. ``num_terms`` counts a word once per shard."""
-    replies = [*(await _read_all_slots(router, sender, argv)).values()]
-    info = _add_up(replies)
-    info[b"total_index_memory_sz_mb"] = sum(reply[b"total_index_memory_sz_mb"] for reply in replies)
-    info[b"indexing"] = min(info[b"indexing"], 1)
-    info[b"percent_indexed"] = min(reply[b"percent_indexed"] for reply in replies)
-    if reasons := [reply[b"indexing_paused"] for reply in replies if b"indexing_paused" in reply]:
-        info[b"indexing_paused"] = reasons[0]
-    failing = [reply[b"Index Errors"] for reply in replies if reply[b"hash_indexing_failures"]]
-    if failing:
-        info[b"Index Errors"] = _add_up(sorted(failing, key=lambda errors: errors[b"last indexing error key"]))
-    info[b"attributes"] = [*map(attribute_reply, info[b"attributes"])]
-    return info
+    return merge_info([*(await _read_all_slots(router, sender, argv)).values()])
+
+
+async def _ft_tagvals(router: Router, sender: Sender, argv: Argv) -> Reply:
+    return merge_tag_values([*(await _read_all_slots(router, sender, argv)).values()])
 
 
 def _add_up(maps: list[dict[bytes, Any]]) -> dict[bytes, Any]:
@@ -232,6 +224,7 @@ _ONE_DATABASE: Final[dict[str, Handler]] = {
     "JSON.FIND": _json_find,
     "JSON.INDEX LIST": _json_index_list,
     "FT.INFO": _ft_info,
+    "FT.TAGVALS": _ft_tagvals,
     **dict.fromkeys(("TS.MGET", "TS.MRANGE", "TS.MREVRANGE", "TS.QUERYINDEX"), _label_query),
     "FLUSHDB": _write_all,
     "CLEAR": _write_all,

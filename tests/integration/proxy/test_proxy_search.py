@@ -75,6 +75,7 @@ def test_the_proxy_aggregates_fuses_and_profiles(proxy):
     assert proxy.request("FT.AGGREGATE", *groups) == expected
     results, (_, shards, _, coordinator) = proxy.request("FT.PROFILE", "points", "AGGREGATE", "QUERY", *groups[1:])
     assert (results, len(shards), bool(coordinator)) == (expected, 2, True)
+    assert len(proxy.request("FT.TAGVALS", "points", "name")) == 40
     hybrid = [
         "FT.HYBRID",
         "points",

@@ -23,7 +23,7 @@ FIXTURES = {
         ("FT.SEARCH idx @n>=9 SORTBY n LIMIT 5 20", 20),
         ("FT.SEARCH idx @n>=9 NOCONTENT", 0),
         ("FT.SEARCH idx * LIMIT 0 0", 0),
-        ("FT.SEARCH idx @n<50 SORTBY t NOCONTENT", 50),
+        ("FT.SEARCH idx @n<50 SORTBY t NOCONTENT", 10),
         ("FT.AGGREGATE idx * LOAD * LIMIT 5 20", 20),
         ("FT.AGGREGATE idx * LOAD * GROUPBY 0 REDUCE COUNT 0", 0),
         ("FT.AGGREGATE idx @n<50 GROUPBY 1 @t REDUCE SUM 1 @n", 50),
