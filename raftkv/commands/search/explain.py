@@ -13,6 +13,7 @@ from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
 from raftkv.commands.search.query_values import parse_double
 from raftkv.commands.search.request import Arguments, Options, parse_options
+from raftkv.commands.traits import always
 from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.schema import TEXT, Schema
 from raftkv.indexes.stemming import stem
@@ -186,11 +187,12 @@ _SYNTAX: Final = "index query [VERBATIM] [PARAMS count name value [name value ..
     arity=-3,
     flags="readonly",
     group="search",
-    since="8.0.0",
+    since="raftkv 0.1.0",
     version=V10,
     syntax=_SYNTAX,
     complexity="O(N) for a query of N terms",
     summary="Show how a search query is read, with the stems and synonyms of its words.",
+    reads_any_key=always,
 )
 def ft_explain(ctx: Context, argv: Argv) -> Reply:
     return _explain(ctx, argv)
@@ -201,11 +203,12 @@ def ft_explain(ctx: Context, argv: Argv) -> Reply:
     arity=-3,
     flags="readonly",
     group="search",
-    since="8.0.0",
+    since="raftkv 0.1.0",
     version=V10,
     syntax=_SYNTAX,
     complexity="O(N) for a query of N terms",
     summary="Return the lines of FT.EXPLAIN as an array.",
+    reads_any_key=always,
 )
 def ft_explaincli(ctx: Context, argv: Argv) -> Reply:
     return [line.decode(errors="replace").replace("\r", " ") for line in _explain(ctx, argv).split(b"\n")]

@@ -14,8 +14,8 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.search.matches import Matches
 from raftkv.commands.search.request import Highlight, Options, Summary
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
+from raftkv.errors import search_error
 from raftkv.indexes.schema import TEXT, Schema
-from raftkv.indexes.schema_syntax import search_error
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import word_spans
 

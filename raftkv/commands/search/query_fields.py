@@ -11,9 +11,8 @@ from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.query_scanner import QUOTED, SINGLE_QUOTED, WILDCARD, Kind, Scanner, pattern
 from raftkv.commands.search.query_tree import Clause, Pattern
 from raftkv.commands.search.query_values import parse_integer, parse_radius, parse_range, unsupported
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.indexes.schema import VECTOR
-from raftkv.indexes.schema_syntax import search_error
 
 NEIGHBOURS_MAX: Final = 1_000_000
 """The largest K of a nearest-neighbour search."""
@@ -115,7 +114,8 @@ def parse_brackets(scanner: Scanner, name: bytes) -> Clause:
         vector, radius = _vector(scanner, words[2]), _size(scanner.value(words[1]), "the radius")
         return tree.VectorRange(name, vector, radius, parameter=words[2])
     if len(words) == 4:
-        return parse_radius(name, *[_bound(scanner, word) for word in words[:3]], scanner.value(words[3]))
+        longitude, latitude, distance = [_bound(scanner, word) for word in words[:3]]
+        return parse_radius(name, longitude, latitude, distance, scanner.value(words[3]))
     if len(words) == 2 or (len(words) == 1 and not keyword.startswith(b"(")):
         return parse_range(name, _bound(scanner, words[0]), _bound(scanner, words[-1]))
     raise scanner.error(

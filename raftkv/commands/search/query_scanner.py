@@ -13,8 +13,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from raftkv.commands.args import printable_arg
-from raftkv.errors import CommandError
-from raftkv.indexes.schema_syntax import search_error
+from raftkv.errors import CommandError, search_error
 from raftkv.indexes.tokens import fold
 
 PARAMETER_BYTES_MAX: Final = 1024 * 1024

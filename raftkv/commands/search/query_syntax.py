@@ -41,8 +41,18 @@ _KINDS: Final[dict[type, str]] = {
     tree.VectorRange: VECTOR,
 }
 _WORDS: Final = (Kind.WORD, Kind.STOPWORD, Kind.NUMBER, Kind.PARAMETER)
-_TIGHT: Final = (Kind.NUMBER, Kind.PARAMETER, Kind.AFFIX, Kind.WILDCARD, b"%")
-_OPERANDS: Final = (*_WORDS, *_TIGHT, Kind.QUOTED, Kind.FIELD, Kind.MISSING, b"(", b"*", b"-", b"~")
+_TIGHT: Final[tuple[Kind | bytes, ...]] = (Kind.NUMBER, Kind.PARAMETER, Kind.AFFIX, Kind.WILDCARD, b"%")
+_OPERANDS: Final[tuple[Kind | bytes, ...]] = (
+    *_WORDS,
+    *_TIGHT,
+    Kind.QUOTED,
+    Kind.FIELD,
+    Kind.MISSING,
+    b"(",
+    b"*",
+    b"-",
+    b"~",
+)
 
 
 class _Precedences(NamedTuple):
@@ -53,9 +63,9 @@ class _Precedences(NamedTuple):
 
 
 _DIALECT_1: Final = _Precedences(
-    dict.fromkeys(_OPERANDS, 4) | {b"~": 1, Kind.QUOTED: 2, b"-": 3, b"|": 5, Kind.ATTRIBUTES: 6}, 4, 4
+    {**dict.fromkeys(_OPERANDS, 4), b"~": 1, Kind.QUOTED: 2, b"-": 3, b"|": 5, Kind.ATTRIBUTES: 6}, 4, 4
 )
-_LITERAL: Final = _Precedences(dict.fromkeys(_OPERANDS, 2) | {b"|": 1, Kind.ATTRIBUTES: 3}, 2, 3)
+_LITERAL: Final = _Precedences({**dict.fromkeys(_OPERANDS, 2), b"|": 1, Kind.ATTRIBUTES: 3}, 2, 3)
 _DIALECT_2: Final = _LITERAL._replace(tokens={**_LITERAL.tokens, **dict.fromkeys(_TIGHT, 4)})
 
 

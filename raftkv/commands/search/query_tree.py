@@ -198,9 +198,9 @@ def without_attributes(clause: Clause) -> tuple[Clause, Attributes]:
     """Split a clause into its core and its attributes."""
     attributes = Attributes()
     if isinstance(clause, Weighted):
-        clause, attributes = clause.child, Attributes(clause.weight)
+        attributes, clause = Attributes(clause.weight), clause.child
     if isinstance(clause, Proximity):
-        clause, attributes = clause.child, Attributes(attributes.weight, clause.slop, clause.in_order)
+        attributes, clause = Attributes(attributes.weight, clause.slop, clause.in_order), clause.child
     return clause, attributes
 
 

@@ -7,9 +7,8 @@ from typing import Final
 
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int, printable_arg
 from raftkv.commands.search import query_tree as tree
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.indexes.schema import parse_number
-from raftkv.indexes.schema_syntax import search_error
 
 _UNITS: Final = (b"m", b"km", b"mi", b"ft")
 

@@ -11,9 +11,8 @@ from raftkv.commands.search.query_scanner import TERMS_MAX, Syntax
 from raftkv.commands.search.query_syntax import parse_query
 from raftkv.commands.search.query_tree import Clause, Query, Scope, Selection
 from raftkv.commands.search.query_values import parse_integer, parse_radius, parse_range, unsupported
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.indexes.schema import Schema
-from raftkv.indexes.schema_syntax import search_error
 from raftkv.indexes.stemming import LANGUAGES
 
 LIMIT_MAX: Final = 1_000_000

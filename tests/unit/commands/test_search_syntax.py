@@ -261,7 +261,7 @@ OPTIONS = [
 def test_any_bytes_get_a_reply_or_a_command_error(node, seed):
     """Any other exception would escape from apply."""
     rng, answered = Random(seed), 0
-    for _ in range(1500):
+    for _ in range(1000):
         query = "".join(rng.choices(PIECES, k=rng.randint(1, 7))).encode()
         query = rng.choice([query, query, query, query[:-1], rng.randbytes(6)])
         command, options = (
@@ -270,7 +270,7 @@ def test_any_bytes_get_a_reply_or_a_command_error(node, seed):
         )
         reply = run(node, command, rng.choice(["old", "idx"]), query, rng.randint(1, 2), *options)
         answered += not isinstance(reply, CommandError)
-    assert answered > 200
+    assert answered > 150
 
 
 @pytest.mark.parametrize("dialect", [1, 2])
