@@ -25,12 +25,17 @@ def port(tmp_path_factory):
         yield port
 
 
+def plain(reply):
+    kind, content = reply
+    return [*map(plain, content)] if kind == "array" else content
+
+
 @pytest.fixture
 def both(port):
     """A function that runs a command on raftkv and on Redis, and returns the two replies."""
     connection, subject = Connection(port), Subject(2)
     connection.request([[b"FLUSHALL"]])
-    yield lambda *words: (subject.run(to_argv(words)), connection.request([to_argv(words)])[0])
+    yield lambda *words: (plain(subject.run(to_argv(words))), plain(connection.request([to_argv(words)])[0]))
     connection.close()
 
 
@@ -103,3 +108,4 @@ def test_shapes(both, coordinates, shape, seed):
             is_valid = same_keys(both, f"@s:[{relation} $q]", "PARAMS", 2, "q", text)
         if is_valid:
             both("HSET", key, "s", text)
+    assert min(reply[0] for reply in both("FT.SEARCH", "i", "*", "LIMIT", 0, 0)) > 15
