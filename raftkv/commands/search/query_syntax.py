@@ -220,14 +220,15 @@ class _Parser:
         more, operator = scanner.expect(_FIELD_END).groups()
         names = [scanner.unescaped(name) for name in (token.text, *_NAME.findall(more))]
         if operator == b":" and scanner.peek().kind not in (b"{", b"["):
+            # Redis refuses a field within a field in dialect 2, and searches the fields common to both otherwise.
+            inner = tuple(names)
+            if scope is not None and not self._syntax.is_literal and (self._is_dialect_1 or not self._field_depth):
+                inner = tuple(filter(frozenset(scope).__contains__, names))
+            self._field_depth += 1
+            clause = self._expression(inner, self._precedences.field)
+            self._field_depth -= 1
             for name in names:
                 scanner.check_field(name, token.start, TEXT)
-            # Redis refuses a field within a field in dialect 2, and searches the fields common to both otherwise.
-            if scope is not None and not self._syntax.is_literal and (self._is_dialect_1 or not self._field_depth):
-                names = [*filter(frozenset(scope).__contains__, names)]
-            self._field_depth += 1
-            clause = self._expression(tuple(names), self._precedences.field)
-            self._field_depth -= 1
             return clause
         if more:
             raise scanner.error("only text can be searched in several fields at once")

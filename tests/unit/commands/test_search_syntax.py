@@ -190,6 +190,11 @@ def test_readings_that_are_not_those_of_redis(node, query, dialect, old, new):
     assert [plan(node, query, dialect, index=index) for index in ("old", "idx")] == [old, new]
 
 
+def test_a_syntax_error_is_reported_before_the_type_of_its_field(node):
+    assert plan(node, "@g:(@n:[0 10])", 2).startswith("Syntax error")
+    assert plan(node, "@g:(foo)", 2) == "Expected a TEXT field at offset 0 near g"
+
+
 def test_terms_that_bind_tightly_do_not_count_as_nesting(node):
     assert run(node, "FT.SEARCH", "idx", "fo* 19 " * 100, 2, "NOCONTENT").resp2 == [1, b"a"]
 
