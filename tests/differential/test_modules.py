@@ -9,9 +9,7 @@ from __future__ import annotations
 import json
 import math
 from contextlib import closing
-from pathlib import Path
 from random import Random
-from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -201,11 +199,9 @@ def differences(port, generate, seed, proto):
 
 
 @pytest.fixture(scope="module")
-def port():
-    with TemporaryDirectory() as folder:
-        Path(folder).chmod(0o755)  # the server may run as another user, who cannot enter pytest's folders
-        with redis_server(Path(folder), REDIS_STACK) as port:
-            yield port
+def port(tmp_path_factory):
+    with redis_server(tmp_path_factory.mktemp("stack"), REDIS_STACK) as port:
+        yield port
 
 
 @pytest.mark.parametrize("generate", [series_commands, json_commands])
