@@ -137,7 +137,7 @@ def _recall(connection: Connection, commands: Sequence[Command], data: Dataset, 
 def _is_indexed(connection: Connection) -> bool:
     pairs: Any = connection.request("VINFO", "vectors")
     info = dict(zip(pairs[::2], pairs[1::2], strict=True))
-    return bool(info[b"indexed-count"] == info[b"size"])
+    return bool(info["indexed-count"] == info["size"])
 
 
 def main() -> None:

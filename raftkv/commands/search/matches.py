@@ -17,9 +17,9 @@ from raftkv.commands.search.ranking import lowest_keys, shortlist
 from raftkv.commands.search.results import SortValue, ordered
 from raftkv.commands.search.scoring import coarse_rarity, scores
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
+from raftkv.errors import search_error
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.numbering import Floats, Numbers, take
-from raftkv.indexes.schema_syntax import search_error
 from raftkv.indexes.search_index import SearchIndex
 
 _SORT_STEPS: Final = 2

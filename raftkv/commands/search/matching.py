@@ -19,7 +19,7 @@ from raftkv.commands.search.proximity import within_slop
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope, Selection
 from raftkv.commands.search.vocabulary import Vocabulary
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.numeric import NumericIndex
@@ -27,7 +27,6 @@ from raftkv.indexes.fields.shapes import ShapeIndex
 from raftkv.indexes.fields.terms import TagIndex, TermIndex, TextIndex
 from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.indexes.numbering import Numbers, take
-from raftkv.indexes.schema_syntax import search_error
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.stemming import WORD_BYTES_MAX, stem
 from raftkv.indexes.tokens import fold, tokenize

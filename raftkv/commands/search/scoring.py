@@ -20,7 +20,8 @@ from raftkv.commands.search.proximity import spreads
 from raftkv.commands.search.query_tree import Selection
 from raftkv.documents.budget import WorkBudget
 from raftkv.indexes import postings
-from raftkv.indexes.fields.terms import GAP
+from raftkv.indexes.fields.terms import GAP, TextIndex
+from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.indexes.numbering import Floats, Numbers, take
 from raftkv.indexes.search_index import SearchIndex, single
 
@@ -90,7 +91,10 @@ class _Scorer:
             return found
         found = prior * found
         if self._family == "TFIDF":
-            norms = self._lengths if name == "TFIDF.DOCNORM" else np.array(self._highest_frequencies(), np.float64)
+            if name == "TFIDF.DOCNORM":
+                norms = self._lengths
+            else:
+                norms = np.array([*map(self._highest_frequency, index.numbering.keys_of(numbers))], np.float64)
             found = np.where(norms > 0, found / norms, 0.0)
         return found / np.array(spreads(index, root, numbers, self._work), np.float64)
 
@@ -170,26 +174,30 @@ class _Scorer:
     def _dampings(self) -> Floats:
         return K1 * (1 - B + B * self._lengths / self._mean_length)
 
-    def _highest_frequencies(self) -> list[int]:
-        """Return the weighted frequency of the commonest word, stem or synonym group of each document."""
-        index, synonyms, highest = self._index, self._index.schema.synonyms, []
-        for number, key in zip(self._numbers.tolist(), index.numbering.keys_of(self._numbers), strict=True):
-            by_word: dict[bytes, int] = {}
-            by_stem: dict[bytes, int] = {}
-            for field in index.texts:
-                self._work.spend(2 + field.lengths[number] // 4)
+    def _highest_frequency(self, key: bytes) -> int:
+        """Return the weighted frequency of the commonest word, stem or synonym group of a document."""
+        index, synonyms, highest = self._index, self._index.schema.synonyms, 0
+        number = index.numbering.numbers[key]
+        by_word: dict[bytes, int] = {}
+        by_stem: dict[bytes, int] = {}
+        by_group: dict[bytes, int] = {}
+        self._work.spend(1 + len(index.fields) // 4)
+        for field in index.fields.values():
+            if isinstance(field, VectorIndex):
+                highest += field.has(key)  # as in Redis
+            elif isinstance(field, TextIndex) and "NOINDEX" not in field.field.flags and field.lengths[number]:
+                self._work.spend(2 + field.lengths[number] // 4 + (len(by_word) + len(by_group)) // 16)
                 stems = field.stems_of(number).by_word if field.is_stemmed else {}
-                for word, count in Counter(field.terms_of(key)).items():
+                counts = Counter(field.terms_of(key))
+                counts.pop(GAP, None)
+                for word, count in counts.items():
                     by_word[word] = by_word.get(word, 0) + count * field.frequency
                     if word in stems:
                         by_stem[stems[word]] = by_stem.get(stems[word], 0) + count * field.stem_frequency
-            by_word.pop(GAP, None)
-            by_group: dict[bytes, int] = {}
-            for word in filter(synonyms.__contains__, by_word) if synonyms else ():
-                self._work.spend(len(synonyms[word]))
-                for group in synonyms[word]:
-                    by_group[group] = by_group.get(group, 0) + by_word[word]
-            highest.append(max([0, *by_word.values(), *by_stem.values(), *by_group.values()]))
+                    for group in synonyms.get(word, ()):
+                        self._work.spend(1)
+                        by_group[group] = by_group.get(group, 0) + count * field.frequency
+                highest = max(highest, *by_word.values(), *by_stem.values(), *by_group.values())
         return highest
 
     def _hamming(self, key: bytes) -> float:

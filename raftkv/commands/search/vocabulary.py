@@ -62,7 +62,8 @@ class Vocabulary:
 
     def synonyms(self, word: bytes) -> list[Term]:
         """Return a term for each synonym group of ``word``."""
-        synonyms, terms = self._index.schema.synonyms, []
+        synonyms = self._index.schema.synonyms
+        terms: list[Term] = []
         for group in synonyms.get(word, ()):
             self._work.spend(sum(map(len, synonyms.values())) // _TERMS_PER_STEP)
             members = sorted([member for member, groups in synonyms.items() if group in groups])

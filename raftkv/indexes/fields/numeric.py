@@ -79,7 +79,7 @@ class NumericIndex(FieldIndex):
         within = numbering.all() if within is None else within
         if not self._several:
             values = take(self.ranks, within)
-            return within[(low <= values) & (values <= high)]
+            return within.compress((low <= values) & (values <= high))
         entries = {key: self._sorted.by_key.get(key, ()) for key in numbering.keys_of(within)}
         work.spend(sum(map(len, entries.values())) // _ENTRIES_PER_STEP)
         return numbering.numbers_of(

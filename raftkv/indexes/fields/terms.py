@@ -254,4 +254,4 @@ class TextIndex(TermIndex):
 
     def length_of(self, key: bytes) -> int:
         """Return the number of words in a document."""
-        return self.lengths[self._numbers[key]]
+        return int(self.lengths[self._numbers[key]])

@@ -74,6 +74,12 @@ def test_overflowing_weights_give_no_nan(pets):
     assert scores(pets, query) == {"a": 0, "b": 0, "c": 0}
 
 
+def test_a_vector_adds_to_the_divisor_of_tfidf():
+    vector = "VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
+    node = node_with(f"FT.CREATE idx SCHEMA t TEXT v {vector}", "HSET a t aa v aaaa", "HSET b t aa")
+    assert scores(node, "aa", "SCORER TFIDF") == {"a": 0.5, "b": 1}
+
+
 def test_hamming_compares_payloads():
     node = node_with(
         "FT.CREATE idx PAYLOAD_FIELD p SCHEMA g TAG", "HSET a g x p ab", "HSET b g x p aa", "HSET c g x p a"
