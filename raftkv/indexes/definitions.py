@@ -44,11 +44,6 @@ class Definition(NamedTuple):
         return [*self]
 
     @property
-    def command(self) -> list[bytes]:
-        """The command that creates the index."""
-        return [b"JSON.INDEX", b"ADD", self.collection, self.path, b"PREFIX", self.prefix]
-
-    @property
     def commands(self) -> list[list[bytes]]:
         """The commands that create the index."""
         return [[b"JSON.INDEX", b"ADD", self.collection, self.path, b"PREFIX", self.prefix]]

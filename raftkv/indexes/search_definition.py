@@ -61,11 +61,6 @@ class SearchDefinition(Struct, frozen=True, omit_defaults=True):
         return xxh3_64_intdigest(encode_msgpack(self.layout.parts))
 
     @property
-    def command(self) -> list[bytes]:
-        """The command that creates the index."""
-        return [b"FT.CREATE", self.name, *self.arguments]
-
-    @property
     def commands(self) -> list[list[bytes]]:
         """The commands that create the index. They cannot choose its format."""
         groups: dict[bytes, list[bytes]] = {}

@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 
 from raftkv import __version__, fast
 from raftkv.commands.registry import Argv, command
+from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
 from raftkv.revision import COMMIT
@@ -26,6 +27,7 @@ from raftkv.server.commands.topology import cluster_name, is_cluster_node, leade
 from raftkv.server.context import Node, ServerContext, databases_of, hot_keys
 from raftkv.server.telemetry import CommandStatistics, human_bytes
 from raftkv.store.extensions import extensions_of
+from raftkv.store.index_builds import all_indexes
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.versions import LATEST, redis_version
 
@@ -99,6 +101,15 @@ def _memory(node: Node, _status: ReplicationStatus) -> Fields:
         "memory_warning": int(budget.above_warning),
         "memory_full": int(node.machine.memory.full),
         "mem_clients_normal": sum(sum(client.buffers()) for client in node.clients),
+    }
+
+
+def _search(node: Node, _status: ReplicationStatus) -> Fields:
+    indexes = [index for _, index in all_indexes(node.machine.keyspace) if isinstance(index, SearchIndex)]
+    return {
+        "search_number_of_indexes": len(indexes),
+        "search_number_of_active_indexes_indexing": sum(index.build is not None for index in indexes),
+        "search_used_memory_indexes": sum(index.memory for index in indexes),
     }
 
 
@@ -401,6 +412,7 @@ SECTIONS: Final[dict[str, Callable[[Node, ReplicationStatus], Fields]]] = {
     "Replication": _replication,
     "CPU": _cpu,
     "Modules": _modules,
+    "Search": _search,
     "Commandstats": _commandstats,
     "Errorstats": _errorstats,
     "Latencystats": _latencystats,

@@ -53,6 +53,7 @@ def test_a_build_pauses_at_maxmemory_until_that_is_raised(make_cluster):
     with cluster.connect(0) as connection:
         assert "paused at maxmemory" in connection.call(*count)
         assert b"FT.DROPINDEX" in info(connection, "i")[b"indexing_paused"]
+        assert b"indexes:1\r\nsearch_number_of_active_indexes_indexing:1\r\n" in connection.request("INFO", "search")
         connection.request("CONFIG", "SET", "maxmemory", "64mb")
         assert connection.request(*count) == [500]
         assert b"indexing_paused" not in info(connection, "i")
