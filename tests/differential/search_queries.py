@@ -72,6 +72,16 @@ FIELDS = {
     "place": "GEO",
     "v": "VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
 }
+_HASH_VALUES = [
+    {"note": ""},
+    {"tags": ""},
+    {"tags": " red , ,Blue"},
+    {"price": "1e1"},
+    {"price": "-inf"},
+    {"year": "x"},
+]
+_JSON_VALUES = [{"note": None}, {"note": ["red cars", "the cat"]}, {"tags": []}, {"tags": "red,Blue"}, {"tags": True}]
+_JSON_VALUES += [{"price": [1, 50.5]}, {"price": None}, {"price": []}, {"year": "1990"}, {"code": None}]
 TEXTS = ("title", "body", "note")
 
 
@@ -106,6 +116,8 @@ def load_commands(rng: Random, *, on_json: bool, count: int = 60) -> Iterator[li
             "v": vector if on_json else struct.pack("<2f", *vector),
             "other": "not indexed",
         }
+        if rng.random() < 0.3:
+            document |= rng.choice(_JSON_VALUES if on_json else _HASH_VALUES)
         kept = {name: value for name, value in document.items() if name == "body" or rng.random() < 0.85}
         pairs = [
             part for name, value in kept.items() for part in (name, value if isinstance(value, bytes) else str(value))
