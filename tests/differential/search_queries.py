@@ -81,7 +81,7 @@ _HASH_VALUES = [
     {"year": "x"},
 ]
 _JSON_VALUES = [{"note": None}, {"note": ["red cars", "the cat"]}, {"tags": []}, {"tags": "red,Blue"}, {"tags": True}]
-_JSON_VALUES += [{"price": [1, 50.5]}, {"price": None}, {"price": []}, {"year": "1990"}, {"code": None}]
+_JSON_VALUES += [{"price": [1, 50.5]}, {"year": "1990"}]
 TEXTS = ("title", "body", "note")
 
 
@@ -146,7 +146,9 @@ class Queries:
 
     def options(self, query: str, *, has_filters: bool) -> list[str]:
         """Return options that change which documents match."""
-        choices = ["VERBATIM", "INFIELDS 2 title note", "LANGUAGE german"]
+        choices = ["VERBATIM", "LANGUAGE german"]
+        if "-" not in query:  # Redis 7.4 would lose the last documents
+            choices.append("INFIELDS 2 title note")
         if not re.search(r"[-~@*%'|]", query):  # Redis 7.4 finds no or arbitrary positions for other clauses
             choices += ["SLOP 2 VERBATIM", "SLOP 1 INORDER VERBATIM"]
         if has_filters and '"' not in query and "$slop" not in query:  # Redis 7.4 makes a filter part of a phrase

@@ -19,7 +19,8 @@ from raftkv.indexes.schema import TEXT, Schema
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import word_spans
 
-Fields: TypeAlias = dict[bytes, bytes]
+Fields: TypeAlias = dict[bytes, bytes | None]
+"""The fields of a result. None is a null in a JSON document."""
 
 _GAP_MAX: Final = 8
 """The greatest distance in words between neighbouring matches of one fragment."""
@@ -127,7 +128,7 @@ class _Highlighter:
             if (name in self._named or not self._only_named) and name != b"$" and name not in self._matches.distances:
                 tags = self._highlight if name in self._marked or not self._marked else None
                 summary = self._summary if name in self._shortened or not self._shortened else None
-                if tags or summary:
+                if text is not None and (tags or summary):
                     changed[name] = self._changed(text, words if name in self._texts else {}, tags, summary)
         return changed
 

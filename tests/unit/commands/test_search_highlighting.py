@@ -64,6 +64,13 @@ def test_an_index_without_offsets_refuses(option, request_):
     assert str(error) == "Cannot use highlight/summarize because NOOFSETS was specified at index level"
 
 
+def test_a_null_is_left_alone():
+    node = Node()
+    node("FT.CREATE idx ON JSON SCHEMA $.t AS t TEXT $.u AS u TEXT")
+    node.store("a", {"t": "red car", "u": None})
+    assert node("FT.SEARCH idx car HIGHLIGHT RETURN 2 t u").resp2[2] == {b"t": b"red <b>car</b>", b"u": None}
+
+
 def test_an_unknown_field_is_refused():
     assert str(filled()("FT.SEARCH idx car HIGHLIGHT FIELDS 1 nope")) == "No such property `nope`"
 
