@@ -22,6 +22,7 @@ WORDS: Final = {
 EXEMPT: Final = {
     **dict.fromkeys(("CDECR", "CGET", "CINCR", "CINCRBY"), "runs only in eventual databases"),
     **dict.fromkeys(("FUNCTION KILL", "SCRIPT KILL", "OBJECT FREQ", "OBJECT IDLETIME"), "always fails in a log entry"),
+    "TS.LOADCHUNK": "takes binary arguments, and only appends them",
     "RAFT.AS": "only wraps a script",
 }
 """The data commands that have no row, with the reason."""
@@ -114,6 +115,18 @@ def _series(size: int) -> Iterator[Call]:
 
 def _vectors(size: int) -> Iterator[Call]:
     return (("VADD", "v", "VALUES", 2, number, 1, f"m{number}") for number in range(size))
+
+
+def _sketches(size: int) -> Iterator[Call]:
+    yield "BF.RESERVE", "b", 0.01, 100 * size
+    yield "CF.RESERVE", "c", 100 * size
+    yield "CMS.INITBYDIM", "s", 100 * size, 4
+    yield "TOPK.RESERVE", "k", size, 10 * size, 4, 0.9
+    yield "TDIGEST.CREATE", "d"
+    for head, element in (("BF.MADD b", "m#"), ("CF.INSERT c ITEMS", "m#"), ("TOPK.ADD k", "m#")):
+        yield from _batches(head, size, element)
+    yield from _batches("TDIGEST.ADD d", size, "#")
+    yield "TDIGEST.MERGE", "few", 1, "d"
 
 
 DATA_SETS: Final = (
@@ -284,5 +297,21 @@ DATA_SETS: Final = (
         VISMEMBER v m# | VRANDMEMBER v | VRANGE v [m# + 1 | VREM v m# <- VADD v VALUES 2 # 2 m# | MEMORY USAGE v
         """,
         linear="VSIM v ELE m1 <- VADD v VALUES 2 1 2 m1",
+    ),
+    DataSet(
+        _sketches,
+        constant="""
+        BF.RESERVE b% 0.01 100 | BF.ADD b n% | BF.MADD b n% m# | BF.INSERT b ITEMS n% | BF.EXISTS b m# | BF.CARD b
+        BF.MEXISTS b m# n# | BF.INFO b | BF.DEBUG b | BF.SCANDUMP b 0 | BF.LOADCHUNK b 5 data | MEMORY USAGE b
+        CF.RESERVE c% 100 | CF.ADD c n% | CF.ADDNX c m# | CF.INSERT c ITEMS n% | CF.INSERTNX c ITEMS m#
+        CF.EXISTS c m# | CF.MEXISTS c m# n# | CF.COUNT c m# | CF.DEL c other <- CF.ADD c other | CF.INFO c | CF.DEBUG c
+        CF.SCANDUMP c 0 | CF.LOADCHUNK c 5 data | CMS.INITBYDIM s% 10 2 | CMS.INITBYPROB p% 0.1 0.1 | CMS.INFO s
+        CMS.INCRBY s m# 1 | CMS.QUERY s m# | TOPK.RESERVE k% 3 | TOPK.ADD k m# | TOPK.INCRBY k m# 5 | TOPK.QUERY k m#
+        TOPK.COUNT k m# | TOPK.INFO k | TDIGEST.CREATE d% | TDIGEST.ADD d # | TDIGEST.MIN d | TDIGEST.MAX d
+        TDIGEST.QUANTILE d 0.5 | TDIGEST.CDF d # | TDIGEST.RANK d # | TDIGEST.REVRANK d # | TDIGEST.BYRANK d #
+        TDIGEST.BYREVRANK d # | TDIGEST.TRIMMED_MEAN d 0.1 0.9 | TDIGEST.INFO d | TDIGEST.MERGE e 1 few OVERRIDE
+        TDIGEST.RESET few
+        """,
+        linear="CF.COMPACT c | CMS.MERGE s 1 s | TOPK.LIST k",
     ),
 )

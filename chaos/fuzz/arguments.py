@@ -7,6 +7,7 @@ a placeholder only if its command would otherwise never succeed. A test detects 
 
 from __future__ import annotations
 
+import struct
 from typing import Final, NamedTuple, TypeAlias
 
 from xxhash import xxh3_64_hexdigest
@@ -50,6 +51,11 @@ KEYS_BY_GROUP: Final[dict[str, Values]] = {
     "stream": _split("stream stream stream {t}stream"),
     "json": _split("json json j2 {t}json"),
     "timeseries": _split("series series {t}series {t}rollup"),
+    "bloom": _split("bloom bloom {t}bloom"),
+    "cuckoo": _split("cuckoo cuckoo {t}cuckoo"),
+    "cms": _split("cms {t}cms {t}cms"),
+    "topk": _split("topk topk {t}topk"),
+    "tdigest": _split("digest {t}digest {t}digest"),
     "eventual": _split("int counter"),
 }
 """The keys that usually hold each group's type. Those with a hash tag share a slot."""
@@ -144,6 +150,13 @@ _JSON: Final = Pool(
 _QUERY: Final = Pool(
     _split("@.n==1 @.n>=1 @.n<3 @.o.n>0 @.s=='t' @.n>0&&@.n<=2 @.n==1||@.b==true"),
     (*_split(f"@.n==null @.n>{_U64} @.n<1e999 @.n>'a' !@.n @.a[*]==1 @.n==@.o.n 1==1 @.s=='\\ud800'"), *_PATH.boundary),
+)
+_DIMENSION: Final = Pool(_numbers(2, 2, 2, 3), _numbers(0, -1, 1, 255, 256, 2**31 - 1, 2**32, _I64, _U64))
+"""A factor of a probabilistic value's size. It is either small or refused, because a large value would slow the case."""
+_FRACTION: Final = Pool(_split("0.01 0.1 0.5 0.9"), (b"1e-30", b"0.99999999999", b"1", *FLOATS))
+_FILTER_HEADERS: Final = (
+    struct.pack("<QIIIQQQddIQB", 1, 1, 5, 2, 8, 64, 1, 0.125, 4.3, 3, 2, 0),
+    struct.pack("<QQQQHHH", 1, 2, 0, 2, 2, 20, 1),
 )
 HOOK_NAMES: Final = _split("a b c d")
 HOOK_PATTERNS: Final = _split("s* st* *stream* {t}* j* *hash* i* *list* *set* z* b* *")
@@ -244,6 +257,20 @@ POOLS: Final[dict[str, Pool]] = {
         )
         for name in ("aggregator", "aggregators", "reducer")
     },
+    "TS.LOADCHUNK timestamps": Pool((struct.pack("<q", 2**41),), (struct.pack("<2q", _I64, -1), *TEXTS)),
+    "TS.LOADCHUNK values": Pool((struct.pack("<d", 1.5),), (b"\xff" * 8, b"\xff" * 16, *TEXTS)),
+    "item": _ELEMENT,
+    "capacity": Pool(_numbers(4, 6, 100), INTEGERS),
+    **dict.fromkeys(("expansion", "bucket_size", "topk", "depth", "cms width", "topk width"), _DIMENSION),
+    "iterations": Pool(_numbers(1, 20), INTEGERS),
+    "compression": Pool(_numbers(1, 2, 100), INTEGERS),
+    **dict.fromkeys(("error_rate", "cms error", "probability", "decay"), _FRACTION),
+    **dict.fromkeys(("quantile", "low_quantile", "high_quantile"), _FRACTION),
+    "iterator": Pool(_numbers(0, 1, 1, 3, 5), INTEGERS),
+    "bloom data": Pool((_FILTER_HEADERS[0], b"\xff\1"), (*_FILTER_HEADERS, b"\xff" * 69, *TEXTS)),
+    "cuckoo data": Pool((_FILTER_HEADERS[1], b"\xff\1"), (*_FILTER_HEADERS, b"\xff" * 38, *TEXTS)),
+    **dict.fromkeys(("cms increment", "cms weight", "topk increment", "tdigest rank"), _COUNT),
+    "tdigest value": _FLOAT,
     "history prefix": Pool(HISTORY_PREFIXES, TEXTS),
     **dict.fromkeys(("hooks name", "schemas name"), Pool(HOOK_NAMES, TEXTS)),
     **dict.fromkeys(("hooks pattern", "schemas pattern"), Pool(HOOK_PATTERNS, TEXTS)),

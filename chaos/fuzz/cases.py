@@ -182,6 +182,8 @@ class CaseGenerator:
             calls += self._known(rng.choice((*fixtures.LARGE, fixtures.DEFINITIONS)))
         elif draw > 0.96 and generator.version >= V8:
             calls += fixtures.TIME_SERIES
+        elif draw > 0.9 and generator.version >= V10:
+            calls += fixtures.PROBABILISTIC
         if self._extended and rng.random() < 0.15:  # scripts are a write path of their own
             calls = [[b"EVAL", lua.SCRIPTS[1], b"0", *argv] for argv in calls]
         if self._extended and rng.random() < 0.3:

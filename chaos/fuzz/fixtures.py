@@ -40,6 +40,13 @@ TIME_SERIES: Final = _commands(
     "TS.CREATERULE {t}series {t}rollup AGGREGATION twa 10; TS.MADD {t}series 8 2 {t}series 12 3"
 )
 """A compaction rule, for entries of version 8 and later."""
+PROBABILISTIC: Final = _commands(
+    "DEL bloom cuckoo cms {t}cms topk digest {t}digest; BF.INSERT bloom CAPACITY 2 ITEMS 0 1 2; "
+    "CF.INSERT cuckoo CAPACITY 4 ITEMS a a a a a b; CMS.INITBYDIM cms 2 2; CMS.INITBYDIM {t}cms 2 2; "
+    "CMS.INCRBY {t}cms a 3 b 1; TOPK.RESERVE topk 2 2 2 0.9; TOPK.ADD topk a a b c; TDIGEST.CREATE {t}digest; "
+    "TDIGEST.CREATE digest COMPRESSION 1; TDIGEST.ADD digest 3 1 4 1 5 9 2 6 5 3 5 8 9 7"
+)
+"""A value of each probabilistic type, for entries of version 10 and later."""
 DEFINITIONS: Final = [
     *_commands("JSON.INDEX ADD c $.n PREFIX j"),
     *_commands(

@@ -95,6 +95,8 @@ class Profile:
     """Clients that write JSON documents and search for them."""
     series: int = 0
     """Clients that write time series and query them by label."""
+    sketches: int = 0
+    """Clients that write and read the probabilistic types."""
     history: int = 0
     """Clients that change keys with a history, and read their past."""
     branches: int = 0
@@ -320,13 +322,14 @@ _ALL: Final = (
     ),
     Profile(
         "series",
-        "time series with retention, compaction rules and labels, with crashes, snapshots and leader changes",
+        "time series with rules and labels, and probabilistic types, with crashes, snapshots and leader changes",
         _CRASHES | {"partition": 3, "transfer": 2},
         snapshot_entries=25,
         retain_bytes=0,
         think_s=0.05,
         clients=3,
         series=2,
+        sketches=1,
     ),
     Profile(
         "extensions",

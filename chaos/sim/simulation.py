@@ -41,6 +41,7 @@ from chaos.sim.workloads.pipelines import Pipeliner
 from chaos.sim.workloads.pubsub import PubSubWorkload
 from chaos.sim.workloads.sequential import SequentialClient
 from chaos.sim.workloads.series import SeriesWorkload
+from chaos.sim.workloads.sketches import SketchWorkload
 from chaos.sim.workloads.upgrades import MixedMember, upgrade_clients
 from persistence import snapshot_codecs
 from raftkv.consensus import engine, journal, seams
@@ -139,6 +140,7 @@ class Simulation(SimCluster):
             HistoryWorkload(self, profile.history),
             BranchWorkload(self, profile.branches),
             HookWorkload(self, profile.hooks),
+            SketchWorkload(self, profile.sketches),
         ]
         self.clients += [client for workload in self.numbered for client in workload.clients]
         self.administrators = Administrators(self)

@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftkv import client
-from raftkv.client.commands import Commands
+from raftkv.client.commands import Commands, probabilistic
 from raftkv.client.commands.documents import HasJson, Json
+from raftkv.client.commands.probabilistic import HasProbabilistic
 from raftkv.client.commands.search import HasSearch, Search
 from raftkv.client.commands.timeseries import HasTimeSeries, TimeSeries
 from raftkv.client.commands.vectors import HasVectorSets, VectorSets
@@ -38,6 +39,7 @@ _OBJECTS: Final = (
     Search,
     TimeSeries,
     VectorSets,
+    *(probabilistic.Bloom, probabilistic.Cuckoo, probabilistic.CountMin, probabilistic.TopK, probabilistic.TDigest),
     *(Json, client.Pipeline, client.Transaction, client.Script, client.Lock, client.PubSub, client.AsyncPubSub),
     *(client.Changes, client.Messages, client.BoltClient, client.DiskDB, client.VoltClient),
 )
@@ -64,9 +66,10 @@ def render() -> str:
     timeout = "redis-py's name for `attempt_timeout_s`. It also raises the default `deadline_s` to at least its value."
     options.insert(5, ("`socket_timeout=None`", timeout))
     parts = [_HEAD, "## Options\n", _table(("Argument", "Description"), options)]
-    parts += ["## RaftKV\n", _method_table([client.RaftKV, HasJson, HasSearch, HasTimeSeries, HasVectorSets])]
+    accessors = [HasJson, HasSearch, HasTimeSeries, HasVectorSets, HasProbabilistic]
+    parts += ["## RaftKV\n", _method_table([client.RaftKV, *accessors])]
     for group in Commands.__bases__:
-        if group is HasTimeSeries:
+        if group in accessors:
             continue
         name = group.__name__.removesuffix("Commands")
         title = _TITLES.get(name) or re.sub(r"(?<=.)(?=[A-Z])", " ", name).capitalize()

@@ -33,6 +33,7 @@ from raftkv.client.commands.history import HistoryRule, Point, RevertResult, Ver
 from raftkv.client.commands.hooks import Hook, HookFailure, Phase
 from raftkv.client.commands.lists import End
 from raftkv.client.commands.plugins import Plugin
+from raftkv.client.commands.probabilistic import HasProbabilistic
 from raftkv.client.commands.schemas import Schema, Violation
 from raftkv.client.commands.search import HasSearch
 from raftkv.client.commands.timeseries import HasTimeSeries
@@ -58,11 +59,11 @@ def render() -> str:
     return "\n".join(
         [
             _HEAD,
-            "class AsyncCommands(HasJson, HasSearch, HasTimeSeries, HasVectorSets, Generic[T]):",
+            "class AsyncCommands(HasJson, HasProbabilistic, HasSearch, HasTimeSeries, HasVectorSets, Generic[T]):",
             _CALL,
             *awaited,
             "",
-            "class PipelineCommands(HasJson, HasSearch, HasTimeSeries, HasVectorSets, Generic[T]):",
+            "class PipelineCommands(HasJson, HasProbabilistic, HasSearch, HasTimeSeries, HasVectorSets, Generic[T]):",
             _CALL,
             *queued,
             "",

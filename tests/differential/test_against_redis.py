@@ -104,6 +104,7 @@ def test_every_data_command_is_compared() -> None:
     not_in_redis |= {
         name for name in declared if name.startswith(("TS.", "FT.", "HISTORY.", "BRANCH.", "HOOK.", "SCHEMA."))
     }
+    not_in_redis |= {name for name in declared if name.startswith(("BF.", "CF.", "CMS.", "TOPK.", "TDIGEST."))}
     takes_redis_a_second = {"PFSELFTEST"}
     in_test_scripts = {"EVAL", "EVAL_RO", "EVALSHA_RO", "FCALL", "FCALL_RO", "FUNCTION"}
     assert declared - named == not_in_redis | random | takes_redis_a_second | in_test_scripts

@@ -177,6 +177,16 @@ IMPORTED_SERIES = bytes.fromhex(
     "cb4044000000000000c41001000000000000000c00000000000000c41000000000000000400000000000001440000900807f12897eb76ada"
 )
 """The DUMP of a time series with a compaction rule whose bucket Redis began."""
+PROBABILISTIC = (
+    "BF.INSERT bloom CAPACITY 2 ITEMS a b c",
+    "CF.INSERT cuckoo CAPACITY 4 ITEMS a a a b",
+    "CMS.INITBYDIM counts 4 2",
+    "CMS.INCRBY counts a 5 b 1",
+    "TOPK.RESERVE top 3 4 2 0.9",
+    "TOPK.INCRBY top a 3 b 1",
+    "TDIGEST.CREATE digest COMPRESSION 1",
+    "TDIGEST.ADD digest 3 1 4 1 5 9 2 6 5 3 5 8 9 7 9 3 2.5",
+)
 LIBRARY = b"#!lua name=lib\nredis.register_function('answer', function() return 42 end)"
 SCRIPTS = ([b"SCRIPT", b"LOAD", b"return 1"], [b"EVAL", b"return 2", b"0"], [b"FUNCTION", b"LOAD", LIBRARY])
 ADA = User(
@@ -848,6 +858,8 @@ def current() -> Iterator[tuple[str, Any]]:
     imported = plain_group([b"RESTORE", b"imported", b"0", IMPORTED_SERIES])
     name = "snapshot-1-state-6-keys-7-timeseries"
     yield name, lambda path: write_snapshot(path, clear_alarm, imported, cluster_version=V10)
+    sketches = plain_group(*(row.encode().split() for row in PROBABILISTIC))
+    yield "snapshot-1-state-6-keys-7-probabilistic", lambda path: write_snapshot(path, sketches, cluster_version=V10)
     plugin = load_group(b"empty", b"\0asm\1\0\0\0", [b"f", b"g"], replace=False)
     yield "snapshot-1-state-6-plugins", lambda path: write_snapshot(path, plugin, cluster_version=V9)
     yield f"orders-{V7}", write_shard_orders

@@ -144,7 +144,7 @@ def test_every_data_command_succeeds_sometimes():
             run(*chain(*fixtures.EXTENSIONS))
         elif machine.keyspace.extensions:
             machine = StateMachine()
-        run(*chain(*fixtures.SMALL, fixtures.DEFINITIONS))
+        run(*chain(*fixtures.SMALL, fixtures.PROBABILISTIC, fixtures.DEFINITIONS))
         if command.group == "branches":
             run([b"BRANCH.CREATE", b"b"])
         run_one = (lambda argv: eventual.run(*argv)) if command.group == "eventual" else run

@@ -43,5 +43,5 @@ def test_an_injected_bug_is_found(finds, monkeypatch, case):
     owner, name, bug, kind = case
     method = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args: bug(method, *args))
-    short = replace(PROFILES["series"], storm_s=3.0, calm_s=0.5)
+    short = replace(PROFILES["series"], storm_s=3.0, calm_s=0.5, sketches=0)
     finds(Simulator(short), kind)

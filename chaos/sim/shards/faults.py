@@ -92,6 +92,7 @@ def sharded_profile(profile: Profile, shards: int, nodes: int) -> Profile:
         pipelines=0,
         documents=0,
         series=0,
+        sketches=0,
         administrators=0,
         maxmemory=0,
         mixed=False,

@@ -16,6 +16,7 @@ from raftkv.client.commands.keys import KeyCommands
 from raftkv.client.commands.lists import ListCommands
 from raftkv.client.commands.node import NodeCommands
 from raftkv.client.commands.plugins import PluginCommands
+from raftkv.client.commands.probabilistic import HasProbabilistic
 from raftkv.client.commands.pubsub import PubSubCommands
 from raftkv.client.commands.redis_py import accept_redis_py_calls
 from raftkv.client.commands.schemas import SchemaCommands
@@ -61,6 +62,7 @@ class Commands(
     NodeCommands[T],
     UserCommands[T],
     HasTimeSeries,
+    HasProbabilistic,
 ):
     """All command methods combined."""
 

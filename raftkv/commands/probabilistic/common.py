@@ -106,7 +106,7 @@ def reserve(ctx: Context, size: int) -> None:
         message = f"maxmemory has no room for another {size} bytes. Raise maxmemory, or choose smaller dimensions"
         raise CommandError(message, code="OOM")
     ctx.added_bytes += size
-    ctx.examined += 100 + (size >> 14)
+    ctx.examined += 100 + size // 256  # snapshots will copy it
 
 
 def store(ctx: Context, key: bytes, value: Sketch) -> Reply:

@@ -36,7 +36,7 @@ def module_descriptions(node: Node) -> list[Reply]:
     group="server",
     since="4.0.0",
     scope="server",
-    summary="List the Redis modules whose commands are built in. Empty below cluster version 8.",
+    summary="List the Redis modules whose commands are built in. Empty below cluster version 8, and without bf below 10.",
 )
 def module_list(context: ServerContext, _argv: Argv) -> Reply:
     return module_descriptions(context.node)

@@ -111,7 +111,8 @@ class TDigest(Sketch):
         draft, at = self if len(means) <= self._room else self.copy(), 0  # a merge may fail
         while at < len(means):
             if draft._room <= 0:
-                draft._compress(work)
+                work.spend(draft.merge_steps)
+                draft._compress()
             if draft._room < 0:
                 raise OverflowError
             end = at + max(draft._room, 1)
@@ -125,16 +126,20 @@ class TDigest(Sketch):
 
     def absorb(self, other: TDigest, work: Work) -> None:
         """Add the observations of another digest. Raises OverflowError or CommandError."""
-        self._compress(work)
-        work.spend(other.merge_steps)
+        work.spend(self.merge_steps + other.merge_steps)
+        self._compress()
         source = other.distribution()
         self.add(source.means, source.weights, work)
         self.low, self.high = min(self.low, other.low), max(self.high, other.high)
 
-    def _compress(self, work: Work) -> None:
-        """Merge the buffer into the centroids. Raises CommandError."""
+    def compressed(self) -> Self:
+        """Return a copy whose buffer is merged into its centroids."""
+        other = self.copy()
+        other._compress()
+        return other
+
+    def _compress(self) -> None:
         if self.merged < len(self.means):
-            work.spend(self.merge_steps)
             self.means, self.weights = self._centroids()
             self.merged, self.compressions = len(self.means), min(self.compressions + 1, _WEIGHT_MAX)
 

@@ -27,6 +27,8 @@ _S = TypeVar("_S", bound=Sketch)
 _Field: TypeAlias = int | float | bytes | Pages
 _UNSIGNED_TAG: Final = length(2)
 _DOUBLE_TAG: Final = length(4)
+PIECE_BYTES: Final = 1 << 20
+"""The size of the parts in which an import sends a larger filter."""
 _HEAP_ENTRY: Final = struct.Struct("<IIQI4x")
 """The fingerprint, length, address and count of an item in the heap of Redis's top-k sketch."""
 
@@ -132,6 +134,8 @@ class ProbabilisticType(ValueType[_S]):
     rdb_type = MODULE
     module_encoding: ClassVar[int] = 0
     """The version of the module's encoding that :meth:`rdb_fields` produces."""
+    load_chunk: ClassVar[bytes] = b""
+    """The command with which an import sends a large value in parts, if the type has one."""
 
     @abstractmethod
     def rdb_fields(self, value: _S, /) -> Iterable[_Field]:
@@ -162,10 +166,21 @@ class ProbabilisticType(ValueType[_S]):
         except (ValueError, struct.error) as error:
             raise PayloadError(f"the payload holds a malformed {self.name}") from error
 
-    def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
-        return [self.replace_command(key, elements, None)]
+    def add_commands(self, key: bytes, elements: list[bytes], /) -> Iterator[list[bytes]]:
+        if (whole := self.replace_command(key, elements, None)) is not None:
+            yield whole
+            return
+        value, iterator = self.unpack(elements[0]), 1
+        yield [self.load_chunk, key, b"1", value.header()]
+        for table in value.tables:
+            for at in range(0, table.size, PIECE_BYTES):
+                chunk = bytes(table.read(at, PIECE_BYTES))
+                iterator += len(chunk)
+                yield [self.load_chunk, key, b"%d" % iterator, chunk]
 
-    def replace_command(self, key: bytes, elements: list[bytes], expire_at_ms: int | None, /) -> list[bytes]:
+    def replace_command(self, key: bytes, elements: list[bytes], expire_at_ms: int | None, /) -> list[bytes] | None:
+        if self.load_chunk and len(elements[0]) > PIECE_BYTES:
+            return None
         payload = with_footer(b"".join([bytes([MODULE]), *self.write_rdb(self.unpack(elements[0]))]))
         return [b"RESTORE", key, b"%d" % (expire_at_ms or 0), payload, b"REPLACE", b"ABSTTL"]
 
@@ -188,6 +203,7 @@ class BloomFilterType(ProbabilisticType[BloomFilter]):
 
     name = "MBbloom--"
     command_group = "bloom"
+    load_chunk = b"BF.LOADCHUNK"
     value_class = BloomFilter
     eventual_refusal = "Bloom filters"
     number = 11
@@ -209,6 +225,7 @@ class CuckooFilterType(ProbabilisticType[CuckooFilter]):
 
     name = "MBbloomCF"
     command_group = "cuckoo"
+    load_chunk = b"CF.LOADCHUNK"
     value_class = CuckooFilter
     eventual_refusal = "cuckoo filters"
     number = 12
@@ -273,12 +290,14 @@ class TDigestType(ProbabilisticType[TDigest]):
     length_per_work_unit = 32 * 1024
     module_readers: ClassVar[Mapping[int, ReadElements]] = {module_id(name, 0): _reader("a t-digest", _read_t_digest)}
 
+    def elements(self, value: TDigest, /) -> list[bytes]:
+        return [value.compressed().pack()]  # as in the RDB encoding, which has no place for the buffer
+
     def rdb_fields(self, value: TDigest, /) -> Iterator[_Field]:
-        """Return the digest with its buffer merged, because the encoding has no place for one."""
-        merged = value.distribution()
-        yield from (float(value.compression), value.low, value.high, capacity_for(value.compression))
-        yield from (len(merged.means), 0, value.compressions + (value.merged < len(value.means)))
-        yield from (float(value.weight), 0.0, *merged.means, *map(float, merged.weights))
+        merged = value.compressed()
+        yield from (float(merged.compression), merged.low, merged.high, capacity_for(merged.compression))
+        yield from (len(merged.means), 0, merged.compressions, float(merged.weight), 0.0)
+        yield from (*merged.means, *map(float, merged.weights))
 
 
 BLOOM_FILTER: Final = register(BloomFilterType())

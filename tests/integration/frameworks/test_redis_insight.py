@@ -18,8 +18,9 @@ def test_start_up(shared_cluster, who):
         assert info["role"] == ("master" if who == "leader" else "slave")
         assert info["used_memory"] > 0
         assert client.cluster("INFO")["cluster_state"] == "ok"
-        assert {module["name"] for module in client.module_list()} == {"ReJSON", "search", "timeseries", "vectorset"}
-        known, of_a_module = client.execute_command("COMMAND INFO", "get", "bf.info")
+        modules = {module["name"] for module in client.module_list()}
+        assert modules == {"ReJSON", "bf", "search", "timeseries", "vectorset"}
+        known, of_a_module = client.execute_command("COMMAND INFO", "get", "graph.query")
         assert (known[:2], of_a_module) == (["get", 2], None)
         assert client.config_get("databases") == {"databases": "16"}
         assert ("redisinsight-common", "ioredis") in {(item["name"], item["lib-name"]) for item in client.client_list()}

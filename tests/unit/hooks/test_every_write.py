@@ -73,7 +73,7 @@ RARE_CALLS = {
 }
 """Calls that store what generated ones seldom do."""
 SETUP = [
-    *chain(*fixtures.SMALL, fixtures.TIME_SERIES),
+    *chain(*fixtures.SMALL, fixtures.TIME_SERIES, fixtures.PROBABILISTIC),
     *map(to_argv, ["TS.CREATE fresh", "TS.CREATE unused", "SET volatile v EX 100", "RPUSH letters s"]),
     [b"SCRIPT", b"LOAD", CALL],
 ]

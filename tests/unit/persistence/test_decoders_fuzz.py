@@ -73,11 +73,14 @@ from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.loader import load
 from raftkv.store.rdb import encodings
 from raftkv.store.rdb import reader as rdb
+from raftkv.store.rdb.footer import with_footer
 from raftkv.store.rdb.reader import ImportedFileError
+from raftkv.store.rdb.writer import payload as payload_of
 from raftkv.store.value_types.registry import value_type_of
 from tests.differential import old_rdb
 from tests.differential.test_import import old_file
 from tests.golden import write as golden
+from tests.unit.commands import json_nodes
 from tests.unit.eventual.eventual_nodes import Node, WallClock
 from tests.unit.examples import examples
 from tests.unit.server.test_blocked_clients import Leader
@@ -704,3 +707,33 @@ def test_peer_messages_about_blocked_clients(mutation, which):
     messages = (Message(b"n1/a", replies), Message(b"n2/b", delivered=[(1, 1, 1), (7, 3, 1)]))
     with contextlib.suppress(ProtocolError):
         leader.dispatcher.on_message(BLOCKING_MARK + mutated(msgspec.msgpack.encode(messages[which]), mutation))
+
+
+@functools.cache
+def probabilistic_values() -> dict[bytes, Any]:
+    node = json_nodes.Node()
+    node.apply(*golden.PROBABILISTIC)
+    return dict(node.machine.keyspace[0].items())
+
+
+USES = {
+    b"bloom": "BF.MADD k a x y z w v u; BF.INFO k; BF.DEBUG k; BF.SCANDUMP k 0",
+    b"cuckoo": "CF.INSERT k ITEMS a a a a x; CF.DEL k a; CF.COMPACT k; CF.INFO k",
+    b"counts": "CMS.INCRBY k a 1; CMS.MERGE k 1 k; CMS.INFO k",
+    b"top": "TOPK.ADD k a x y z; TOPK.INCRBY k w 99; TOPK.LIST k WITHCOUNT",
+    b"digest": "TDIGEST.QUANTILE k 0.1 0.5 0.99; TDIGEST.RANK k 1 2.7 8.9; TDIGEST.TRIMMED_MEAN k 0 1; TDIGEST.MERGE k 1 k",
+}
+
+
+@pytest.mark.parametrize("key", USES)
+@FUZZ
+@given(mutation=mutations)
+def test_probabilistic_value(key, mutation):
+    """Whatever RESTORE accepts must also be safe to use and to save."""
+    value, node = probabilistic_values()[key], json_nodes.Node()
+    with bounded(), contextlib.suppress(ValueError, struct.error):
+        value_type_of(value).unpack(mutated(value.pack(), mutation))
+    with bounded():
+        node("RESTORE", "k", 0, with_footer(mutated(payload_of(value)[:-10], mutation)))
+        node.apply(*USES[key].split(";"))
+    assert node.restarted().machine.digest() == node.machine.digest()
