@@ -11,7 +11,6 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import GENERIC, emits
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.search.info import attribute_reply  # noqa: F401 -- until the proxy calls merge_info
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, open_index, search_indexes
 from raftkv.commands.traits import Growth, KeyPrefix, always
 from raftkv.commands.write_sets import KeyWrite, check_writes

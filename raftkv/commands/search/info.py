@@ -112,10 +112,10 @@ def ft_info(ctx: Context, argv: Argv) -> Reply:
         advance_build(ctx.db, index, _INFO_BUILD_KEYS)
     progress = 1.0 if index.build is None else min(0.99, index.build.examined / max(ctx.db.size, 1))
     info = (_describe if ctx.version >= V10 else describe_as_version_9)(index, progress)
-    return {**info, b"attributes": [*map(attribute_reply, info[b"attributes"])]}
+    return {**info, b"attributes": [*map(_attribute_reply, info[b"attributes"])]}
 
 
-def attribute_reply(attribute: Info) -> Reply:
+def _attribute_reply(attribute: Info) -> Reply:
     """Return an attribute of FT.INFO, given in its RESP3 form. In RESP2 the flags follow the pairs without a name."""
     pairs = [item for pair in attribute.items() if pair[0] != b"flags" for item in pair]
     return ByProtocol([*pairs, *attribute[b"flags"]], attribute)
@@ -263,7 +263,7 @@ def merge_info(replies: list[Info]) -> Reply:
     for name in info:
         if name.startswith((b"num_", b"max_", b"hash_")) or name.endswith(b"_mb"):
             info[name] = sum([reply[name] for reply in replies])
-    info[b"attributes"] = [*map(attribute_reply, info[b"attributes"])]
+    info[b"attributes"] = [*map(_attribute_reply, info[b"attributes"])]
     info[b"indexing"] = max(reply[b"indexing"] for reply in replies)
     info[b"percent_indexed"] = min(reply[b"percent_indexed"] for reply in replies)
     info[_ERRORS] = _merge_errors(replies)
