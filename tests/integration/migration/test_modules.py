@@ -144,3 +144,33 @@ def test_following_vector_sets(target, follow, tmp_path):
                 assert found == pytest.approx(expected, rel=1e-5)
         ended = following.end()
         assert (ended["complete"], "does not replicate a VADD" in ended["text"]) == (True, True)
+
+
+@REDIS_STACK.required
+def test_large_values_go_in_and_filters_come_back_out(make_sharded, tmp_path):
+    cluster = make_sharded(2, proxy=True, fsync="no")
+    ours, node = runner(cluster.proxy_ports[0][0]), cluster[0].addresses[0]
+    questions = ["BF.MEXISTS bloom 1 2 3", "CF.MEXISTS cuckoo 1 2 3", "TOPK.LIST top WITHCOUNT"]
+    series = ["TS.RANGE {long} - + AGGREGATION sum 1000", "TS.GET {long}sum LATEST"]
+    with redis_stack() as (client, _):
+        theirs = runner(port_of(client))
+        do(
+            theirs,
+            ["BF.RESERVE bloom 0.001 2000000", "BF.MADD bloom 1 3", "CF.RESERVE cuckoo 3000000", "CF.ADD cuckoo 2"],
+        )
+        do(theirs, ["TOPK.RESERVE top 2", "TOPK.ADD top a b a", "TS.CREATE {long}", "TS.CREATE {long}sum"])
+        theirs("TS.CREATERULE", "{long}", "{long}sum", "AGGREGATION", "sum", 50_000)
+        theirs("EVAL", "for n = 1, 140000 do redis.call('TS.ADD', KEYS[1], n, n % 7) end", 1, "{long}")
+        expected = [theirs(*line.split()) for line in questions + series]
+        imported(f"redis://{address(client)}", "--to", node)
+        assert [ours(*line.split()) for line in questions + series] == expected
+
+        assert FORKS.run("export", str(tmp_path / "out.rdb"), "--from", node).returncode == 0
+        ours("FLUSHALL")
+        imported(tmp_path / "out.rdb", "--to", node)
+        assert [ours(*line.split()) for line in questions + series] == expected
+
+        theirs("FLUSHALL")
+        done = FORKS.run("export", f"redis://{address(client)}", "--from", node)
+        assert (done.returncode, done.stderr.count("LEFT OUT"), "2 x time series" in done.stderr) == (1, 1, True)
+        assert [theirs(*line.split()) for line in questions] == expected[: len(questions)]
