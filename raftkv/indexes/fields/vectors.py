@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 _SCREENED_DIMENSIONS_PER_STEP: Final = 512
 _MEASURED_DIMENSIONS_PER_STEP: Final = 128
-_LISTED_SHARE_MAX: Final = 0.2
-"""Beyond this share of a field, screening all vectors is faster than picking out the candidates or pending ones."""
+_LISTED_SHARE_MAX, _PENDING_SHARE_MAX = 0.1, 0.2
+"""Beyond these shares of a field, screening all vectors is faster than picking out a filter's or the pending ones."""
 _BATCH_KEYS: Final = 1024
 _LINKS: Final = 16
 _EFFORT_MIN: Final = 50
@@ -197,7 +197,7 @@ class VectorIndex(FieldIndex):
 
     # ------------------------------------------------------------ the graph
     def _graph(self) -> Graph | None:
-        return None if self.options.algorithm == "FLAT" else indexing.usable_graph(self.matrix, _LISTED_SHARE_MAX)
+        return None if self.options.algorithm == "FLAT" else indexing.usable_graph(self.matrix, _PENDING_SHARE_MAX)
 
     def _rounds(
         self, graph: Graph, query: bytes, keys: Collection[bytes] | None, work: WorkBudget, effort: int, count: int

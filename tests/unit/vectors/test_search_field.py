@@ -59,7 +59,8 @@ def awkward_vector(rng, kind):
 
 @pytest.mark.parametrize("kind", ITEM_BYTES)
 @pytest.mark.parametrize("metric", METRICS)
-def test_screening_changes_no_result(kind, metric):
+def test_screening_changes_no_result(kind, metric, monkeypatch):
+    monkeypatch.setattr("raftkv.vectors.matrix._UNSCREENED_MAX", 0)
     rng, index, documents = Random(kind + metric), field(kind, 5, metric), {}
     most = 3 if metric == "L2" else 1
     for _ in range(260):
@@ -69,7 +70,7 @@ def test_screening_changes_no_result(kind, metric):
     for _ in range(4):
         query = awkward_vector(rng, kind)
         ranking = scanned(index, documents, query, None)
-        for keys in (None, {*rng.sample(sorted(documents), 25)}, {*rng.sample(sorted(documents), 90), b"other"}):
+        for keys in (None, {*rng.sample(sorted(documents), 10)}, {*rng.sample(sorted(documents), 90), b"other"}):
             expected = [pair for pair in ranking if keys is None or pair[0] in keys]
             for k in (0, 1, 7, 1000):
                 assert [*nearest(index, query, k, keys).items()] == expected[:k]
@@ -77,12 +78,13 @@ def test_screening_changes_no_result(kind, metric):
             assert index.within(query, radius, keys, WorkBudget()) == {k: d for k, d in expected if d <= radius}
 
 
-def test_only_the_nearest_vectors_are_measured(monkeypatch):
+@pytest.mark.parametrize("keys", [None, {b"%d" % number for number in range(45)}], ids=["all", "selective"])
+def test_only_the_nearest_vectors_are_measured(monkeypatch, keys):
     index, measured, measure = field(dimensions=16), [], Matrix.measure
     for number, row in enumerate(np.random.default_rng(0).standard_normal((500, 16), np.float32)):
         index.set_values(b"%d" % number, [row.tobytes()])
     monkeypatch.setattr(Matrix, "measure", lambda *args: measured.extend(args[2]) or measure(*args))
-    assert next(iter(nearest(index, index.vector_of(b"7"), 5))) == b"7"
+    assert next(iter(nearest(index, index.vector_of(b"7"), 5, keys))) == b"7"
     assert len(measured) == 5
 
 
