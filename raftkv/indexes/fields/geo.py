@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from raftkv.documents.budget import WorkBudget
+from raftkv.errors import search_error
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES
 from raftkv.geo.geohash import UNITS, Shape, encode_location
 from raftkv.indexes.collection import RANKS, SortedIndex
 from raftkv.indexes.fields.base import FieldIndex, InvalidValueError, scalars
 from raftkv.indexes.schema import Field, parse_number
-from raftkv.indexes.schema_syntax import search_error
 
 _TEXT_BYTES_MAX: Final = 128
 _SEPARATOR: Final = re.compile(rb"[, ]")

@@ -6,14 +6,13 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.geo import wkt
 from raftkv.geo.relations import Geometry, Polygon, Spend, contains, geometry_of, intersect
 from raftkv.geo.wkt import BOX, Figure, InvalidShapeError
 from raftkv.indexes.fields.base import VALUE_BYTES, FieldIndex, InvalidValueError
 from raftkv.indexes.fields.geo import sort_text, utf8
 from raftkv.indexes.schema import FLAT, Field
-from raftkv.indexes.schema_syntax import search_error
 from raftkv.vectors.table import Table
 
 _FIGURE_BYTES: Final = 500

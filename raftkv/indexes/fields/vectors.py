@@ -9,10 +9,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, search_error
 from raftkv.indexes.fields.base import VALUE_BYTES, VALUES_MAX, FieldIndex, InvalidValueError
 from raftkv.indexes.schema import Field
-from raftkv.indexes.schema_syntax import search_error
 from raftkv.vectors import distances, indexing
 from raftkv.vectors.matrix import Matrix
 from raftkv.vectors.table import Row
