@@ -28,6 +28,7 @@ from raftkv.admin.connection import Connection
 from raftkv.admin.topology import LOOPBACK
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.typed import ErrorText
+from raftkv.vectors.indexing import ELEMENTS_MIN
 
 Command: TypeAlias = list[bytes]
 
@@ -137,7 +138,7 @@ def _recall(connection: Connection, commands: Sequence[Command], data: Dataset, 
 def _is_indexed(connection: Connection) -> bool:
     pairs: Any = connection.request("VINFO", "vectors")
     info = dict(zip(pairs[::2], pairs[1::2], strict=True))
-    return bool(info["indexed-count"] == info["size"])
+    return bool(info["size"] < ELEMENTS_MIN or info["indexed-count"] == info["size"])  # a small set has no graph
 
 
 def main() -> None:

@@ -22,7 +22,7 @@ _ESCAPE: Final = re.compile(rb"\\(.)", re.DOTALL)
 _SEPARATORS: Final = b" \t!\"#$%&'()*+,-./:;<=>?@[]^`{|}~"
 _CONTROLS: Final = bytes([*range(9), *range(10, 32), 127])
 _TO_SPACES: Final = bytes.maketrans(_SEPARATORS, b" " * len(_SEPARATORS))
-_REDIS_WORD: Final = re.compile(rb"(?:[^%b\\]|\\.)++" % re.escape(_SEPARATORS), re.DOTALL)
+_REDIS_WORD: Final = re.compile(rb"(?:[^%b\\]|\\.)+" % re.escape(_SEPARATORS), re.DOTALL)
 
 _SHIFTED: Final = (
     *((0xC0, 0xD6, 32), (0xD8, 0xDE, 32), (0x130, 0x130, -199), (0x178, 0x178, -121)),

@@ -202,7 +202,7 @@ class Hybrid(Request):
         for row in rows.values():
             assert row.distance is not None
             row.rank = 1 / (1 + row.distance) if indexed.field.vector.metric == "L2" else (2 - row.distance) / 2
-        matches = Matches(ctx, index, text, self.options.selection, self._work)
+        matches = Matches(ctx, index, text, self.options.selection, self._work, scores_tags=False)  # as in Redis
         for key in matches.best(self._window):
             self._work.spend(ROW_STEPS)
             rows.setdefault(key, Row(key)).score = float(matches.score(key))

@@ -62,6 +62,8 @@ class Node:
     weight: float = 1.0
     sources: Sequence[Source] = ()
     statistics: TermStatistics | None = None
+    size: int = 0
+    """The postings of the clause's terms in the whole index, if it is a term or a union of terms."""
 
     @cached_property
     def words(self) -> frozenset[bytes]:

@@ -28,9 +28,20 @@ _SORT_STEPS: Final = 2
 class Matches:
     """One evaluation of a query. Its methods raise CommandError if the budget runs out."""
 
-    def __init__(self, ctx: Context, index: SearchIndex, query: Query, selection: Selection, work: WorkBudget) -> None:
+    def __init__(
+        self,
+        ctx: Context,
+        index: SearchIndex,
+        query: Query,
+        selection: Selection,
+        work: WorkBudget,
+        *,
+        scores_tags: bool = True,
+    ) -> None:
         self._db, self._index, self._selection, self._work = ctx.db, index, selection, work
-        self._matcher = matcher = Matcher(index, selection, work, approximate=ctx.keyspace.local)
+        self._matcher = matcher = Matcher(
+            index, selection, work, approximate=ctx.keyspace.local, scores_tags=scores_tags
+        )
         self._root = matcher.match(query.clause)
         self._subset = self._live(None if self._root is None else self._root.numbers)
         """The matches, or None if they are all documents."""

@@ -78,9 +78,12 @@ def _require_empty_values(field: TermIndex) -> None:
 class Matcher:
     """Evaluates the clauses of one query. Its results include keys that have expired but are not yet removed."""
 
-    def __init__(self, index: SearchIndex, selection: Selection, work: WorkBudget, *, approximate: bool) -> None:
+    def __init__(
+        self, index: SearchIndex, selection: Selection, work: WorkBudget, *, approximate: bool, scores_tags: bool
+    ) -> None:
         self._index, self._selection, self._work, self._approximate = index, selection, work, approximate
         self._stopwords = frozenset() if selection.keeps_stopwords else index.schema.stopwords
+        self._scores_tags = scores_tags
         self._is_legacy = index.schema.format == 1
         self.distances: dict[bytes, dict[bytes, float]] = {}
         """The vector distances that the query has named, by name and key."""
@@ -173,17 +176,21 @@ class Matcher:
         self, clauses: Sequence[Clause], within: Numbers | None, slop: int | None, *, in_order: bool
     ) -> Node:
         nodes: dict[int, Node] = {}
-        for at in sorted(range(len(clauses)), key=lambda at: self._estimate(clauses[at])):
+        estimates = [*map(self._estimate, clauses)]
+        for at in sorted(range(len(clauses)), key=estimates.__getitem__):
             nodes[at] = self._match(clauses[at], within)
             within = nodes[at].numbers
-        node = Node(Kind.ALL, self._explicit(within), [nodes[at] for at in (sorted(nodes) if in_order else nodes)])
+        # Scores depend on the distances between neighbours in Redis's order, which is by size.
+        order = sorted(nodes, key=lambda at: (0 if in_order else nodes[at].size or estimates[at], at))
+        node = Node(Kind.ALL, self._explicit(within), [nodes[at] for at in order])
         if slop is not None or in_order:
             node.numbers = within_slop(self._index, self._index.texts, node, slop, self._work, in_order=in_order)
         return node
 
     def _any(self, nodes: Sequence[Node]) -> Node:
+        size = sum([node.size for node in nodes])
         nodes = [node for node in nodes if len(node.numbers) or self._is_legacy]  # format 1 scores every word
-        return Node(Kind.ANY, union([node.numbers for node in nodes], self._work), nodes)
+        return Node(Kind.ANY, union([node.numbers for node in nodes], self._work), nodes, size=size)
 
     def _estimate(self, clause: Clause) -> int:
         """Return a rough number of matches, by which the clauses of an intersection are ordered."""
@@ -287,6 +294,7 @@ class Matcher:
                 _require_empty_values(field)
             terms = [tags.word(text)] if _is_literal(pattern) else tags.matching(pattern._replace(text=text))
             nodes.append(tags.read(terms, within))
+            nodes[-1].weight = float(self._scores_tags)
         return self._any(nodes)
 
     def _words(self, text: bytes) -> list[bytes]:

@@ -27,9 +27,9 @@ _SOURCE_STEPS: Final = 4
 _MERGE_STEPS: Final = 50
 _MERGED_PER_STEP: Final = 16
 _MERGED_MAX: Final = 4_000_000
-_COMPILATION_STEPS: Final = 20
+_COMPILATION_STEPS: Final = 50
 _WILDCARD_PART: Final = re.compile(rb"\\?.", re.DOTALL)
-_CHARACTER: Final = rb"(?:.[\x80-\xbf]*+)"
+_CHARACTER: Final = rb"(?:.[\x80-\xbf]*(?![\x80-\xbf]))"
 
 
 class Vocabulary:
@@ -97,7 +97,8 @@ class Vocabulary:
                 runs[-1].append(one if part == b"?" else re.escape(part[-1:]))
         first, *rest = map(b"".join, runs)
         # Each run takes its first occurrence for good, so the time is at most the product of the two lengths.
-        middle = b"".join([b"(?>.*?%b)" % run for run in rest[:-1] if run])
+        # A lookahead does that here, because early releases of Python 3.11 match some atomic groups wrongly.
+        middle = b"".join([b"(?=(?P<r%d>.*?%b))(?P=r%d)" % (at, run, at) for at, run in enumerate(rest[:-1]) if run])
         matches = re.compile(first + middle + (b".*" + rest[-1] if rest else b""), re.DOTALL).fullmatch
         self._work.spend(scanned * (8 + len(text)) // (16 * _INFIX_BYTES_PER_STEP))
         return self._expand(b"".join([part[-1:] for part in parts[:literals]]), lambda terms: [*filter(matches, terms)])
@@ -168,7 +169,9 @@ class Vocabulary:
             numbers = numbers.take(at)
             statistics = TermStatistics(frequencies.take(at), counts, None if choices is None else choices.take(at))
         kept(statistics.frequencies, self._work)
-        return Node(Kind.TERM, kept(numbers, self._work), sources=sources, statistics=statistics)
+        return Node(
+            Kind.TERM, kept(numbers, self._work), sources=sources, statistics=statistics, size=sum(statistics.counts)
+        )
 
     def _merged(
         self, terms: Sequence[Term], sizes: list[int], numbers: Numbers, frequencies: Numbers

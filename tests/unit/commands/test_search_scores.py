@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from fnmatch import fnmatchcase
+from random import Random
 
 import pytest
 
@@ -92,6 +94,13 @@ def test_tags_order_an_index_without_text():
     assert found(node, "@g:{plain} ~@g:{sale}", "DIALECT 2") == "b a"
 
 
+def test_tags_do_not_score_in_a_hybrid_search():
+    node = node_with("FT.CREATE idx SCHEMA g TAG v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2")
+    node.apply("HSET a g x v aaaa", "HSET b g x,y v aaab")
+    reply = node("FT.HYBRID idx SEARCH @g:{x|y} VSIM @v $v COMBINE LINEAR 4 ALPHA 1 BETA 0 PARAMS 2 v aaaa")
+    assert [float(row[b"__score"]) for row in getattr(reply, "resp3", reply)[b"results"]] == [0, 0]
+
+
 def test_words_match_by_stem_and_synonym():
     node = node_with(
         "FT.CREATE idx SCHEMA t TEXT plain TEXT NOSTEM",
@@ -140,6 +149,16 @@ def test_patterns_and_arrays(query, expected):
     node.store("a", {"t": "kind abcdefg héllo", "n": 3})
     node.store("b", {"t": ["zed bb", "cc dd"], "n": [1, 5]})
     assert found(node, query, "DIALECT 2") == expected
+
+
+def test_wildcards_agree_with_fnmatch():
+    rng = Random(0)
+    words = sorted({"".join(rng.choices("xyé", k=rng.randint(1, 6))) for _ in range(60)})
+    node = node_with("FT.CREATE idx SCHEMA t TEXT NOSTEM", *[("HSET", word, "t", word) for word in words])
+    for _ in range(100):
+        pattern = "".join(rng.choices("xyé**?", k=rng.randint(1, 7)))
+        matches = found(node, f"w'{pattern}'", "DIALECT 2 LIMIT 0 60").split()
+        assert sorted(matches) == [word for word in words if fnmatchcase(word, pattern)], pattern
 
 
 @pytest.mark.parametrize("descending", [False, True])
