@@ -126,7 +126,7 @@ def _compare(title: str, sides: dict[str, tuple[int, Sequence[Command]]], second
 
 
 def _search(*words: str | bytes) -> Command:
-    words = ("FT.SEARCH", "idx", *words, "NOCONTENT", "SCORER", "BM25STD", "TIMEOUT", "0", "DIALECT", "2")
+    words = ("FT.SEARCH", "idx", *words, "NOCONTENT", "SCORER", "BM25STD", "DIALECT", "2")
     return [word if isinstance(word, bytes) else word.encode() for word in words]
 
 
@@ -159,6 +159,8 @@ def main() -> None:
         for system in systems:
             stack.enter_context(system)
             connection = stack.enter_context(Connection(LOOPBACK, system.port, timeout_s=_TIMEOUT_S))
+            if isinstance(system, RedisStack):
+                connection.request("FT.CONFIG", "SET", "TIMEOUT", "0")  # or a slow query would end early
             connection.request("FT.CREATE", "idx", "SCHEMA", *SCHEMA.split())
             print(f"{system.name}: {options.documents / _load(connection, _writes(data)):.0f} writes /s")
             connections[system] = connection
