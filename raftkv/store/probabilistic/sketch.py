@@ -16,8 +16,8 @@ BYTES_MAX: Final = 512 * 1024 * 1024
 DEPTH_MAX: Final = 4096
 """The most rows of a count-min or top-k sketch."""
 COUNTER_MAX: Final = 2**32 - 1
-STEPS_MAX: Final = 10_000_000
-"""The work of one command. A step is about 0.2 microseconds. The steps affect how the log replays."""
+STEPS_MAX: Final = 5_000_000
+"""The work of one command. A step is 0.2 to 0.4 microseconds. The steps affect how the log replays."""
 _VALUE_BYTES: Final = 200
 _TABLE_BYTES: Final = 500
 _HEADER_SIZE: Final = struct.Struct("<Q")

@@ -29,6 +29,7 @@ from tests.unit.hooks.hook_node import CALL, ROUTES, Node
 STORE_NOTHING = """
     DEL DELETE MDEL UNLINK GETDEL DELEX DELIFEQ FLUSHDB FLUSHALL CLEAR FT.CREATE FT.DROPINDEX JSON.INDEX SCRIPT
     HISTORY.KEEP HISTORY.DROP BRANCH.DROP HOOK.DEL SCHEMA.DEL CINCR CDECR CINCRBY
+    FT.ALTER FT.DROP FT.ALIASADD FT.ALIASUPDATE FT.ALIASDEL FT.SYNUPDATE
 """.split()  # noqa: SIM905 -- a list would take a line for each name
 """Commands that only delete keys, write none, or work only in eventual databases."""
 TESTED_ELSEWHERE = [

@@ -319,7 +319,9 @@ def dumped_with_extension(checksums: str, make: Callable[[], StateMachine]) -> b
     return b"".join(raftkv.store.dump.dump(make().keyspace))
 
 
-@pytest.mark.parametrize("make", [golden.history_machine, golden.branched_machine, golden.hooked_machine])
+@pytest.mark.parametrize(
+    "make", [golden.history_machine, golden.branched_machine, golden.hooked_machine, golden.search_machine]
+)
 @FUZZ
 @given(mutation=mutations)
 def test_keyspace_with_extension(checksums, make, mutation):
