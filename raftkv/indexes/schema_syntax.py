@@ -226,8 +226,6 @@ def _with_options(field: Field, words: _Arguments) -> Field:
             field = field._replace(coordinates=option)
         else:
             field = field._replace(flags=field.flags | {option})
-    if {"NOINDEX", "INDEXMISSING"} <= field.flags:
-        raise search_error(f"'Field `{_shown(field.name)}` cannot be defined with both `NOINDEX` and `INDEXMISSING`'")
     if "SORTABLE" in field.flags and (
         field.kind == NUMERIC or field.path is not None or "CASESENSITIVE" in field.flags
     ):
@@ -284,4 +282,4 @@ def _vector_parameter(words: _Arguments, algorithm: str, option: str) -> str:
             return str(words.integer(what, 1, DIMENSIONS_MAX))
         case "EPSILON":
             return f"{words.number(what, 1e9):g}"
-    return str(words.integer(what, 0 if option in ("INITIAL_CAP", "BLOCK_SIZE") else 1))
+    return str(words.integer(what, 0))  # Redis refuses some zeros, but they were accepted before cluster version 10

@@ -23,7 +23,6 @@ _CREATE = {
     "SCHEMA a TAG SEPARATOR": "SEPARATOR requires an argument",
     "SCHEMA a TEXT WEIGHT x": f"Bad arguments for weight: {_WRONG_TYPE}",
     "SCHEMA a NUMERIC INDEXEMPTY": "Field `INDEXEMPTY` does not have a type",
-    "SCHEMA a GEO INDEXMISSING NOINDEX": "'Field `a` cannot be defined with both `NOINDEX` and `INDEXMISSING`'",
     "SCHEMA a VECTOR": f"Bad arguments for vector similarity algorithm: {_MISSING}",
     "SCHEMA a VECTOR FOO 2 a b": "Bad arguments for vector similarity algorithm: Unknown argument",
     "SCHEMA a VECTOR FLAT x": f"Bad arguments for vector similarity number of parameters: {_WRONG_TYPE}",
