@@ -33,6 +33,7 @@ import raftkv.commands.scripts.evaluation
 import raftkv.commands.scripts.functions
 import raftkv.commands.search.aggregate
 import raftkv.commands.search.aliases
+import raftkv.commands.search.documents
 import raftkv.commands.search.explain
 import raftkv.commands.search.hybrid
 import raftkv.commands.search.indexes

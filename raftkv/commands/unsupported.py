@@ -34,7 +34,7 @@ _BY_REASON: Final = {
         "FT.SUGADD FT.SUGDEL FT.SUGGET FT.SUGLEN"
     ),
     "FT.INFO with an alias shows the index that it names": "FT.ALIASLIST",
-    "use the commands of hashes and JSON documents, and FT.DROPINDEX": "FT.ADD FT.DEL FT.GET FT.MGET",
+    "use HSET or JSON.SET; an index follows its documents": "FT.ADD",
 }
 UNSUPPORTED: Final = {name.replace("|", " "): reason for reason, names in _BY_REASON.items() for name in names.split()}
 """Maps an upper-case command name to the advice shown in its error message and in the command reference."""

@@ -62,7 +62,7 @@ def _described(stages: list[Stage], *, is_timed: bool) -> Reply:
     group="search",
     since="8.0.0",
     version=V10,
-    syntax="index <SEARCH | AGGREGATE | HYBRID> [LIMITED] QUERY query [arg ...]",
+    syntax="index (SEARCH | AGGREGATE | HYBRID) [LIMITED] QUERY query [arg ...]",
     complexity="That of the query",
     summary="Run a query, and report the rows, work and time of each of its stages.",
     reads_any_key=always,

@@ -112,12 +112,15 @@ class Search(Request):
     group="search",
     since="8.0.0",
     version=V8,
-    syntax="index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHSORTKEYS] [FILTER attribute min max] "
+    syntax="index query [NOCONTENT] [VERBATIM] [NOSTOPWORDS] [WITHSCORES] [WITHPAYLOADS] [WITHSORTKEYS] "
+    "[FILTER attribute min max] [GEOFILTER attribute longitude latitude radius (M | KM | MI | FT)] "
     "[INKEYS count key [key ...]] [INFIELDS count attribute [attribute ...]] [RETURN count identifier [identifier ...]] "
-    "[SCORER BM25STD] [SORTBY attribute [ASC | DESC]] [LIMIT offset count] [PARAMS count name value [name value ...]] "
+    "[SUMMARIZE [FRAGS count] [LEN count] [SEPARATOR separator]] [HIGHLIGHT [TAGS open close]] [SLOP count] [INORDER] "
+    "[LANGUAGE language] [TIMEOUT milliseconds] [SCORER scorer] "
+    "[SORTBY attribute [ASC | DESC]] [LIMIT offset count] [PARAMS count name value [name value ...]] "
     "[DIALECT dialect]",
-    complexity="O(M log M) for M matches; O(N D) for vector search among N candidates of D dimensions",
-    summary="Search an index by tags, numbers, words and vectors. Returns the number of matches and one page of them.",
+    complexity="O(M) for M matches; O(N D) for exact vector search among N candidates of D dimensions",
+    summary="Search an index by words, tags, numbers, places and vectors. Returns the number of matches and one page of them.",
     reads_any_key=always,
 )
 def ft_search(ctx: Context, argv: Argv) -> Reply:

@@ -264,3 +264,21 @@ def test_a_mutated_definition_is_refused_or_indexes_documents_and_survives_a_res
             ours, theirs = (item("FT.INFO", argv[1]) for item in (node, node.restarted()))
             assert encode(ours, 3) == encode(theirs, 3)
     assert accepted
+
+
+def test_the_deprecated_document_commands():
+    node = node_with(
+        "FT.CREATE idx PREFIX 1 a SCHEMA n NUMERIC", "HSET a1 n 1 u y", "HSET a2 n x", "HSET b n 1", "SET a3 s"
+    )
+    assert node("FT.GET", "idx", "a1") == [b"n", b"1", b"u", b"y"]
+    assert node("FT.MGET", "idx", "a2", "a3", "b", "a1") == [None, None, None, [b"n", b"1", b"u", b"y"]]
+    assert [node("FT.DEL", "idx", key) for key in ("a1", "b", "a1")] == [1, 1, 0]
+    assert found(node, "*") == []
+
+
+def test_definitions_that_only_redis_refuses_stay_accepted():
+    node = node_with(
+        "FT.CREATE idx SCHEMA a TAG NOINDEX INDEXMISSING v VECTOR HNSW 8 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2 M 0"
+    )
+    assert node.apply("HSET k v abcd") == [1]
+    assert found(node, "*") == [b"k"]
