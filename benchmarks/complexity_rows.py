@@ -101,10 +101,11 @@ def _document(size: int) -> Iterator[Call]:
 
 def _indexed(size: int) -> Iterator[Call]:
     yield ["JSON.INDEX", "ADD", "j", "$.id"]
-    yield ["FT.CREATE", "i", "ON", "HASH", "PREFIX", "1", "h:", "SCHEMA", "id", "NUMERIC", "tag", "TAG"]
+    vector = ["v", "VECTOR", "FLAT", 6, "TYPE", "FLOAT32", "DIM", 1, "DISTANCE_METRIC", "L2"]
+    yield ["FT.CREATE", "i", "ON", "HASH", "PREFIX", "1", "h:", "SCHEMA", "id", "NUMERIC", "tag", "TAG", *vector]
     for number in range(size):
         yield "JSON.SET", f"j:{number}", "$", f'{{"id":{number}}}'
-        yield "HSET", f"h:{number}", "id", number, "tag", f"t{number}"
+        yield "HSET", f"h:{number}", "id", number, "tag", f"t{number}", "v", f"{number % 10_000:04}"
 
 
 def _series(size: int) -> Iterator[Call]:
@@ -272,11 +273,17 @@ DATA_SETS: Final = (
         _indexed,
         constant="""
         JSON.FIND j $.id==# | JSON.FIND j $.id>1 LIMIT 5 | JSON.SET j:# $.id # | JSON.INDEX LIST | JSON.INDEX HELP
-        FT.SEARCH i @tag:{t#} | HSET h:# id # | FT.INFO i | FT._LIST
+        FT.SEARCH i @tag:{t#} | HSET h:# id # | FT.INFO i | FT._LIST | FT.EXPLAIN i @tag:{t#} | FT.GET i h:#
+        FT.EXPLAINCLI i @tag:{t#} | FT.AGGREGATE i @tag:{t#} GROUPBY 1 @id | FT.PROFILE i SEARCH QUERY @tag:{t#}
+        FT.MGET i h:# | FT.DEL i h:x <- HSET h:x id 1 | FT.ALIASADD a i <- FT.ALIASUPDATE a i; FT.ALIASDEL a
+        FT.ALIASUPDATE a i | FT.ALIASDEL a <- FT.ALIASUPDATE a i | FT.SYNUPDATE i g a b | FT.SYNDUMP i
+        FT.HYBRID i SEARCH @tag:{t#} VSIM @v $v FILTER @tag:{t#} PARAMS 2 v aaaa
         """,
         linear="""
         JSON.INDEX DEL j <- JSON.INDEX ADD j $.id | JSON.INDEX ADD j $.id <- JSON.INDEX DEL j
         FT.DROPINDEX i <- FT.CREATE i SCHEMA id NUMERIC | FT.CREATE i SCHEMA id NUMERIC <- FT.DROPINDEX i
+        FT.TAGVALS i tag | FT.DROP k KEEPDOCS <- FT.CREATE k SCHEMA id NUMERIC
+        FT.ALTER i SCHEMA ADD tag TAG <- FT.DROPINDEX i; FT.CREATE i SCHEMA id NUMERIC
         """,
     ),
     DataSet(

@@ -56,6 +56,7 @@ KEYS_BY_GROUP: Final[dict[str, Values]] = {
     "cms": _split("cms {t}cms {t}cms"),
     "topk": _split("topk topk {t}topk"),
     "tdigest": _split("digest {t}digest {t}digest"),
+    "search": _split("hash hash {t}hash json"),
     "eventual": _split("int counter"),
 }
 """The keys that usually hold each group's type. Those with a hash tag share a slot."""
@@ -206,24 +207,28 @@ _BY_NAMES: Final = {
 POOLS: Final[dict[str, Pool]] = {
     **{name: pool for names, pool in _BY_NAMES.items() for name in names.split()},
     "json value": _JSON,
-    "search index": Pool(_split("idx idx jdx new"), TEXTS),
+    "search index": Pool(_split("idx idx jdx full new"), TEXTS),
     "FT.CREATE index": Pool(_split("idx jdx new new"), TEXTS),
-    "FT.CREATE count": Pool(_numbers(1, 1, 1, 2), INTEGERS),
     "FT.CREATE score": Pool(_split("1 0.5"), FLOATS),
     "FT.CREATE prefix": Pool((b"j", b"h", b"", b"{t}"), TEXTS),
-    "FT.CREATE field": Pool(_split("a b c n $.n $.s $.a[*]"), _PATH.boundary),
-    **dict.fromkeys(("FT.CREATE alias", "FT.CREATE stopword"), _ELEMENT),
-    "FT.CREATE option": Pool(_split("SORTABLE INDEXMISSING UNF"), _split("INDEXEMPTY CASESENSITIVE SEPARATOR WEIGHT")),
-    "FT.SEARCH query": Pool(
+    "search field": Pool(_split("a b c d n $.n $.s $.a[*]"), _PATH.boundary),
+    "search expression": Pool(
+        _split("@a>0 exists(@b) @c=='text'"), (*TEXTS, b"(" * 999, b"1/0", b"substr(@c,-9,1e99)")
+    ),
+    "search scorer": Pool(_split("BM25STD TFIDF"), TEXTS),
+    "search language": Pool(_split("english german"), (b"chinese", *TEXTS)),
+    **dict.fromkeys(("search alias", "search stopword", "search group", "search term"), _ELEMENT),
+    "search option": Pool(_split("SORTABLE INDEXMISSING UNF"), _split("INDEXEMPTY CASESENSITIVE SEPARATOR WEIGHT")),
+    "search query": Pool(
         _split("*,*,@a:[0 5],-@b:{a|b*},a|t* ~b,@c:(*a* -b),@a>1,ismissing(@b),*=>[KNN 2 @v $a]", ","),
         (*TEXTS, *_split('(,@a:[nan 1],@b:{,"a,%a%,a=>{$weight:1e308},@v:[VECTOR_RANGE 1 $a],*=>[KNN -1 @v $a]', ",")),
     ),
-    "FT.SEARCH count": Pool(_numbers(1, 1, 1, 2), INTEGERS),
-    "FT.SEARCH offset": _COUNT,
-    "FT.SEARCH dialect": Pool(_numbers(1, 2, 2), INTEGERS),
-    "FT.SEARCH name": Pool((b"a",), TEXTS),
-    "FT.SEARCH value": Pool((b"\0\0\x80?",), (b"\xff" * 4, *TEXTS)),
-    **dict.fromkeys(("FT.SEARCH attribute", "FT.SEARCH identifier"), Pool(_split("a a b c"), _PATH.boundary)),
+    "search count": Pool(_numbers(1, 1, 1, 2), INTEGERS),
+    "search offset": _COUNT,
+    "search dialect": Pool(_numbers(1, 2, 2, 3), INTEGERS),
+    "search name": Pool((b"a",), TEXTS),
+    "search value": Pool((b"\0\0\x80?",), (b"\xff" * 4, *TEXTS)),
+    **dict.fromkeys(("search attribute", "search identifier"), Pool(_split("a a b c"), _PATH.boundary)),
     "stream start": Pool(_split("- - 0 (1-1 2"), _ID_EDGES),
     "stream end": Pool(_split("+ + 3 (3-0"), _ID_EDGES),
     "stream threshold": Pool(_numbers(0, 1, 2, 3, 50, 120), (*INTEGERS, *_ID_EDGES)),

@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 
 import raftkv.machine.machine
 import raftkv.server.commands  # noqa: F401 -- both fill the command table
-from chaos.fuzz import arguments, fixtures, lua, payloads, syntax
+from chaos.fuzz import arguments, fixtures, lua, payloads, queries, syntax
 from chaos.fuzz.arguments import Pool
 from raftkv.commands.registry import Argv, Command, all_commands
 from raftkv.store.rdb.functions import dump_functions
@@ -103,6 +103,8 @@ class Generator:
 
     def well_formed(self, command: Command) -> Argv:
         """Generate a call that follows the command's syntax. Pass it through :func:`bounded` before running it."""
+        if command.name in queries.COMMANDS and self.random() < 0.7:
+            return queries.query_call(command.name, self.rng)
         name, emit = _compiled(command.full_name)
         argv = list(name)
         self.repeats, self.numkeys_at = _REPEATS[int(self.random() * len(_REPEATS))], 0

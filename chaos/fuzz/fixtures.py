@@ -52,8 +52,13 @@ DEFINITIONS: Final = [
     *_commands(
         "FT.CREATE idx SCHEMA a NUMERIC SORTABLE b TAG INDEXMISSING c TEXT SORTABLE "
         "c AS v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2; "
-        "FT.CREATE jdx ON JSON SCHEMA $.n AS a NUMERIC $.b AS b TAG INDEXMISSING $.s AS c TEXT"
+        "FT.CREATE jdx ON JSON SCHEMA $.n AS a NUMERIC $.b AS b TAG INDEXMISSING $.s AS c TEXT; "
+        "FT.CREATE full FILTER @a!=7 LANGUAGE_FIELD l SCORE_FIELD b PAYLOAD_FIELD d SCHEMA a NUMERIC b TAG INDEXMISSING "
+        "c TEXT WEIGHT 2 t TEXT g GEO s GEOSHAPE FLAT w AS v VECTOR HNSW 6 TYPE FLOAT16 DIM 2 DISTANCE_METRIC COSINE; "
+        "HSET place a 2 t runs,texts,run,text w abcd g 13.36,38.11 l english; FT.SYNUPDATE full g running text; "
+        "FT.ALIASUPDATE a full"
     ),
+    [b"HSET", b"place", b"s", b"POLYGON((1 1,2 1,2 2,1 1))"],
     *([b"FUNCTION", b"LOAD", b"REPLACE", text] for text in lua.LIBRARIES[:2]),
     *([b"SCRIPT", b"LOAD", text] for text in lua.SCRIPTS[:3]),
 ]
