@@ -31,6 +31,7 @@ nav:
       - guides/hash-field-ttls.md
       - guides/json.md
       - guides/time-series.md
+      - guides/probabilistic.md
       - guides/search.md
       - guides/search-indexes.md
       - guides/vectors.md
@@ -78,6 +79,11 @@ nav:
       - reference/limits.md
       - reference/data-types.md
       - reference/search.md
+      - reference/search-indexes.md
+      - reference/search-queries.md
+      - reference/search-scoring.md
+      - reference/search-vectors.md
+      - reference/search-aggregation.md
       - reference/scripts-and-extensions.md
       - reference/eventual.md
       - reference/sharding.md
