@@ -128,11 +128,17 @@ class _Scorer:
                 part = self._sum(child, common, at if rows is None else rows.take(at))
             else:
                 continue
-            is_best_of = self._family == "DISMAX" and node.kind is Kind.ANY
-            total[at] = np.maximum(total[at], part) if is_best_of else total[at] + part
-        return total * node.weight
+            if self._family == "DISMAX" and node.kind is Kind.ANY:
+                total[at] = np.maximum(total[at], part)
+            elif isinstance(at, slice):
+                total += part
+            else:
+                np.add.at(total, at, part)
+        total *= node.weight
+        return total
 
     def _term(self, weight: float, rarity: _Values, frequency: _Values, rows: Numbers | None) -> _Values:
+        """Return the scores of one term. This may overwrite ``frequency``."""
         if self._family == "DISMAX":
             return weight * frequency
         if self._family == "TFIDF":
@@ -142,7 +148,11 @@ class _Scorer:
         damping: _Values = K1  # where no document has any text, Redis divides by zero
         if self._mean_length:
             damping = self._dampings if rows is None else self._dampings.take(rows)
-        return weight * rarity * frequency * single(K1 + 1) / (frequency + damping)
+        divisor = frequency + damping
+        frequency *= weight * rarity  # in place, because new arrays cost more than the arithmetic
+        frequency *= single(K1 + 1)
+        frequency /= divisor
+        return frequency
 
     def _rarities(self, statistics: TermStatistics, at: Numbers | slice) -> _Values:
         """Return the inverse document frequency of the term, or of each document's term of an expansion."""
@@ -172,7 +182,11 @@ class _Scorer:
 
     @cached_property
     def _dampings(self) -> Floats:
-        return K1 * (1 - B + B * self._lengths / self._mean_length)
+        dampings = B * self._lengths
+        dampings /= self._mean_length
+        dampings += 1 - B
+        dampings *= K1
+        return dampings
 
     def _highest_frequency(self, key: bytes) -> int:
         """Return the weighted frequency of the commonest word, stem or synonym group of a document."""

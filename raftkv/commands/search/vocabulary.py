@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final, TypeAlias
 
 from raftkv.commands.search.match_tree import Kind, Node, Source, TermStatistics
@@ -27,9 +27,25 @@ _SOURCE_STEPS: Final = 4
 _MERGE_STEPS: Final = 50
 _MERGED_PER_STEP: Final = 16
 _MERGED_MAX: Final = 4_000_000
+_DENSE: Final = 8
+"""Postings of more than one in this many document numbers are quicker to add up in a table than to sort."""
 _COMPILATION_STEPS: Final = 50
 _WILDCARD_PART: Final = re.compile(rb"\\?.", re.DOTALL)
 _CHARACTER: Final = rb"(?:.[\x80-\xbf]*(?![\x80-\xbf]))"
+
+
+def _tallied(term: Term, sizes: list[int], numbers: Numbers, frequencies: Numbers) -> tuple[Numbers, TermStatistics]:
+    """Combine the postings of a common term, with the same result as :meth:`Vocabulary._merged`."""
+    import numpy as np
+
+    totals = np.zeros(numbers.max() + 1, np.int64)
+    is_match = np.zeros(len(totals), np.bool_)
+    for source, size, end in zip(term, sizes, accumulate(sizes), strict=True):
+        totals[numbers[end - size : end]] += frequencies[end - size : end] * source.weight
+        if source.is_searched:
+            is_match[numbers[end - size : end]] = True
+    found = is_match.nonzero()[0]
+    return found, TermStatistics(totals.take(found), [int(np.count_nonzero(totals))], None)
 
 
 class Vocabulary:
@@ -162,6 +178,8 @@ class Vocabulary:
         numbers, frequencies = postings.read([source.field.postings[source.word] for source in sources])
         if is_single:
             statistics = TermStatistics(frequencies * sources[0].weight, sizes, None)
+        elif len(terms) == 1 and self._index.languages is None and len(numbers) * _DENSE > numbers.max():
+            numbers, statistics = _tallied(sources, sizes, numbers, frequencies)
         else:
             numbers, statistics = self._merged(terms, sizes, numbers, frequencies)
         if within is not None:
