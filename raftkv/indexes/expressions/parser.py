@@ -24,11 +24,12 @@ DEPTH_MAX: Final = 64
 Properties: TypeAlias = Mapping[bytes, Value]
 _Node: TypeAlias = Callable[[Properties, WorkBudget], Value]
 
+# No possessive quantifiers: early releases of Python 3.11 match them wrongly, so replicas would disagree.
 _TOKEN: Final = re.compile(
     rb"""\s*(?:
         (?P<number>(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][+-]?[0-9]+)?|inf\b)
       | (?P<property>@(?:[\w\x80-\xff]|\\.)+)
-      | (?P<string>"(?:[^"\\]|\\.)*+"|'(?:[^'\\]|\\.)*+')
+      | (?P<string>"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')
       | (?P<symbol>[A-Za-z_]\w*)
       | (?P<operator>[=!<>]=|&&|\|\||\S)
       | (?P<end>\Z)
