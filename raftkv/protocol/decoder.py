@@ -19,6 +19,7 @@ push               :class:`Push`
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 import hiredis
@@ -27,6 +28,11 @@ from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.protocol.replies import Push
 
 _MISSING: Final = object()
+_WITHOUT_CODE: Final = re.compile(
+    r"\S+: no such index|[A-Z_]+ requires (?:an?|two) |LIMIT needs two|(?:LIMIT|OFFSET) exceeds maximum of|ALTER must"
+    r"|(?:RETURN|LOAD) path AS|LOAD cannot be applied|FORMAT .* is not supported|MISSING ASC or DESC|FT\."
+)
+"""The errors of Redis's search module that can begin with a word in upper case, which is no code."""
 
 
 class ResponseError(RaftKVError):
@@ -37,7 +43,7 @@ class ResponseError(RaftKVError):
 
     def __init__(self, line: str) -> None:
         word, _, rest = line.partition(" ")
-        if word and word == word.upper():
+        if word and word == word.upper() and not _WITHOUT_CODE.match(line):
             super().__init__(rest, code=word)
         else:
             super().__init__(line)
