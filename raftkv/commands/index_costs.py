@@ -15,6 +15,8 @@ _DOCUMENT_STEPS: Final = 3000
 _FIELD_STEPS: Final = 500
 _READ_BYTES_PER_STEP: Final = 2
 _CHANGED_BYTE_STEPS: Final = 30
+_FILTER_STEPS: Final = 100
+"""For each step of a FILTER, which runs both here and in the index."""
 
 
 def has_search_indexes(db: Database) -> bool:
@@ -28,7 +30,7 @@ class IndexCost:
     def __init__(self, db: Database, keys: Iterable[bytes]) -> None:
         assert db.collections is not None
         self._before = [
-            (index, key, index.read(db.raw(key)))
+            (index, key, index.read(db.raw(key)), index.placement(key, db.raw(key)))
             for key in dict.fromkeys(keys)
             for index in db.collections.search_indexes.values()
             if key.startswith(index.prefixes)
@@ -37,12 +39,14 @@ class IndexCost:
     def steps(self, value_at: Callable[[bytes], Any]) -> int:
         """Return the cost of reading all indexed fields, and of replacing those that have changed."""
         steps = 0
-        for index, key, before in self._before:
-            after = index.read(value_at(key))
+        for index, key, before, was in self._before:
+            after, now = index.read(value_at(key)), index.placement(key, value_at(key))
+            is_moved = (was.is_accepted, was.language) != (now.is_accepted, now.language)
+            steps += _FILTER_STEPS * (was.steps + now.steps)
             steps += _DOCUMENT_STEPS + (before.size + after.size) // _READ_BYTES_PER_STEP
             pairs = zip_longest(before.values, after.values, fillvalue=())
             for field, (old, new) in zip(index.fields.values(), pairs, strict=False):
                 steps += _FIELD_STEPS
-                if old != new:
+                if is_moved or old != new:
                     steps += _CHANGED_BYTE_STEPS * (field.size_of(old) + field.size_of(new))
         return steps

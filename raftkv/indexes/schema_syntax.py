@@ -16,7 +16,7 @@ from typing import Any, Final
 from raftkv.documents.paths import Path, parse_path
 from raftkv.errors import CommandError, search_error
 from raftkv.indexes.collection import NAME_BYTES_MAX
-from raftkv.indexes.expressions.parser import parse_expression
+from raftkv.indexes.expressions.document_filter import parse_filter
 from raftkv.indexes.schema import (
     DEFINITION_BYTES_MAX,
     FIELDS_MAX,
@@ -164,7 +164,7 @@ def _index_option(word: bytes, words: _Arguments, flags: frozenset[str]) -> dict
         case "LANGUAGE":
             return {"language": _language(words.take(option))}
         case "FILTER":
-            parse_expression(expression := words.take(option))
+            parse_filter(expression := words.take(option))
             return {"filter": expression}
         case "INDEXALL":
             is_enabled = words.choice(option, ("ENABLE", "DISABLE")) == "ENABLE"

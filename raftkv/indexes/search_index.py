@@ -43,6 +43,15 @@ class IndexedValues(NamedTuple):
     failure: tuple[bytes, str] | None
 
 
+class Placement(NamedTuple):
+    """If a write changes either of the first two members, the whole document is indexed again."""
+
+    is_accepted: bool
+    language: bytes | None
+    steps: int
+    """The work of the index's filter."""
+
+
 class SearchIndex(Collection):
     """A collection whose documents all have valid values, or none, in the fields of a schema."""
 
@@ -66,6 +75,9 @@ class SearchIndex(Collection):
         self._filter = None if schema.filter is None else DocumentFilter(schema.filter, schema)
         special = (schema.language_field, schema.score_field, schema.payload_field)
         self._paths = {name: parse_path(name) for name in special if name is not None and schema.on_json}
+        others = [*(name for name in special if name is not None), *(self._filter.properties if self._filter else ())]
+        self.hash_fields = frozenset([*(field.identifier for field in schema.fields), *others])
+        """The fields of a hash on which its entries depend."""
         self._row_bytes = 0 if schema.format == 1 else _NUMBER_BYTES + numbering.row_bytes
         self._payload_bytes = 0
         self.failures: dict[bytes, tuple[bytes, str]] = {}
@@ -135,6 +147,8 @@ class SearchIndex(Collection):
 
     def _special(self, source: Any, name: bytes | None) -> bytes | None:
         """Return a document's language, score or payload as text."""
+        if name is None:
+            return None
         if name not in self._paths:
             raw: bytes | None = source.get(name)
             return raw
@@ -152,6 +166,14 @@ class SearchIndex(Collection):
     def read(self, value: Any) -> IndexedValues:
         """Return what the index takes from the value of a key, which may have any type."""
         return self._read(source_of(value, on_json=self.on_json))
+
+    def placement(self, key: bytes, value: Any) -> Placement:
+        """Return what decides whether and how the fields of a key's value are indexed."""
+        source = source_of(value, on_json=self.on_json) if self._filter or self.languages is not None else None
+        if source is None:
+            return Placement(is_accepted=True, language=None, steps=0)
+        is_accepted, steps = (True, 0) if self._filter is None else self._filter.evaluate(key, source)
+        return Placement(is_accepted, self._special(source, self.schema.language_field), steps)
 
     def _read(self, source: Any) -> IndexedValues:
         values, size = [], 0

@@ -66,7 +66,7 @@ def check_nothing_to_skip(ctx: Context, prefixes: tuple[bytes, ...]) -> None:
 
 def _is_outdated(index: SearchIndex, value: ExpiringHash, now_ms: int) -> bool:
     """Return whether an indexed field of a hash has expired, or all of its fields have."""
-    deadlines = [value.deadlines.get(field.identifier) for field in index.schema.fields]
+    deadlines = [*map(value.deadlines.get, index.hash_fields)]
     return any(at_ms is not None and at_ms <= now_ms for at_ms in deadlines) or not value.has_live_fields(now_ms)
 
 

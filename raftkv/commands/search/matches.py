@@ -23,6 +23,7 @@ from raftkv.indexes.numbering import Floats, Numbers, take
 from raftkv.indexes.search_index import SearchIndex
 
 _SORT_STEPS: Final = 2
+_TERM_STEPS: Final = 5
 
 
 class Matches:
@@ -127,7 +128,7 @@ class Matches:
         number = self._index.numbering.numbers[key]
         for place, node in enumerate(() if self._root is None else self._root.terms_of(number, self._work)):
             assert node.statistics is not None
-            self._work.spend(len(node.sources) // 4)
+            self._work.spend(_TERM_STEPS + len(node.sources) // 4)
             _, counts, choices = node.statistics
             count = counts[0 if choices is None else choices[node.numbers.searchsorted(number)]]
             rarity = float(coarse_rarity(len(self._index.keys), count))

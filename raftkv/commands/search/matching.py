@@ -85,6 +85,7 @@ class Matcher:
         self._stopwords = frozenset() if selection.keeps_stopwords else index.schema.stopwords
         self._scores_tags = scores_tags
         self._is_legacy = index.schema.format == 1
+        self._split: dict[bytes, list[bytes]] = {}
         self.distances: dict[bytes, dict[bytes, float]] = {}
         """The vector distances that the query has named, by name and key."""
 
@@ -298,7 +299,9 @@ class Matcher:
         return self._any(nodes)
 
     def _words(self, text: bytes) -> list[bytes]:
-        return tokenize(text, self._stopwords, self._index.schema.format)
+        if text not in self._split:  # each level of nesting asks again
+            self._split[text] = tokenize(text, self._stopwords, self._index.schema.format)
+        return self._split[text]
 
     def _phrase(self, clause: tree.Phrase, within: Numbers | None, weight: float) -> Node:
         fields, words = self._text_fields(clause.scope), self._words(clause.text) or [b""]

@@ -66,16 +66,17 @@ def _is_in_order(lists: list[list[int]], slop: float, step: int) -> bool:
 
 def _is_near(lists: list[list[int]], slop: float) -> bool:
     """Return whether a stretch of the text has a position of each list, and at most ``slop`` other words."""
-    rests = [*map(iter, lists)]
-    window = [*map(next, rests)]
+    window, span = [positions[0] for positions in lists], slop + len(lists) - 1
     while True:
         low, high = min(window), max(window)
-        if low < high and high - low - (len(lists) - 1) <= slop:
+        if 0 < high - low <= span:
             return True
-        at = window.index(low)
-        window[at] = next(rests[at], -1)
-        if window[at] < 0:
-            return False
+        # All lists that are too far behind move at once, because a query can repeat a word thousands of times.
+        start = low + 1 if low == high else high - span
+        for at in [0] if low == high else [at for at, position in enumerate(window) if position < start]:
+            if lists[at][-1] < start:
+                return False
+            window[at] = lists[at][bisect_left(lists[at], start)]
 
 
 def within_slop(

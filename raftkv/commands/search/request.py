@@ -259,7 +259,8 @@ def parse_options(words: Arguments) -> Options:
             case b"SORTBY":
                 _read_order(options, words)
             case b"RETURN":
-                options.returned = (options.returned or {}) | _returned(words.counted(option, RETURNED_MAX))
+                options.returned = options.returned or {}
+                options.returned |= _returned(words.counted(option, RETURNED_MAX))
             case b"FILTER":
                 filters.append(parse_range(*words.take(option, 3)))
             case b"GEOFILTER":
@@ -274,5 +275,7 @@ def parse_options(words: Arguments) -> Options:
                 options.flags.add(option)
             case _ if not options.read(option, words):
                 raise unsupported(f"{option.decode()} in FT.SEARCH") if option in _UNSUPPORTED else words.unknown()
+    if len(filters) > TERMS_MAX:
+        raise CommandError(f"a query has at most {TERMS_MAX} filters; split it into several")
     options.selection = options.selection._replace(filters=tuple(filters))
     return options

@@ -31,7 +31,10 @@ _DENSE: Final = 8
 """Postings of more than one in this many document numbers are quicker to add up in a table than to sort."""
 _COMPILATION_STEPS: Final = 50
 _WILDCARD_PART: Final = re.compile(rb"\\?.", re.DOTALL)
-_CHARACTER: Final = rb"(?:.[\x80-\xbf]*(?![\x80-\xbf]))"
+_CHARACTER: Final = rb"(?:.[\x80-\xbf]{0,3}(?![\x80-\xbf]))"
+_CHARACTER_COMPARISONS: Final = 32
+"""How much slower ``?`` is than a literal byte."""
+_COMPARISONS_PER_STEP: Final = 1024
 
 
 def _tallied(term: Term, sizes: list[int], numbers: Numbers, frequencies: Numbers) -> tuple[Numbers, TermStatistics]:
@@ -117,6 +120,9 @@ class Vocabulary:
         middle = b"".join([b"(?=(?P<r%d>.*?%b))(?P=r%d)" % (at, run, at) for at, run in enumerate(rest[:-1]) if run])
         matches = re.compile(first + middle + (b".*" + rest[-1] if rest else b""), re.DOTALL).fullmatch
         self._work.spend(scanned * (8 + len(text)) // (16 * _INFIX_BYTES_PER_STEP))
+        if rest:
+            comparisons = len(parts) + _CHARACTER_COMPARISONS * parts.count(b"?") * self._is_text
+            self._work.spend(sum([field.term_bytes for field in self._searched]) * comparisons // _COMPARISONS_PER_STEP)
         return self._expand(b"".join([part[-1:] for part in parts[:literals]]), lambda terms: [*filter(matches, terms)])
 
     def similar(self, word: bytes, distance: int) -> list[Term]:

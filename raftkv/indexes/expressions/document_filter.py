@@ -4,14 +4,25 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftkv.documents.budget import WorkBudget
+from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import CommandError
-from raftkv.indexes.expressions.parser import parse_expression
-from raftkv.indexes.expressions.values import Value, from_json, to_number
+from raftkv.indexes.expressions.parser import Expression, parse_expression
+from raftkv.indexes.expressions.values import Value, from_json, size_of, to_number
 from raftkv.indexes.schema import NUMERIC, Schema
 
 STEPS_MAX: Final = 200_000
 """The most work for one document. One that needs more is left out of the index."""
+SMALL_STEPS_MAX: Final = 4000
+"""The most work besides a step for every few bytes that the filter reads, because builds take many documents at once."""
+_BYTES_PER_STEP: Final = 4
+
+
+def parse_filter(text: bytes) -> Expression:
+    """Compile the FILTER of an index. Raises CommandError."""
+    expression = parse_expression(text)
+    if expression.steps > SMALL_STEPS_MAX // 2:
+        raise CommandError(f"the FILTER of an index has at most {SMALL_STEPS_MAX} tokens; use a shorter one")
+    return expression
 
 
 class DocumentFilter:
@@ -19,26 +30,36 @@ class DocumentFilter:
 
     def __init__(self, text: bytes, schema: Schema) -> None:
         """Raises CommandError if the expression is invalid."""
-        self._expression = parse_expression(text)
+        self._expression = parse_filter(text)
+        self.properties = self._expression.properties
         self._on_json = schema.on_json
         self._fields = {field.name: field for field in schema.fields}
 
     def accepts(self, key: bytes, source: Any) -> bool:
         """Return whether the expression is true for the fields of a hash or an opened document. An error is false."""
-        work = WorkBudget(STEPS_MAX)
+        return self.evaluate(key, source)[0]
+
+    def evaluate(self, key: bytes, source: Any) -> tuple[bool, int]:
+        """Return the result of :meth:`accepts`, and the steps that it takes."""
+        work, withheld = WorkBudget(STEPS_MAX), 0.0
         row: dict[bytes, Value] = {}
         try:
-            for name in self._expression.properties:
+            for name in self.properties:
                 if (value := key if name == b"__key" else self._read(name, source, work)) is not None:
                     row[name] = value
-            return bool(self._expression.evaluate(row, work))
+            withheld = max(0, work.left - SMALL_STEPS_MAX - size_of([*row.values()]) // _BYTES_PER_STEP)
+            work.left -= withheld
+            is_true = bool(self._expression.evaluate(row, work))
         except CommandError:
-            return False
+            is_true = False
+        return is_true, int(STEPS_MAX - withheld - max(work.left, 0))
 
     def _read(self, name: bytes, source: Any, work: WorkBudget) -> Value:
         field = self._fields.get(name)
         if self._on_json:
             found = [] if field is None or field.path is None else field.path.find(source, work)
-            return from_json(found[0].value) if found else None
+            value = from_json(found[0].value) if found else None
+            work.spend(size_of(value) // BYTES_PER_STEP)
+            return value
         raw: bytes | None = source.get(name if field is None else field.identifier)
         return to_number(raw) if field is not None and field.kind == NUMERIC else raw

@@ -6,11 +6,14 @@ from random import Random
 
 import pytest
 
+from raftkv.commands.index_costs import IndexCost
+from raftkv.commands.search import matching, proximity
 from raftkv.commands.search.query import ft_search
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError
 from raftkv.indexes.fields import terms as fields
 from raftkv.indexes.search_index import STEMMED_BYTES_MAX, SearchIndex
+from raftkv.protocol.decoder import ResponseError
 from raftkv.store.index_builds import advance_build, estimated_bytes, finish_builds, unfinished
 from tests.unit.commands.json_nodes import Node, to_argv
 
@@ -190,3 +193,68 @@ def test_a_wildcard_does_not_backtrack():
     node = Node()
     node.apply("FT.CREATE idx SCHEMA g TAG", ("HSET", "a", "g", "a" * 5000))
     assert node("FT.SEARCH", "idx", "@g:{w'" + "*a" * 40 + "*b'}", "DIALECT", 2).resp2 == [0]
+
+
+def test_slop_with_a_repeated_word_takes_one_round_per_position(monkeypatch):
+    node, rounds = Node(), []
+    node.apply("FT.CREATE idx SCHEMA t TEXT", ("HSET", "a", "t", "x " * 100 + "z " * 100 + "y"))
+    monkeypatch.setattr(proximity, "max", lambda window: rounds.append(1) or max(window), raising=False)
+    assert node("FT.SEARCH", "idx", "x " * 50 + "y", "SLOP", 0).resp2 == [0]
+    assert 0 < len(rounds) <= 100
+
+
+def test_a_deeply_nested_phrase_is_split_once(monkeypatch):
+    node, split, tokenize = Node(), [], matching.tokenize
+    monkeypatch.setattr(matching, "tokenize", lambda text, *rest: split.append(text) or tokenize(text, *rest))
+    node("FT.CREATE idx SCHEMA t TEXT")
+    node("FT.SEARCH", "idx", "(x " * 20 + '"b c"' + ")" * 20)
+    assert split.count(b"b c") == 1
+
+
+def test_a_wildcard_is_charged_for_trying_its_characters_at_every_place():
+    node = Node()
+    node.apply("FT.CREATE idx SCHEMA t TEXT", ("HSET", "a", "t", b"x" + b"\x80" * 100_000))
+    assert node("FT.SEARCH", "idx", "w'*?y'", "DIALECT", 2).resp2 == [0]  # minutes, if ? reads to the end of the term
+    assert "steps" in str(node("FT.SEARCH", "idx", "w'*" + "?" * 1000 + "y'", "DIALECT", 2))
+
+
+def test_the_number_of_filters_is_limited():
+    assert "at most 4096 filters" in str(Node()("FT.SEARCH", "idx", "*", *["FILTER", "n", 0, 1] * 4097))
+
+
+def write_cost(node, *write):
+    database = node.machine.keyspace[0]
+    cost = IndexCost(database, [b"a"])
+    node("HSET", "a", *write)
+    return cost.steps(database.raw)
+
+
+@pytest.mark.parametrize("option", ["FILTER '@f == \"french\"'", "LANGUAGE_FIELD f"])
+def test_a_script_pays_for_a_write_that_has_other_fields_indexed_again(option):
+    node = Node()
+    node.apply(f"FT.CREATE idx {option} SCHEMA t TEXT", ("HSET", "a", "t", ARTICLE, "f", "german"))
+    assert write_cost(node, "other", 1) < 30 * len(ARTICLE) < write_cost(node, "f", "french")
+
+
+def test_the_work_of_a_filter_follows_the_document_and_is_charged():
+    node = Node()
+    assert "at most 4000 tokens" in str(node("FT.CREATE", "idx", "FILTER", "1+" * 2100 + "1", "SCHEMA", "n", "NUMERIC"))
+    node("FT.CREATE", "idx", "FILTER", "strlen(lower(@t))" + "+log(@n)" * 120, "SCHEMA", "n", "NUMERIC")
+    assert write_cost(node, "n", 2, "t", "x") > 100 * 4000
+    assert found(node, "*") == []
+    node("HSET", "a", "t", "x" * 100_000)
+    assert found(node, "*") == [b"a"]
+
+
+def test_a_query_sees_that_the_field_of_a_filter_or_score_has_expired():
+    node = Node()
+    node("FT.CREATE idx FILTER exists(@live) SCORE_FIELD s SCHEMA n NUMERIC")
+    node.apply("HSET a n 1 live 1", "HSET b n 1 live 1 s 0.5")
+    node.apply("HPEXPIREAT a 5000 FIELDS 1 live", "HPEXPIREAT b 5000 FIELDS 1 s")
+    context = node.machine.read_context(6000, Random(0))
+    assert ft_search(context, to_argv("FT.SEARCH idx * NOCONTENT WITHSCORES SCORER DOCSCORE")).resp2 == [1, b"b", 1.0]
+
+
+@pytest.mark.parametrize("line", ["IDX *", "42 *", "idx * TIMEOUT x", "idx * DIALECT 9", "idx * LIMIT 0", "idx * NO"])
+def test_clients_find_no_error_code_but_err(line):
+    assert ResponseError(str(Node()(f"FT.SEARCH {line}"))).code == "ERR"
