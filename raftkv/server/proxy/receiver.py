@@ -13,7 +13,7 @@ from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.machine.batch import TXN
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Raw, Reply
-from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand
+from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import ConnectionHost, ConnectionState, RelayedConnection
 from raftkv.server.proxy.context import FRAME_MARK, NILS, UNBLOCK, WITHDRAWN, Context, decode_frame, login_of
@@ -172,7 +172,7 @@ def _mark_scripts(request: PendingRequest, *, restricted: bool) -> None:
     """Have apply refuse those calls of the request's scripts that would see only this shard's keys."""
     group = request.group
     if group is None or group.kind == TXN:
-        if request.counts is None and request.client is not None:
+        if request.counts is None and request.client is not None and not isinstance(request, PendingGroup):
             request.counts = Counter(argv[0] for argv in request.commands)  # type: ignore[misc]  # a pipeline has the slot
         # A restricted user's script that carries no rights must stay as it is, and be refused.
         request.parsed = [argv if restricted and argv[0] != AS else mark_proxied(argv) for argv in request.commands]
