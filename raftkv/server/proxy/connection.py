@@ -36,7 +36,7 @@ from raftkv.server.proxy.refusals import REFUSED, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
 from raftkv.server.proxy.server_commands import ACROSS_SHARDS, has_keyspace, with_all_keys
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
-from raftkv.server.proxy.transactions import Transactions, check_queued, slots_in
+from raftkv.server.proxy.transactions import Transactions, check_queued, needs_shard
 
 Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
 
@@ -141,6 +141,9 @@ class ProxiedConnection(Connection):
         self._paths = ShardPaths(self._router, self._clients.lanes)
         self._transactions = Transactions(self._router, client)
         self._kind = _NO_KIND
+        for item in client.transaction or ():  # these were queued under the rules of an unsharded cluster
+            if self._refusal(item) is not None or is_cluster_wide(self.node, client, item.command):
+                client.transaction_failed = True
         if client.tracking is not None or client.is_monitor or client.is_watcher or client.replica is not None:
             self.close()  # it would miss the other shards without noticing
         elif client.subscriptions is not None:
@@ -176,6 +179,10 @@ class ProxiedConnection(Connection):
         error = super()._admit(resolved)
         if self._paths is None or (error is not None and error.code != "NOSPACE"):  # each shard knows its own space
             return error
+        return self._refusal(resolved)
+
+    def _refusal(self, resolved: ResolvedCommand) -> CommandError | None:
+        """Return the error for a command that the proxy accepts only until the cluster is sharded."""
         if (name := resolved.command.full_name) in REFUSED:
             return refusal_of(name)
         if self.client.transaction is not None:
@@ -266,7 +273,7 @@ class ProxiedConnection(Connection):
         if client.transaction is None or client.transaction_failed:
             return False
         is_lookup = resolved.command.name != "EXEC" and not client.transaction
-        return is_lookup or client.eventual or bool(client.watches or slots_in(client.transaction))
+        return is_lookup or client.eventual or bool(client.watches) or needs_shard(client.transaction)
 
     def _exec(self, resolved: ResolvedCommand) -> Reply:
         try:

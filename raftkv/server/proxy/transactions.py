@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, CommandError, RaftKVError
 from raftkv.machine.shards.guard import CrossSlotError
@@ -25,9 +26,15 @@ _PORTABLE: Final = frozenset({"SELECT", "UNWATCH", "PING", "ECHO", "TIME", "PUBL
 """The server commands that mean the same on any shard, and so may share a transaction with keys."""
 
 
-def slots_in(queue: list[ResolvedCommand]) -> set[int]:
-    """Return the slots of the keys of queued commands."""
+def _slots_in(queue: list[ResolvedCommand]) -> set[int]:
     return {key_slot(key) for item in queue for key in keys_in(item.command, item.argv)}
+
+
+def needs_shard(queue: list[ResolvedCommand]) -> bool:
+    """Return whether a transaction has keys, or a script. Only a relayed script is kept from taking one shard's keys
+    for all keys.
+    """
+    return any(keys_in(item.command, item.argv) or item.argv[0].upper() in SCRIPTS for item in queue)
 
 
 def check_queued(name: str, *, eventual: bool) -> None:
@@ -101,14 +108,14 @@ class Transactions:
     def prepare(self, queue: list[ResolvedCommand]) -> _Prepared:
         """Check a transaction, and take over the watched keys. Raises CommandError."""
         client = self._client
-        slots = slots_in(queue)
+        slots = _slots_in(queue)
         if len(slots | self._watched_slots()) > 1 and not client.eventual:
             raise CrossSlotError
         for item in queue:
             if item.command.scope != "data" and item.command.full_name not in _PORTABLE:
                 raise CommandError(
                     f"Transaction discarded because of: {item.command.full_name} cannot share a transaction with keys "
-                    "through the proxy; send it on its own",
+                    "or scripts through the proxy; send it on its own",
                     code="EXECABORT",
                 )
         self.last_slot = next(iter(slots), None if queue else self.last_slot)

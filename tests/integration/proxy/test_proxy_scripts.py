@@ -43,6 +43,9 @@ def test_every_way_to_run_a_script_is_covered(proxy, other, key, restricted):
             _, pipelined, _, _, (queued,) = (proxy.read() for _ in range(5))
             assert REFUSAL in pipelined
             assert REFUSAL in queued
+            proxy.send(b"".join(map(encode, [("MULTI",), (name + suffix, script, 0, "DBSIZE"), ("EXEC",)])))
+            _, _, (keyless,) = (proxy.read() for _ in range(3))
+            assert REFUSAL in keyless
     assert "raft.as" not in str(other.request("INFO", "commandstats"))
     other.request("ACL", "DELUSER", "scripter")
     other.request("FUNCTION", "DELETE", "calls")

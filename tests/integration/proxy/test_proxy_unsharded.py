@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from random import Random
 
 import pytest
@@ -138,3 +139,20 @@ def test_a_lagging_node_never_takes_its_shard_for_all_keys(make_sharded):
         assert busy.socket.recv(100) in {b":100\r\n", b""}
         monitor.rest()  # it would miss the other shard, so it is closed
         assert idle.do("DBSIZE") == ("integer", 100)
+
+
+def test_a_transaction_that_is_queued_before_the_first_shard_never_covers_one_shard(make_sharded):
+    sharded = make_sharded(1, spares=1, proxy=True, fsync="no")
+    port = sharded.proxy_ports[0][0]
+    spanning = [["DBSIZE"], ["KEYS", "*"], ["FT.CREATE", "i", "SCHEMA", "t", "TAG"], ["FLUSHALL"]]
+    with ExitStack() as stack:
+        plain, script, *others = wires = [stack.enter_context(Wire(port)) for _ in range(2 + len(spanning))]
+        plain.do("MSET", *(word for number in range(100) for word in (number, number)))
+        queued = [["INCR", 7], ["EVAL", "return redis.call('DBSIZE')", 0], *spanning]
+        for wire, argv in zip(wires, queued, strict=True):
+            assert (wire.do("MULTI"), wire.do(*argv)) == (OK, ("simple", "QUEUED"))
+        sharded.add(1)
+        assert plain.do("EXEC") == ("array", [("integer", 8)])
+        assert "would miss the keys of other shards" in str(script.do("EXEC"))
+        assert [str(wire.do("EXEC")[1])[:9] for wire in others] == ["EXECABORT"] * len(spanning)
+        assert plain.do("DBSIZE") == ("integer", 100)
