@@ -18,9 +18,21 @@ import { duration } from "../../lib/format.js";
 /** @param {import("../../lib/bytes.js").Bytes} key @param {number} limit in bytes */
 export const keyName = (key, limit) => (toBytes(key).length ? showBytes(key, { limit }) : h("em.muted", "(empty name)"));
 
+/** @type {Record<string, string>} */
+const TYPE_LABELS = {
+  "ReJSON-RL": "json",
+  "TSDB-TYPE": "series",
+  vectorset: "vector",
+  "MBbloom--": "bloom",
+  MBbloomCF: "cuckoo",
+  "CMSk-TYPE": "cms",
+  "TopK-TYPE": "top-k",
+  "TDIS-TYPE": "digest",
+  none: "gone",
+};
+
 /** @param {string} type */
-export const typeBadge = (type) =>
-  h("span.badge.key-type", { "data-type": type }, { "ReJSON-RL": "json", "TSDB-TYPE": "series", vectorset: "vector", none: "gone" }[type] ?? type);
+export const typeBadge = (type) => h("span.badge.key-type", { "data-type": type }, TYPE_LABELS[type] ?? type);
 
 /** Return when a key expires, on the page's own clock, which need not agree with the node's. @param {KeyInfo} info */
 export const deadlineOf = (info) => (info.ttl_ms === null ? null : performance.now() + info.ttl_ms);
