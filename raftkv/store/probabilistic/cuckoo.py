@@ -19,6 +19,7 @@ ITERATIONS_MAX: Final = 65535
 EXPANSION_MAX: Final = 32768
 FILTERS_MAX: Final = 1024
 _COUNT_MAX: Final = 2**62
+"""The counts stop here, because a snapshot with higher ones would not load."""
 _SCATTER: Final = 0x5BD1E995
 _FILTER_STEPS: Final = 8
 """The work of looking at an item's two buckets in one sub-filter."""
@@ -114,7 +115,7 @@ class CuckooFilter(Sketch):
         """Add an item if there is room. Nothing changes if the result is False or CommandError is raised."""
         is_placed = self._replace(self.tables[::-1], hashed, fingerprint, 0, fingerprint)
         is_placed = is_placed or self._displace(hashed, fingerprint, work)
-        self.items += is_placed
+        self.items = min(self.items + is_placed, _COUNT_MAX)
         return is_placed
 
     def _displace(self, hashed: int, fingerprint: int, work: Work) -> bool:
@@ -148,7 +149,8 @@ class CuckooFilter(Sketch):
         """Remove one copy of an item's fingerprint, and return whether there was one."""
         if not self._replace(self.tables[::-1], hashed, fingerprint, fingerprint, 0):
             return False
-        self.items, self.deletes = max(self.items - 1, 0), self.deletes + 1  # a loaded count may be too low
+        self.items = max(self.items - 1, 0)  # a loaded count may be too low
+        self.deletes = min(self.deletes + 1, _COUNT_MAX)
         return True
 
     @property

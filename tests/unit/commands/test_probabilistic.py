@@ -286,3 +286,10 @@ def test_restore_checks_the_size_of_a_table(filled):
     assert filled("RESTORE", "k", 0, with_footer(body)) == "OK"
     wider = with_footer(body[:11] + b"\3" + body[12:])
     assert str(filled("RESTORE", "wider", 0, wider)) == "ERR Bad data format"
+
+
+@pytest.mark.parametrize("calls", [["CF.ADD k a"], ["CF.ADD k a", "CF.DEL k a"]], ids=["items", "deletes"])
+def test_a_cuckoo_filter_with_the_highest_counts_still_loads_after_a_write(node, calls):
+    assert node("CF.LOADCHUNK", "k", 1, struct.pack("<QQQQHHH", 2**62, 4, 2**62, 1, 2, 20, 1)) == "OK"
+    assert node.apply(*calls) == [True] * len(calls)
+    assert node.restarted()("CF.INFO k") == node("CF.INFO k")
