@@ -12,7 +12,7 @@ from raftkv.errors import search_error
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES
 from raftkv.geo.geohash import UNITS, Shape, encode_location
 from raftkv.indexes.collection import RANKS, SortedIndex
-from raftkv.indexes.fields.base import FieldIndex, InvalidValueError, scalars
+from raftkv.indexes.fields.base import FieldIndex, InvalidValueError, scalars, source_of
 from raftkv.indexes.schema import Field, parse_number
 
 _TEXT_BYTES_MAX: Final = 128
@@ -26,8 +26,9 @@ def utf8(text: str) -> bytes:
     return text.encode("utf-8", "surrogatepass")
 
 
-def sort_text(field: Field, source: Any) -> bytes | None:
+def sort_text(field: Field, value: Any) -> bytes | None:
     """Return the first string of a field in a hash or document. Redis sorts locations and shapes as text."""
+    source = source_of(value, on_json=field.path is not None)
     if field.path is None:
         raw: bytes | None = source.get(field.identifier)
         return raw

@@ -17,6 +17,7 @@ from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.shapes import ShapeIndex
 from raftkv.indexes.schema import Field
 from tests.repetition import soak_after
+from tests.unit.commands.json_nodes import Node
 
 RELATIONS = ("WITHIN", "CONTAINS", "INTERSECTS", "DISJOINT")
 SQUARE = "(0 0,0 6,6 6,6 0,0 0)"
@@ -175,3 +176,13 @@ def test_removed_values_leave_no_memory_behind():
         index.set_values(b"0", ())
         index.set_values(b"1", ())
         assert index.memory == 0
+
+
+@pytest.mark.parametrize(("kind", "text"), [("GEO", "{},1"), ("GEOSHAPE", "POINT({} 1)")])
+def test_json_documents_sort_by_the_text_of_a_place(kind, text):
+    node = Node()
+    node(f"FT.CREATE idx ON JSON SCHEMA $.p AS p {kind} SORTABLE")
+    node.store("a", {"p": text.format(2)})
+    node.store("b", {"p": text.format(1)})
+    assert node("FT.SEARCH idx * SORTBY p NOCONTENT").resp2 == [2, b"b", b"a"]
+    assert node("FT.AGGREGATE idx * SORTBY 1 @p MAX 1").resp2 == [2, {b"p": text.format(1).encode()}]
