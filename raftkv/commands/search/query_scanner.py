@@ -91,7 +91,9 @@ def _tokens(*, is_dialect_1: bool, is_literal: bool) -> re.Pattern[bytes]:
     exponent = rb"(?:[eE]%b?\d+)?" % sign
     # Only the numbers that reach further than a word does.
     number = rb"%b\d+(?:\.\d+)?%b|\d+\.\d+%b|\d+[eE]%b\d+|[-+]inf(?![\w\x80-\xff])" % (sign, exponent, exponent, sign)
-    quoted = QUOTED + b"|" + (b"(?<=:)''" if is_dialect_1 else SINGLE_QUOTED)
+    if is_literal:
+        number = rb"(?!)"  # a sign is an operator, and a point separates words
+    quoted = QUOTED + b"|" + (b"(?<=:)''" if is_dialect_1 and not is_literal else SINGLE_QUOTED)
     alternatives = [
         rb"(?P<ATTRIBUTES>=>(?=\s*\{))|(?P<NEAREST>=>)",
         *([] if is_dialect_1 else [rb"(?P<WILDCARD>%b)" % WILDCARD]),

@@ -179,7 +179,8 @@ def test_only_a_plan_is_refused_where_a_release_accepted_the_search(node, query,
     [
         ("@g:{foo.bar}", 2, "TAG:@g { foo.bar }", "TAG:@g { foo bar }"),
         ("@g:{a-b@c.d}", 2, "TAG:@g { a-b@c.d }", "TAG:@g { a-b@c.d }"),
-        ("covid-19", 2, "AND{ covid 19 }", "AND{ covid -19 }"),
+        ("covid-19", 2, "AND{ covid NOT{ 19 } }", "AND{ covid -19 }"),
+        ("'foo bar'", 1, "EXACT { foo bar }", "AND{ foo bar }"),
         ("$p", 2, "EXACT { foo bar baz }", "foo-bar baz"),
         ("-foo bar*", 2, "AND{ NOT{ foo } PREFIX{bar*} }", "NOT{ AND{ foo PREFIX{bar*} } }"),
         ("@t:foo the bar", 1, "@t:AND{ @t:foo @t:bar }", "AND{ @t:foo bar }"),
@@ -188,6 +189,13 @@ def test_only_a_plan_is_refused_where_a_release_accepted_the_search(node, query,
 )
 def test_readings_that_are_not_those_of_redis(node, query, dialect, old, new):
     assert [plan(node, query, dialect, index=index) for index in ("old", "idx")] == [old, new]
+
+
+@pytest.mark.parametrize("query", ["foo -19", "foo-19", "19.5 | foo", "19.foo", "'bar foo'", "'foo bar'"])
+@pytest.mark.parametrize("dialect", [1, 2])
+def test_an_index_of_version_9_finds_what_it_did(node, query, dialect):
+    search = ("FT.SEARCH", "old", query, "NOCONTENT", "DIALECT", dialect)
+    assert node(*search).resp2 == node.apply(search, version=V9)[0].resp2
 
 
 def test_a_syntax_error_is_reported_before_the_type_of_its_field(node):
