@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.commands.registry import Argv, Command
-from raftkv.errors import BusyError, CommandError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import BusyError, CommandError, RaftKVError, UnknownOutcomeError, search_error
 from raftkv.fast import advance_replies, split_replies
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
@@ -236,7 +236,8 @@ def decode(reply: bytes) -> Any:
     """Return the value of an encoded reply. Raises an error reply."""
     (value,) = ReplyParser().feed(reply)
     if isinstance(value, RaftKVError):
-        raise value
+        is_bare = value.code == CommandError.code and not reply.startswith(b"-ERR")
+        raise search_error(value.message) if is_bare else value
     return value
 
 

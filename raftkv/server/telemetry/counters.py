@@ -261,6 +261,8 @@ class Metrics:
 
     def error(self, code: str, count: int = 1) -> None:
         """Count ``count`` error replies with the given code (``ERR``, ``WRONGTYPE``)."""
+        if code.endswith(":"):  # the name of a search index, which would crowd out real codes
+            code = "ERR"
         if code not in self.errors and len(self.errors) >= ERROR_CODES_MAX:
             code = "OTHER"
         self.errors[code] = self.errors.get(code, 0) + count

@@ -127,3 +127,8 @@ def test_a_cursor_belongs_to_its_user_on_one_node(sharded, proxy, other):
         assert ann.request("FT.CURSOR", "DEL", "points", cursor) == "OK"
     proxy.request("ACL", "DELUSER", "ann")
     assert (total, rows) == (40, [[b"n", b"%d" % n] for n in range(40)])
+
+
+def test_the_errors_of_a_shard_keep_their_text(proxy):
+    assert proxy.call("FT.SEARCH", "books", "*") == "books: no such index"
+    assert proxy.call("FT.INFO", "BOOKS") == "BOOKS: no such index"

@@ -229,6 +229,12 @@ def test_rates_cover_the_last_samples_only():
     assert (shown.ops_per_s, shown.input_kbps, shown.output_kbps) == (10.0, 2.0, 1.0)
 
 
+def test_the_name_of_a_missing_index_is_no_error_code():
+    metrics = Metrics()
+    metrics.error("books:")
+    assert metrics.errors == {"ERR": 1}
+
+
 def test_error_codes_are_bounded():
     metrics = Metrics()
     for number in range(ERROR_CODES_MAX + 10):
