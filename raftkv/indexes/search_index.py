@@ -49,7 +49,7 @@ class Placement(NamedTuple):
     is_accepted: bool
     language: bytes | None
     steps: int
-    """The work of the index's filter."""
+    """The work of the index's filter, and of checking shapes."""
 
 
 class SearchIndex(Collection):
@@ -169,10 +169,11 @@ class SearchIndex(Collection):
 
     def placement(self, key: bytes, value: Any) -> Placement:
         """Return what decides whether and how the fields of a key's value are indexed."""
-        source = source_of(value, on_json=self.on_json) if self._filter or self.languages is not None else None
+        source = source_of(value, on_json=self.on_json)
         if source is None:
             return Placement(is_accepted=True, language=None, steps=0)
         is_accepted, steps = (True, 0) if self._filter is None else self._filter.evaluate(key, source)
+        steps += sum([index.checking_steps(source) for index in self.fields.values()])
         return Placement(is_accepted, self._special(source, self.schema.language_field), steps)
 
     def _read(self, source: Any) -> IndexedValues:

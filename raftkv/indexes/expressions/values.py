@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any, Final, TypeAlias
 
 from raftkv.documents import text
@@ -10,9 +9,6 @@ from raftkv.errors import search_error
 
 Value: TypeAlias = "float | bytes | list[Value] | None"
 
-_NUMBER: Final = re.compile(
-    rb"\s*[+-]?(?:(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e[+-]?[0-9]+)?|inf(?:inity)?|nan)", re.IGNORECASE
-)
 _NUMBER_BYTES_MAX: Final = 512
 _INTEGER_MAX: Final = 2.0**63
 
@@ -30,7 +26,10 @@ def to_number(value: Value) -> float | None:
         return None
     if not value:
         return 0.0
-    return float(value) if _NUMBER.fullmatch(value) else None
+    try:
+        return None if b"_" in value or value[-1:].isspace() else float(value)  # Python alone accepts those two
+    except ValueError:
+        return None
 
 
 def format_number(number: float) -> bytes:

@@ -60,6 +60,10 @@ class FieldIndex(ABC):
         path = self.field.path
         return self.field.identifier not in source if path is None else not path.find(source, WorkBudget(math.inf))
 
+    def checking_steps(self, source: Any) -> int:  # noqa: ARG002 -- for overrides
+        """Return the work of :meth:`read` beyond copying, which every write of the document repeats."""
+        return 0
+
     @abstractmethod
     def size_of(self, values: Sequence[Any]) -> int:
         """Return the work of indexing a result of :meth:`read`, as the bytes of text that take about as long."""

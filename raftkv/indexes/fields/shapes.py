@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ _VERTEX_SIZE: Final = 200
 _PARSING_STEPS: Final = 30
 _VALIDATION_STEPS: Final = 120
 """The most steps per vertex that checking a document's polygon may take. An ordinary one takes 25 to 50."""
+_CHECKING_STEPS: Final = 50
 _BOXES_PER_STEP: Final = 32
 
 
@@ -35,6 +37,15 @@ class ShapeIndex(FieldIndex):
 
     def size_of(self, values: Sequence[Figure]) -> int:
         return sum([_VERTEX_SIZE * figure.vertex_count for figure in values])
+
+    def checking_steps(self, source: Any) -> int:
+        path = self.field.path
+        found = [] if path is None else path.find(source, WorkBudget(math.inf))
+        text = source.get(self.field.identifier) if path is None else found[0].value if found else None
+        if not isinstance(text, str | bytes):
+            return 0
+        commas = text.count(",") if isinstance(text, str) else text.count(b",")
+        return _CHECKING_STEPS * min(commas, wkt.VERTICES_MAX)
 
     def _from_hash(self, raw: bytes) -> Sequence[Figure]:
         try:

@@ -236,6 +236,16 @@ def test_a_script_pays_for_a_write_that_has_other_fields_indexed_again(option):
     assert write_cost(node, "other", 1) < 30 * len(ARTICLE) < write_cost(node, "f", "french")
 
 
+def test_a_script_pays_for_checking_values_that_turn_out_to_be_invalid():
+    node = Node()
+    node.apply("FT.CREATE idx SCHEMA s GEOSHAPE", ("HSET", "a", "s", "POLYGON((" + "0 0,1 1," * 500 + "0 0))"))
+    assert write_cost(node, "other", 1) > 1000 * 10_000
+    node.apply("DEL a", "FT.CREATE places ON JSON SCHEMA $.p GEO")
+    node.store("a", {"p": ["1,1"] * 1000 + ["nowhere"]})
+    database = node.machine.keyspace[0]
+    assert IndexCost(database, [b"a"]).steps(database.raw) > 1000 * 100
+
+
 def test_the_work_of_a_filter_follows_the_document_and_is_charged():
     node = Node()
     assert "at most 4000 tokens" in str(node("FT.CREATE", "idx", "FILTER", "1+" * 2100 + "1", "SCHEMA", "n", "NUMERIC"))
