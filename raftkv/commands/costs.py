@@ -140,9 +140,10 @@ def copy_of(per_element: int) -> Cost:
     """Return the cost function of a command that copies or serializes the value at its first key."""
 
     def cost(run: ExecutedCommand) -> int:
-        value_type = known_type_of(run.db.stored(run.argv[1]))
-        in_bytes = holds_string(run.db, run.argv[1]) or isinstance(value_type, ProbabilisticType)
-        return 1000 + (run.size_before // 8 if in_bytes else run.size_before * per_element)
+        value_type, size = known_type_of(run.db.stored(run.argv[1])), run.size_before
+        if isinstance(value_type, ProbabilisticType):
+            return 1000 + max(size // 8, size * per_element // value_type.bytes_per_element)
+        return 1000 + (size // 8 if holds_string(run.db, run.argv[1]) else size * per_element)
 
     return cost
 

@@ -136,6 +136,8 @@ class ProbabilisticType(ValueType[_S]):
     """The version of the module's encoding that :meth:`rdb_fields` produces."""
     load_chunk: ClassVar[bytes] = b""
     """The command with which an import sends a large value in parts, if the type has one."""
+    bytes_per_element: ClassVar[int] = 1024
+    """How much of a value's ``len`` costs a script as much to copy or serialize as one element of a container."""
 
     @abstractmethod
     def rdb_fields(self, value: _S, /) -> Iterable[_Field]:
@@ -265,6 +267,7 @@ class TopKType(ProbabilisticType[TopK]):
     value_class = TopK
     eventual_refusal = "top-k sketches"
     number = 14
+    bytes_per_element = 30
     spill_length_max = 1024 * 1024
     length_per_work_unit = 32 * 1024
     module_readers: ClassVar[Mapping[int, ReadElements]] = {module_id(name, 0): _reader("a top-k sketch", _read_top_k)}
@@ -286,6 +289,7 @@ class TDigestType(ProbabilisticType[TDigest]):
     value_class = TDigest
     eventual_refusal = "t-digests"
     number = 15
+    bytes_per_element = 2  # serializing also merges the buffer
     spill_length_max = 256 * 1024
     length_per_work_unit = 32 * 1024
     module_readers: ClassVar[Mapping[int, ReadElements]] = {module_id(name, 0): _reader("a t-digest", _read_t_digest)}

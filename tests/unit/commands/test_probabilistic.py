@@ -198,6 +198,15 @@ def test_a_script_pays_for_the_memory_that_it_reserves(node):
     assert ("steps" in str(reply), node("DBSIZE") < 100) == (True, True)
 
 
+@pytest.mark.parametrize(
+    ("create", "calls_max"), [("TDIGEST.CREATE k COMPRESSION 10000", 20), ("TOPK.RESERVE k 20000", 70)]
+)
+def test_a_script_pays_for_the_entries_that_it_dumps(node, create, calls_max):
+    node(create)
+    reply = node("EVAL", f"for i = 1, {calls_max} do redis.call('DUMP', 'k') end", 0)
+    assert "steps" in str(reply)
+
+
 def test_deleting_from_a_large_cuckoo_filter_compacts_only_a_part(node):
     node.apply("CF.RESERVE k 8388608", "CF.INSERT k ITEMS a a a a a a")
     assert node.apply("CF.DEL k a", "CF.DEL k a", "CF.INFO k")[2]["Number of filters"] == 2
