@@ -25,14 +25,12 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, ByProtocol, Reply
 from raftkv.store.probabilistic.bloom import EXACT_SIZE, NONSCALING, TIGHTENING, WIDE_HASH, BloomFilter, dimensions
-from raftkv.store.probabilistic.sketch import Work
+from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Work
 
 _CAPACITY_MAX: Final = 2**30
 _EXPANSION_MAX: Final = 32768
 _ERROR_RATE_MAX: Final = 0.25
 """Redis 8 lowers any higher rate to this one."""
-_SIZING_STEPS: Final = 500
-"""The work of finding the dimensions of a sub-filter, which takes a logarithm."""
 _NOT_FOUND: Final = "ERR not found"
 _INFO_FIELDS: Final = {
     b"CAPACITY": "Capacity",
@@ -59,7 +57,7 @@ def _create(ctx: Context, key: bytes, settings: _Settings) -> BloomFilter:
     error_rate = min(settings.error_rate, _ERROR_RATE_MAX) * (TIGHTENING if scales else 1)
     if not error_rate:
         raise CommandError("could not create filter")
-    ctx.examined += _SIZING_STEPS
+    ctx.examined += LOGARITHM_STEPS
     first = dimensions(settings.capacity, error_rate)
     check_size(first.size, "Choose a lower capacity or a higher error rate")
     value = BloomFilter(EXACT_SIZE | WIDE_HASH | (0 if scales else NONSCALING), settings.expansion, [first], [0])
@@ -108,7 +106,7 @@ def bf_reserve(ctx: Context, argv: Argv) -> Reply:
 def _grow(ctx: Context, value: BloomFilter) -> None:
     if value.options & NONSCALING:
         raise CommandError("non scaling filter is full")
-    ctx.examined += _SIZING_STEPS
+    ctx.examined += LOGARITHM_STEPS
     if (following := value.next_filter()) is None:
         raise CommandError("problem inserting into filter")
     check_size(value.table_bytes + following.size, "The filter is full: add further items to another one")

@@ -20,7 +20,7 @@ from raftkv.commands.probabilistic.common import (
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.probabilistic.count_min import COUNTER, CountMinSketch
-from raftkv.store.probabilistic.sketch import BYTES_MAX, COUNTER_MAX, DEPTH_MAX, Work, logarithm
+from raftkv.store.probabilistic.sketch import BYTES_MAX, COUNTER_MAX, DEPTH_MAX, LOGARITHM_STEPS, Work, logarithm
 
 _MISSING: Final = "CMS: key does not exist"
 _CREATE: Final = declaration("cms", "2.0.0", "write denyoom fast")
@@ -79,7 +79,7 @@ def cms_initbyprob(ctx: Context, argv: Argv) -> Reply:
     probability = _single(_fraction(argv[3], "CMS: invalid prob value"))
     if probability in {0, 1}:
         raise error("CMS: invalid init arguments")
-    ctx.examined += 500
+    ctx.examined += 2 * LOGARITHM_STEPS
     halvings = _single(logarithm(probability, decimal=True)) / _single(logarithm(0.5, decimal=True))
     return _create(ctx, argv[1], math.ceil(min(2 / excess, BYTES_MAX)), math.ceil(_single(halvings)))
 

@@ -18,6 +18,8 @@ DEPTH_MAX: Final = 4096
 COUNTER_MAX: Final = 2**32 - 1
 STEPS_MAX: Final = 5_000_000
 """The work of one command. A step is 0.2 to 0.4 microseconds. The steps affect how the log replays."""
+LOGARITHM_STEPS: Final = 1000
+"""The work of :func:`logarithm`."""
 _VALUE_BYTES: Final = 200
 _TABLE_BYTES: Final = 500
 _HEADER_SIZE: Final = struct.Struct("<Q")

@@ -18,7 +18,7 @@ from operator import itemgetter
 from typing import Final, Self
 
 from raftkv.store.probabilistic.distribution import Distribution
-from raftkv.store.probabilistic.sketch import Sketch, Work, logarithm, require
+from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Sketch, Work, logarithm, require
 
 COMPRESSION_MAX: Final = 100_000
 NODE_BYTES: Final = 16
@@ -89,7 +89,7 @@ class TDigest(Sketch):
     @property
     def merge_steps(self) -> int:
         """The work of merging the buffer. It does not depend on whether this replica has the result cached."""
-        return 200 + _MERGE_STEPS * len(self.means)
+        return LOGARITHM_STEPS + _MERGE_STEPS * len(self.means)
 
     def distribution(self) -> Distribution:
         """Return the centroids with the buffer merged in, without changing the digest."""
