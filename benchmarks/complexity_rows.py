@@ -280,9 +280,10 @@ DATA_SETS: Final = (
         FT.HYBRID i SEARCH @tag:{t#} VSIM @v $v FILTER @tag:{t#} PARAMS 2 v aaaa
         """,
         linear="""
+        FT.TAGVALS i tag
         JSON.INDEX DEL j <- JSON.INDEX ADD j $.id | JSON.INDEX ADD j $.id <- JSON.INDEX DEL j
         FT.DROPINDEX i <- FT.CREATE i SCHEMA id NUMERIC | FT.CREATE i SCHEMA id NUMERIC <- FT.DROPINDEX i
-        FT.TAGVALS i tag | FT.DROP k KEEPDOCS <- FT.CREATE k SCHEMA id NUMERIC
+        FT.DROP k KEEPDOCS <- FT.CREATE k SCHEMA id NUMERIC
         FT.ALTER i SCHEMA ADD tag TAG <- FT.DROPINDEX i; FT.CREATE i SCHEMA id NUMERIC
         """,
     ),

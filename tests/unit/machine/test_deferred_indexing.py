@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.machine.shards.transfer import drop_slots, install_part, pack_slots
+from raftkv.store import index_builds
 from raftkv.store.index_builds import finish_builds
 from raftkv.store.slots import SLOTS
 from tests.unit.history import command_node
@@ -21,7 +22,8 @@ def test_loading_builds_only_the_indexes_that_are_known_to_fit():
     assert len(large.keys) == DOCUMENTS
 
 
-def test_both_sides_of_a_move_defer_their_index_updates():
+def test_both_sides_of_a_move_defer_their_index_updates(monkeypatch):
+    monkeypatch.setattr(index_builds, "_STEP_KEYS", DOCUMENTS // 2)
     source, target = Node(), Node()
     source.apply(commands(CREATE, *HASHES))
     target.apply(commands(CREATE))

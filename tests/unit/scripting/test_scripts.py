@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from redis.lock import Lock
 
+from chaos.fuzz import queries
 from raftkv.commands.registry import TABLE, Context, lookup
 from raftkv.commands.scripts import runtime
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS
@@ -369,7 +370,7 @@ def test_every_command_has_a_cost() -> None:
         for command in top.subcommands.values() or (top,)
         if command.scope == "data" and "noscript" not in command.flags and command.group != "json"
         if command.script_cost is None and (command.version <= V4 or command.complexity != "O(1)")
-        if command.name != "FT.SEARCH"  # it has a work budget, like the JSON commands
+        if command.name not in (*queries.COMMANDS, "FT.GET", "FT.MGET")  # they have a work budget, like JSON commands
     ] == []
 
 

@@ -131,7 +131,8 @@ def test_a_baseline_pauses_and_resumes(monkeypatch):
 
 
 @pytest.mark.parametrize("expire", ["PEXPIRE d:{} 50", "HPEXPIRE d:{} 50 FIELDS 1 t"])
-def test_mass_expiry_leaves_index_updates_to_the_build(expire):
+def test_mass_expiry_leaves_index_updates_to_the_build(monkeypatch, expire):
+    monkeypatch.setattr(index_builds, "_STEP_KEYS", DOCUMENTS // 2)
     pair = Pair(maxmemory=64 * LIMIT)
     pair.run(CREATE, *HASHES, *map(expire.format, range(1, DOCUMENTS)))
     pair.run("DBSIZE")

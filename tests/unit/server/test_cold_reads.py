@@ -28,6 +28,10 @@ def value_of(key):
     return key.ljust(BYTES, b".")
 
 
+class Client:
+    user = "default"
+
+
 class Request(RecordingRequest):
     __slots__ = ("client",)
 
@@ -126,7 +130,7 @@ def test_the_hot_rows_of_a_shared_batch_do_not_wait_for_its_cold_rows(world):
 
 
 def test_later_reads_of_the_same_client_do_not_see_an_older_state(world):
-    client = object()
+    client = Client()
     first, second, third = (Request(line, client=client) for line in ("MGET a hot", "MGET b hot", "GET hot"))
     world.read(first, second)
     world.read(third)
@@ -214,7 +218,7 @@ def test_values_beyond_the_reply_limit_are_not_read(world, monkeypatch, lines, r
 
 def test_an_expiry_found_after_a_fetch_waits_for_the_log_and_keeps_the_order(world):
     world.write([b"PEXPIREAT", b"hot", b"%d" % (START_MS + 10)])
-    client = object()
+    client = Client()
     first, second = Request("MGET a hot", client=client), Request("GET b", client=client)
     first.behind = [second]
     world.read(first, second, at_ms=20)
@@ -240,7 +244,7 @@ def test_a_sliced_pipeline_that_meets_an_expiry_runs_again_from_its_start(world,
 
 def test_a_read_does_not_overtake_one_that_waits_for_the_log_while_an_earlier_one_waits_for_the_disk(world):
     world.write([b"PEXPIREAT", b"hot", b"%d" % (START_MS + 10)])
-    client = object()
+    client = Client()
     first, second, third = (Request(line, client=client) for line in ("MGET a hot", "MGET b n", "GET n"))
     first.behind, second.behind = [second, third], [third]
     world.read(first, at_ms=20)
@@ -262,7 +266,7 @@ def test_a_tracking_client_gets_no_reply_that_is_older_than_an_invalidation(worl
     monkeypatch.setattr(cold_reads, "SLICE_BYTES", BYTES)
     monkeypatch.setattr(fetcher, "BATCH_RECORDS_MIN", 1)  # so that the two values arrive one after the other
     request = Pipeline("GET hot", "GET a", "GET b")
-    request.client = SimpleNamespace(tracking=object())
+    request.client = SimpleNamespace(tracking=object(), user="default")
     world.read(request)
     world.finish_job()
     world.write([b"SET", b"hot", b"2"])  # with BCAST, its invalidation is sent at once
@@ -271,7 +275,7 @@ def test_a_tracking_client_gets_no_reply_that_is_older_than_an_invalidation(worl
 
 
 def test_reads_fail_if_the_state_became_unusable_during_the_fetch(world):
-    client = object()
+    client = Client()
     first, second = Request("GET a", client=client), Request("GET hot", client=client)
     world.read(first, second)
     world.error = NoLeaderError("being repaired")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from random import Random
+from types import SimpleNamespace
 
 import raftkv.server.commands  # noqa: F401 -- adds the server commands to the table
 from raftkv.errors import NoLeaderError, WrongTypeError
@@ -47,7 +48,7 @@ class Connection:
         self.socket_state = ClientSocket()
         self.socket_state.owner = self
         self.database = database
-        self.client = None
+        self.client = SimpleNamespace(user="default")
         self.got = []
         self.errors = []
 
