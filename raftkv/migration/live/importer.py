@@ -33,6 +33,7 @@ from raftkv.migration.whole_keys import WholeKeys
 from raftkv.store.rdb.modules.search import IndexDefinition
 from raftkv.store.rdb.reader import Library, Skipped
 from raftkv.store.rdb.rebuild import Piece, commands
+from raftkv.store.value_types.timeseries import TIME_SERIES
 from raftkv.util.clock import SystemClock
 from raftkv.util.temporary import large_files_directory
 
@@ -232,10 +233,11 @@ def run(
             path = _spool_standard_input(stack) if file == "-" else Path(file)
             source = ImportSource.of(path, skip_unsupported=skip_unsupported, databases=databases)
             source.name = "standard input" if file == "-" else ""
-        source.sharded = is_sharded(to)
-        checked = _with_progress(source, "checking")
-        used = {event.database for event in checked if isinstance(event, Piece | AofCommands)}
+        used, has_series = _check(source)
         check_database(max(used if databases is None else databases.values(), default=0), count_databases(to))
+        source.sharded = is_sharded(to)
+        if source.sharded and has_series:
+            _check(source)  # for compaction rules across slots
         with Sender(to.address, to.user, to.password) as sender:
             _send(source, sender, counts)
     return _report(source, counts, sender.sent, time.monotonic() - began)
@@ -255,6 +257,18 @@ def _spool_standard_input(stack: ExitStack) -> Path:
             f"cannot copy standard input to {path}: {error.strerror}; set TMPDIR, or import from a file"
         ) from None
     return path
+
+
+def _check(source: ImportSource) -> tuple[set[int], bool]:
+    """Read the whole input, so that an error comes before anything is sent. Return the databases that it uses, and
+    whether it has time series.
+    """
+    used, has_series = set(), False
+    for event in _with_progress(source, "checking"):
+        if isinstance(event, Piece | AofCommands):
+            used.add(event.database)
+            has_series |= isinstance(event, Piece) and event.value_type is TIME_SERIES
+    return used, has_series
 
 
 def _send(source: ImportSource, sender: Sender, counts: Counts) -> None:
