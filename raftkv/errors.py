@@ -228,7 +228,7 @@ class ApplyFailedError(RaftKVError):
         """Whether the failure may be specific to this node, so that other replicas or a retry may succeed."""
 
 
-def search_error(text: str) -> CommandError:
-    """Return an error that begins with ``text`` instead of ERR, as those of Redis's search module do."""
+def module_error(text: str) -> CommandError:
+    """Return an error that begins with ``text`` instead of ERR, as many of Redis's modules do."""
     code, _, message = text.partition(" ")
     return CommandError(message, code=code)

@@ -159,7 +159,9 @@ class Context:
     examined: int = 0
     """The number of elements that a command examined without returning them. Scripts are charged for this work."""
     added_bytes: int = 0
-    """The running total of the bytes that commands with ``Growth.REPORTED`` have added in this context."""
+    """The running total of the bytes that commands with ``Growth.REPORTED`` have added in this context, and that
+    probabilistic values have reserved.
+    """
     pinned_bytes: int = 0
     """The size of the values that this log entry has made unfit for the disk tier (:mod:`raftkv.commands.held_values`)."""
     _pinned_keys: set[KeyRef] | None = None

@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from raftkv.documents.paths import Path, parse_path
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.collection import NAME_BYTES_MAX
 from raftkv.indexes.expressions.document_filter import parse_filter
 from raftkv.indexes.schema import (
@@ -76,7 +76,7 @@ def _shown(word: bytes) -> str:
 
 
 def _bad(what: str, reason: str) -> CommandError:
-    return search_error(f"Bad arguments for {what}: {reason}")
+    return module_error(f"Bad arguments for {what}: {reason}")
 
 
 class _Arguments:
@@ -90,7 +90,7 @@ class _Arguments:
 
     def require(self, error: str) -> bytes:
         if not self.rest:
-            raise search_error(error)
+            raise module_error(error)
         return self.rest.popleft()
 
     def take(self, what: str) -> bytes:
@@ -150,7 +150,7 @@ def _index_option(word: bytes, words: _Arguments, flags: frozenset[str]) -> dict
     match option := _shown(word.upper()):
         case "ON":
             if (kind := words.take(option)).upper() not in (b"HASH", b"JSON"):
-                raise search_error(f"Invalid rule type: {_shown(kind)}")
+                raise module_error(f"Invalid rule type: {_shown(kind)}")
             return {"on_json": kind.upper() == b"JSON"}
         case "PREFIX":
             return {"prefixes": tuple(words.counted(option, PREFIXES_MAX) or [b""])}
@@ -159,7 +159,7 @@ def _index_option(word: bytes, words: _Arguments, flags: frozenset[str]) -> dict
         case "SCORE":
             score = parse_number(words.take(option))
             if score is None or not 0 <= score <= 1:
-                raise search_error("Invalid score")
+                raise module_error("Invalid score")
             return {"score": math.fabs(score)}
         case "LANGUAGE":
             return {"language": _language(words.take(option))}
@@ -174,7 +174,7 @@ def _index_option(word: bytes, words: _Arguments, flags: frozenset[str]) -> dict
     if option in _SPECIAL_FIELDS:
         return {option.lower(): words.take(option)}
     if option not in _INDEX_FLAGS:
-        raise search_error(f"Unknown argument `{_shown(word)}`")
+        raise module_error(f"Unknown argument `{_shown(word)}`")
     return {"options": flags | {option} | ({"NOHL"} if option == "NOOFFSETS" else set())}
 
 
@@ -183,14 +183,14 @@ def _language(word: bytes) -> str:
     if language == "chinese":
         raise CommandError("FT.CREATE does not support LANGUAGE chinese; put spaces between the words of the text")
     if language not in LANGUAGES:
-        raise search_error("Invalid language")
+        raise module_error("Invalid language")
     return language
 
 
 def add_fields(schema: Schema, args: Sequence[bytes]) -> Schema:
     """Return ``schema`` with the fields that ``args`` define. Raises CommandError."""
     if not args:
-        raise search_error("Fields arguments are missing")
+        raise module_error("Fields arguments are missing")
     words, fields = _Arguments(args), {field.name: field for field in schema.fields}
     while words.rest:
         if len(fields) == FIELDS_MAX:
@@ -200,10 +200,10 @@ def add_fields(schema: Schema, args: Sequence[bytes]) -> Schema:
             words.rest.popleft()
             name = words.require("AS requires an argument")
         if name in fields:
-            raise search_error(f"Duplicate field in schema - {_shown(name)}")
+            raise module_error(f"Duplicate field in schema - {_shown(name)}")
         kind = _shown(words.require(f"Field `{_shown(name)}` does not have a type").upper())
         if kind not in _FIELD_OPTIONS:
-            raise search_error(f"Invalid field type for field `{_shown(name)}`")
+            raise module_error(f"Invalid field type for field `{_shown(name)}`")
         path = _path(identifier) if schema.on_json else None
         separator = b"," if kind == TAG and not schema.on_json else b""
         vector = _vector_options(words) if kind == VECTOR else None
@@ -217,7 +217,7 @@ def _with_options(field: Field, words: _Arguments) -> Field:
         if option == "SEPARATOR":
             field = field._replace(separator=words.require("SEPARATOR requires an argument"))
             if len(field.separator) != 1:
-                raise search_error(f"Tag separator must be a single character. Got `{_shown(field.separator)}`")
+                raise module_error(f"Tag separator must be a single character. Got `{_shown(field.separator)}`")
         elif option == "WEIGHT":
             field = field._replace(weight=words.number("weight", _WEIGHT_MAX))
         elif option == "PHONETIC":
@@ -249,7 +249,7 @@ def _vector_options(words: _Arguments) -> VectorOptions:
     algorithm = words.choice("vector similarity algorithm", _VECTOR_TUNING)
     count = words.integer("vector similarity number of parameters", 0)
     if count % 2:
-        raise search_error(
+        raise module_error(
             f"Bad number of arguments for vector similarity index: got {count} but expected even number as algorithm "
             "parameters (should be submitted as named arguments)"
         )
@@ -262,7 +262,7 @@ def _vector_options(words: _Arguments) -> VectorOptions:
         found[option] = _vector_parameter(words, algorithm, option)
     for option in ("TYPE", "DIM", "DISTANCE_METRIC"):
         if option not in found:
-            raise search_error(
+            raise module_error(
                 f"Missing mandatory parameter: cannot create {algorithm} index without specifying {option} argument"
             )
     kind, dim, metric = found.pop("TYPE"), int(found.pop("DIM")), found.pop("DISTANCE_METRIC")

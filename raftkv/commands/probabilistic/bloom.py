@@ -11,7 +11,6 @@ from raftkv.commands.probabilistic.chunks import find_table, read_chunk, write_c
 from raftkv.commands.probabilistic.common import (
     check_size,
     declaration,
-    error,
     existing,
     if_of_kind,
     integer,
@@ -22,7 +21,7 @@ from raftkv.commands.probabilistic.common import (
     wrong_arity,
 )
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import OK, ByProtocol, Reply
 from raftkv.store.probabilistic.bloom import EXACT_SIZE, NONSCALING, TIGHTENING, WIDE_HASH, BloomFilter, dimensions
 from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Work
@@ -87,13 +86,13 @@ def bf_reserve(ctx: Context, argv: Argv) -> Reply:
         if word == b"NONSCALING":
             settings.is_nonscaling = True
         elif word != b"EXPANSION":
-            raise error("Unknown argument received")
+            raise module_error("Unknown argument received")
         elif (raw := next(words, None)) is None:
             raise CommandError("no expansion")
         else:
             settings.expansion = expansion = integer(raw, "ERR bad expansion")
     if expansion and settings.is_nonscaling:
-        raise error("Nonscaling filters cannot expand")
+        raise module_error("Nonscaling filters cannot expand")
     if not 0 <= settings.expansion <= _EXPANSION_MAX:
         raise CommandError(f"expansion must be in the range [0, {_EXPANSION_MAX}]")
     if ctx.db.typed(argv[1], BloomFilter) is not None:
@@ -171,14 +170,14 @@ def bf_insert(ctx: Context, argv: Argv) -> Reply:
         elif word == b"NONSCALING":
             settings.is_nonscaling = True
         elif word not in {b"CAPACITY", b"ERROR", b"EXPANSION"}:
-            raise error("Unknown argument received")
+            raise module_error("Unknown argument received")
         elif (raw := next(words, None)) is not None:
             _set_option(settings, word, raw)
     if not (items := list(words)):
         raise wrong_arity(argv)
     value = ctx.db.typed(argv[1], BloomFilter)
     if value is None and not may_create:
-        raise error(_NOT_FOUND)
+        raise module_error(_NOT_FOUND)
     return until_error(items, partial(_add, ctx, argv[1], value or _create(ctx, argv[1], settings), Work(ctx)))
 
 
@@ -190,7 +189,7 @@ def _set_option(settings: _Settings, word: bytes, raw: bytes) -> None:
     else:
         settings.error_rate = number(raw, "Bad error rate")
         if not 0 < settings.error_rate < 1:
-            raise error("Bad error rate")
+            raise module_error("Bad error rate")
 
 
 # ------------------------------------------------------------------ reading
@@ -260,7 +259,7 @@ def bf_info(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 2:
         return info
     if (name := _INFO_FIELDS.get(argv[2].upper())) is None:
-        raise error("Invalid information value")
+        raise module_error("Invalid information value")
     return ByProtocol([info[name]], {name: info[name]})
 
 

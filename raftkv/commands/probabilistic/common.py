@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.traits import ExecutedCommand, Growth
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.probabilistic.sketch import BYTES_MAX, Sketch
 from raftkv.store.value_types.registry import value_type_of
@@ -40,12 +40,6 @@ def declaration(group: str, since: str, flags: str) -> dict[str, Any]:
 
 
 # ------------------------------------------------------------------ errors and arguments
-def error(line: str) -> CommandError:
-    """Return an error with exactly this text. Many of Redis's errors for these types do not begin with ERR."""
-    code, _, message = line.partition(" ")
-    return CommandError(message, code=code)
-
-
 def wrong_arity(argv: Argv) -> CommandError:
     """Return the error for a number of arguments that the declared arity cannot exclude."""
     return CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
@@ -56,7 +50,7 @@ def integer(raw: bytes, line: str, low: int = INT64_MIN, high: int = INT64_MAX) 
     try:
         return parse_int(raw, low=low, high=high)
     except CommandError:
-        raise error(line) from None
+        raise module_error(line) from None
 
 
 def number(raw: bytes, line: str) -> float:
@@ -64,7 +58,7 @@ def number(raw: bytes, line: str) -> float:
     try:
         return parse_float(raw)
     except CommandError:
-        raise error(line) from None
+        raise module_error(line) from None
 
 
 def until_error(items: Iterable[_T], change: Callable[[_T], Reply]) -> list[Reply]:
@@ -83,7 +77,7 @@ def existing(ctx: Context, key: bytes, kind: type[_S], missing: str) -> _S:
     """Return the value at ``key``. Raises WRONGTYPE, or the error ``missing``."""
     value: _S | None = ctx.db.typed(key, kind)
     if value is None:
-        raise error(missing)
+        raise module_error(missing)
     return value
 
 

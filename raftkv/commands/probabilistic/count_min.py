@@ -10,7 +10,6 @@ from raftkv.commands.key_finders import stored_keys
 from raftkv.commands.probabilistic.common import (
     check_size,
     declaration,
-    error,
     existing,
     integer,
     number,
@@ -18,6 +17,7 @@ from raftkv.commands.probabilistic.common import (
     wrong_arity,
 )
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.errors import module_error
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.probabilistic.count_min import COUNTER, CountMinSketch
 from raftkv.store.probabilistic.sketch import BYTES_MAX, COUNTER_MAX, DEPTH_MAX, LOGARITHM_STEPS, Work, logarithm
@@ -29,13 +29,13 @@ _PER_ITEM: Final = "O(D) for each item, at depth D"
 
 def _check_absent(ctx: Context, key: bytes) -> None:
     if key in ctx.db:
-        raise error("CMS: key already exists")
+        raise module_error("CMS: key already exists")
 
 
 def _create(ctx: Context, key: bytes, width: int, depth: int) -> Reply:
     check_size(COUNTER.size * width * depth, "Choose a lower width or depth")
     if depth > DEPTH_MAX:
-        raise error(f"CMS: invalid depth: it can be at most {DEPTH_MAX}")
+        raise module_error(f"CMS: invalid depth: it can be at most {DEPTH_MAX}")
     return store(ctx, key, CountMinSketch(width, depth))
 
 
@@ -54,7 +54,7 @@ def cms_initbydim(ctx: Context, argv: Argv) -> Reply:
 
 def _fraction(raw: bytes, line: str) -> float:
     if not 0 < (fraction := number(raw, line)) < 1:
-        raise error(line)
+        raise module_error(line)
     return fraction
 
 
@@ -78,7 +78,7 @@ def cms_initbyprob(ctx: Context, argv: Argv) -> Reply:
     excess = _fraction(argv[2], "CMS: invalid overestimation value")
     probability = _single(_fraction(argv[3], "CMS: invalid prob value"))
     if probability in {0, 1}:
-        raise error("CMS: invalid init arguments")
+        raise module_error("CMS: invalid init arguments")
     ctx.examined += 2 * LOGARITHM_STEPS
     halvings = _single(logarithm(probability, decimal=True)) / _single(logarithm(0.5, decimal=True))
     return _create(ctx, argv[1], math.ceil(min(2 / excess, BYTES_MAX)), math.ceil(_single(halvings)))
@@ -100,10 +100,10 @@ def cms_incrby(ctx: Context, argv: Argv) -> Reply:
     for raw in argv[3::2]:
         amounts.append(integer(raw, "CMS: Cannot parse number"))
         if amounts[-1] < 0:
-            raise error("CMS: Number cannot be negative")
+            raise module_error("CMS: Number cannot be negative")
     counts = list(map(value.increment, items, amounts))
     ctx.db.touch(argv[1])
-    return [count if count < COUNTER_MAX else error("CMS: INCRBY overflow") for count in counts]
+    return [count if count < COUNTER_MAX else module_error("CMS: INCRBY overflow") for count in counts]
 
 
 @command(
@@ -134,21 +134,21 @@ def cms_merge(ctx: Context, argv: Argv) -> Reply:
     target = existing(ctx, argv[1], CountMinSketch, _MISSING)
     count = integer(argv[2], "CMS: invalid numkeys")
     if count <= 0:
-        raise error("CMS: Number of keys must be positive")
+        raise module_error("CMS: Number of keys must be positive")
     keys, rest = argv[3 : 3 + count], argv[3 + count :]
     if len(keys) < count or (rest and (rest[0].upper() != b"WEIGHTS" or len(rest) != 1 + count)):
         has_weights = b"WEIGHTS" in map(bytes.upper, argv[3:])
-        raise error("CMS: wrong number of keys/weights" if has_weights else "CMS: wrong number of keys")
+        raise module_error("CMS: wrong number of keys/weights" if has_weights else "CMS: wrong number of keys")
     sources = []
     for key, raw in zip(keys, rest[1:] or [b"1"] * count, strict=True):
         weight, source = integer(raw, "CMS: invalid weight value"), existing(ctx, key, CountMinSketch, _MISSING)
         if (source.width, source.depth) != (target.width, target.depth):
-            raise error("CMS: width/depth is not equal")
+            raise module_error("CMS: width/depth is not equal")
         sources.append((source, weight))
     try:
         target.merge(sources, Work(ctx))
     except OverflowError:
-        raise error("CMS: MERGE overflow") from None
+        raise module_error("CMS: MERGE overflow") from None
     ctx.db.touch(argv[1])
     return OK
 

@@ -9,7 +9,6 @@ from raftkv.commands.probabilistic.chunks import find_table, read_chunk, write_c
 from raftkv.commands.probabilistic.common import (
     check_size,
     declaration,
-    error,
     existing,
     if_of_kind,
     integer,
@@ -19,7 +18,7 @@ from raftkv.commands.probabilistic.common import (
     wrong_arity,
 )
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import OK, ByProtocol, Reply
 from raftkv.store.probabilistic.cuckoo import (
     BUCKET_SIZE_MAX,
@@ -77,13 +76,13 @@ def cf_reserve(ctx: Context, argv: Argv) -> Reply:
     capacity, options = integer(argv[2], "Bad capacity"), _DEFAULTS.copy()
     for word, raw in zip(map(bytes.upper, argv[3::2]), argv[4::2], strict=True):
         if word not in options:
-            raise error("Unknown argument received")
+            raise module_error("Unknown argument received")
         (low, high), name = _RANGES[word], word.decode()
         options[word] = integer(raw, f"Couldn't parse {name}")
         if not low <= options[word] <= high:
-            raise error(f"{name}: value must be in the range [{low}, {high}]")
+            raise module_error(f"{name}: value must be in the range [{low}, {high}]")
     if not 2 * options[b"BUCKETSIZE"] <= capacity <= _CAPACITY_MAX:
-        raise error(f"Capacity must be in the range [2 * BUCKETSIZE, {_CAPACITY_MAX}]")
+        raise module_error(f"Capacity must be in the range [2 * BUCKETSIZE, {_CAPACITY_MAX}]")
     if ctx.db.typed(argv[1], CuckooFilter) is not None:
         raise CommandError("item exists")
     _create(ctx, argv[1], capacity, options)
@@ -100,10 +99,10 @@ class _Adder:
         value: CuckooFilter | None = ctx.db.typed(key, CuckooFilter)
         if value is None:
             if capacity is None:
-                raise error(_NOT_FOUND)
+                raise module_error(_NOT_FOUND)
             value = _create(ctx, key, capacity, _DEFAULTS)
         if len(value.tables) >= _EXPANSIONS_MAX:
-            raise error(_NO_MORE_EXPANSIONS)
+            raise module_error(_NO_MORE_EXPANSIONS)
         self._ctx, self._key, self._value, self._work = ctx, key, value, Work(ctx)
 
     def add(self, item: bytes, *, if_absent: bool) -> int:
@@ -117,7 +116,7 @@ class _Adder:
             if not value.expansion:
                 return -1
             if len(value.tables) == FILTERS_MAX:
-                raise error(_NO_MORE_EXPANSIONS)
+                raise module_error(_NO_MORE_EXPANSIONS)
             check_size(value.table_bytes + value.next_size, "The filter is full: add further items to another one")
             reserve(self._ctx, value.next_size)
             value.grow()
@@ -128,7 +127,7 @@ class _Adder:
 def _add_one(ctx: Context, argv: Argv, *, if_absent: bool) -> bool:
     outcome = _Adder(ctx, argv[1], _CAPACITY).add(argv[2], if_absent=if_absent)
     if outcome < 0:
-        raise error("Filter is full")
+        raise module_error("Filter is full")
     return bool(outcome)
 
 
@@ -165,11 +164,11 @@ def _parse_insert(argv: Argv) -> tuple[int | None, list[bytes]]:
         if word == b"NOCREATE":
             may_create = False
         elif word != b"CAPACITY":
-            raise error("Unknown argument received")
+            raise module_error("Unknown argument received")
         elif (raw := next(words, None)) is not None:
             capacity = integer(raw, "Bad capacity")
             if not 2 * _DEFAULTS[b"BUCKETSIZE"] <= capacity <= _CAPACITY_MAX:
-                raise error(f"Capacity must be in the range [cf-bucket-size * 2, {_CAPACITY_MAX}]")
+                raise module_error(f"Capacity must be in the range [cf-bucket-size * 2, {_CAPACITY_MAX}]")
     if not (items := list(words)):
         raise wrong_arity(argv)
     return capacity if may_create else None, items
@@ -215,7 +214,7 @@ def cf_insertnx(ctx: Context, argv: Argv) -> Reply:
 )
 def cf_del(ctx: Context, argv: Argv) -> Reply:
     if (value := if_of_kind(ctx, argv[1], CuckooFilter)) is None:
-        raise error("Not found")
+        raise module_error("Not found")
     Work(ctx).spend(value.steps(argv[2]))
     if not value.delete(*locate(argv[2])):
         return False
@@ -235,7 +234,7 @@ def cf_del(ctx: Context, argv: Argv) -> Reply:
 )
 def cf_compact(ctx: Context, argv: Argv) -> Reply:
     if (value := if_of_kind(ctx, argv[1], CuckooFilter)) is None:
-        raise error("Cuckoo filter was not found")
+        raise module_error("Cuckoo filter was not found")
     ctx.examined += value.compact(STEPS_MAX, thorough=True)
     ctx.db.touch(argv[1])
     return OK
@@ -336,12 +335,12 @@ def cf_scandump(ctx: Context, argv: Argv) -> Reply:
 def cf_loadchunk(ctx: Context, argv: Argv) -> Reply:
     key, iterator, chunk = argv[1], integer(argv[2], "Invalid position"), argv[3]
     if not iterator:
-        raise error("Invalid position")
+        raise module_error("Invalid position")
     if iterator == 1:
         return _load_header(ctx, key, chunk)
     found = find_table(existing(ctx, key, CuckooFilter, _NOT_FOUND), iterator - len(chunk))
     if found is None or not 0 < len(chunk) <= found[0].size - found[1]:
-        raise error("Couldn't load chunk!")
+        raise module_error("Couldn't load chunk!")
     write_chunk(ctx, key, *found, chunk)
     return OK
 
@@ -352,8 +351,8 @@ def _load_header(ctx: Context, key: bytes, header: bytes) -> Reply:
     try:
         value = CuckooFilter.from_header(header)
     except struct.error:
-        raise error("Invalid header") from None
+        raise module_error("Invalid header") from None
     except ValueError:
-        raise error("Couldn't create filter!") from None
+        raise module_error("Couldn't create filter!") from None
     ctx.examined += 10 * len(value.tables)
     return store(ctx, key, value)

@@ -9,7 +9,6 @@ from typing import Final
 from raftkv.commands.probabilistic.common import (
     check_size,
     declaration,
-    error,
     existing,
     integer,
     number,
@@ -18,6 +17,7 @@ from raftkv.commands.probabilistic.common import (
     wrong_arity,
 )
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.errors import module_error
 from raftkv.protocol.replies import Reply
 from raftkv.store.probabilistic.sketch import DEPTH_MAX, Work
 from raftkv.store.probabilistic.top_k import BUCKET, K_MAX, Entry, TopK
@@ -48,15 +48,15 @@ def topk_reserve(ctx: Context, argv: Argv) -> Reply:
     if len(argv) not in {3, 6}:
         raise wrong_arity(argv)
     if argv[1] in ctx.db:
-        raise error("TopK: key already exists")
+        raise module_error("TopK: key already exists")
     k, given = integer(argv[2], "TopK: invalid k", 1), argv[3:] or _DEFAULTS
     width, depth = integer(given[0], "TopK: invalid width", 1), integer(given[1], "TopK: invalid depth", 1)
     if not 0 < (decay := number(given[2], _BAD_DECAY)) <= 1:
-        raise error(_BAD_DECAY)
+        raise module_error(_BAD_DECAY)
     if k > K_MAX:
-        raise error(f"TopK: invalid k: it can be at most {K_MAX}")
+        raise module_error(f"TopK: invalid k: it can be at most {K_MAX}")
     if depth > DEPTH_MAX:
-        raise error(f"TopK: invalid depth: it can be at most {DEPTH_MAX}")
+        raise module_error(f"TopK: invalid depth: it can be at most {DEPTH_MAX}")
     check_size(BUCKET.size * width * depth, "Choose a lower width or depth")
     ctx.examined += k
     return store(ctx, argv[1], TopK([Entry()] * k, width, depth, decay))
@@ -137,7 +137,7 @@ def topk_list(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 3:
         raise wrong_arity(argv)
     if len(argv) == 3 and argv[2].upper() != b"WITHCOUNT":
-        raise error("WITHCOUNT keyword expected")
+        raise module_error("WITHCOUNT keyword expected")
     value = existing(ctx, argv[1], TopK, _MISSING)
     ctx.examined += 2 * len(value.heap)
     if len(argv) == 2:

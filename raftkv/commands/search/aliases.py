@@ -11,7 +11,7 @@ from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, index_with_alias, search_indexes
 from raftkv.commands.traits import Growth, always
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.collection import NAME_BYTES_MAX
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import fold
@@ -29,9 +29,9 @@ def _alias_target(ctx: Context, alias: bytes, name: bytes) -> SearchIndex:
     """Return the index ``name``. Raises CommandError if it cannot have ``alias``."""
     indexes = search_indexes(ctx)
     if name not in indexes:
-        raise search_error("Unknown index name (or name is an alias itself)")
+        raise module_error("Unknown index name (or name is an alias itself)")
     if alias in indexes:
-        raise search_error("Alias conflicts with an existing index name")
+        raise module_error("Alias conflicts with an existing index name")
     if len(alias) > NAME_BYTES_MAX or len({*indexes[name].definition.aliases, alias}) > ALIASES_MAX:
         raise CommandError(f"a search index has at most {ALIASES_MAX} aliases, of at most {NAME_BYTES_MAX} bytes each")
     return indexes[name]
@@ -63,7 +63,7 @@ def _move_alias(ctx: Context, alias: bytes, target: SearchIndex | None) -> Reply
 def ft_aliasadd(ctx: Context, argv: Argv) -> Reply:
     target = _alias_target(ctx, argv[1], argv[2])
     if index_with_alias(ctx, argv[1]) is not None:
-        raise search_error("Alias already exists")
+        raise module_error("Alias already exists")
     return _move_alias(ctx, argv[1], target)
 
 
@@ -102,7 +102,7 @@ def ft_aliasupdate(ctx: Context, argv: Argv) -> Reply:
 @cluster_wide
 def ft_aliasdel(ctx: Context, argv: Argv) -> Reply:
     if index_with_alias(ctx, argv[1]) is None:
-        raise search_error("Alias does not exist")
+        raise module_error("Alias does not exist")
     return _move_alias(ctx, argv[1], None)
 
 

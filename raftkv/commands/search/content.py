@@ -14,7 +14,7 @@ from raftkv.documents import text
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.paths import Path, parse_paths
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.fast import HashValue
 from raftkv.indexes.expressions.values import Value, format_number, from_json, size_of, to_number
 from raftkv.indexes.schema import NUMERIC
@@ -195,7 +195,7 @@ class Documents:
             return _present(self._distances[source].get)
         if indexed is None:
             if column.error is not None:
-                raise search_error(column.error)
+                raise module_error(column.error)
             if not self._index.schema.on_json:
                 return self._hash_reader(source, walk, is_numeric=False)
             if not source.startswith(b"$"):

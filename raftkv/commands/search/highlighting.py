@@ -14,7 +14,7 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.search.matches import Matches
 from raftkv.commands.search.request import Highlight, Options, Summary
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import search_error
+from raftkv.errors import module_error
 from raftkv.indexes.schema import TEXT, Schema
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import word_spans
@@ -107,7 +107,7 @@ class _Highlighter:
         self._highlight, self._summary = options.highlight, options.summary
         if self._schema.options & {"NOHL", "NOOFFSETS"}:
             # The misspelling is Redis'.
-            raise search_error("Cannot use highlight/summarize because NOOFSETS was specified at index level")
+            raise module_error("Cannot use highlight/summarize because NOOFSETS was specified at index level")
         self._marked = frozenset(self._highlight.fields if self._highlight else ())
         self._shortened = frozenset(self._summary.fields if self._summary else ())
         self._named, self._leading = self._marked | self._shortened, options.leading
@@ -116,7 +116,7 @@ class _Highlighter:
         known = {field.name for field in self._schema.fields}
         for name in sorted(self._named):
             if name not in known:
-                raise search_error(f"No such property `{printable_arg(name)}`")
+                raise module_error(f"No such property `{printable_arg(name)}`")
 
     def __call__(self, key: bytes, fields: Fields) -> Fields:
         if not fields:

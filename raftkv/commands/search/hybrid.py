@@ -26,7 +26,7 @@ from raftkv.commands.search.request import Arguments, QueryOptions
 from raftkv.commands.search.results import Result
 from raftkv.commands.traits import always
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.expressions.values import format_number, to_number
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
@@ -57,7 +57,7 @@ class _Method:
     def number(self, name: bytes, default: float, low: float = 0) -> float:
         number = to_number(self.parameters[name] or None) if name in self.parameters else default
         if number is None or not math.isfinite(number) or number < low:
-            raise search_error(f"Invalid {name.decode()} value")
+            raise module_error(f"Invalid {name.decode()} value")
         return number
 
 
@@ -68,19 +68,19 @@ def _method(words: Arguments, names: Collection[bytes]) -> _Method | None:
         return None
     args, method = words.counted(name), _Method(name, {})
     if len(args) % 2:
-        raise search_error(f"Invalid argument count for {name.decode()}: expected pairs of a name and a value")
+        raise module_error(f"Invalid argument count for {name.decode()}: expected pairs of a name and a value")
     for parameter, value in zip(map(bytes.upper, args[::2]), args[1::2], strict=True):
         if parameter not in _PARAMETERS[name]:
-            raise search_error(f"Unknown argument `{printable_arg(parameter)}` in {name.decode()}")
+            raise module_error(f"Unknown argument `{printable_arg(parameter)}` in {name.decode()}")
         if parameter in method.parameters:
-            raise search_error(f"Duplicate {parameter.decode()} argument")
+            raise module_error(f"Duplicate {parameter.decode()} argument")
         method.parameters[parameter] = value
     required = {b"KNN": [b"K"], b"RANGE": [b"RADIUS"]}.get(name, [])
     if not method.parameters.keys().isdisjoint((b"ALPHA", b"BETA")):
         required = [b"ALPHA", b"BETA"]
     for parameter in required:
         if parameter not in method.parameters:
-            raise search_error(f"Missing required argument {parameter.decode()}")
+            raise module_error(f"Missing required argument {parameter.decode()}")
     return method
 
 
@@ -121,13 +121,13 @@ class Hybrid(Request):
                 self.options.read(b"SCORER", words)
         field, vector = words.take(b"VSIM", 2)
         if not field.startswith(b"@"):
-            raise search_error("Missing @ prefix for vector field name")
+            raise module_error("Missing @ prefix for vector field name")
         self._field = field[1:]
         self._search, self._restriction = self._read_vector_search(words)
         self._read_fusion(words)
         self._read_rest(words)
         if vector.startswith(b"$") and vector[1:] not in self.options.params:
-            raise search_error(f"No such parameter `{printable_arg(vector[1:])}`")
+            raise module_error(f"No such parameter `{printable_arg(vector[1:])}`")
         self._vector = self.options.params[vector[1:]] if vector.startswith(b"$") else vector
         k = self._search.integer(b"K", 10, (1 << 63) - 1)
         self._vector_window = min(k, self._window) if self._search.name == b"KNN" else self._window
@@ -136,7 +136,7 @@ class Hybrid(Request):
         if name is None:
             return
         if name in self.plan.columns:
-            raise search_error(f"Could not create score alias, name already exists in query: {printable_arg(name)}")
+            raise module_error(f"Could not create score alias, name already exists in query: {printable_arg(name)}")
         self.plan.load(name, score)
 
     def _read_vector_search(self, words: Arguments) -> tuple[_Method, bytes]:
@@ -193,10 +193,10 @@ class Hybrid(Request):
     def find(self, ctx: Context, index: SearchIndex, *, is_shard: bool) -> Found:
         indexed = index.fields.get(self._field)
         if indexed is None or indexed.field.vector is None:
-            raise search_error(f"Expected a VECTOR field `{printable_arg(self._field)}`")
+            raise module_error(f"Expected a VECTOR field `{printable_arg(self._field)}`")
         text, restriction = self._parse_query(self._text, index), self._parse_query(self._restriction, index)
         if self.neighbours is not None:
-            raise search_error("Vector expressions are not allowed in SEARCH and FILTER of FT.HYBRID; use VSIM")
+            raise module_error("Vector expressions are not allowed in SEARCH and FILTER of FT.HYBRID; use VSIM")
         near = Matches(ctx, index, self._vector_query(restriction.clause), Selection(dialect=2), self._work)
         rows = {row.key: row for row in self._nearest_rows(near, _DISTANCE, self._vector_window)}
         for row in rows.values():

@@ -14,7 +14,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, open_index, search_indexes
 from raftkv.commands.traits import Growth, KeyPrefix, always
 from raftkv.commands.write_sets import KeyWrite, check_writes
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.schema_syntax import SKIP_SCAN
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.protocol.replies import OK, Reply
@@ -46,7 +46,7 @@ _FIELD_SYNTAX: Final = "field [AS alias] (TAG | TEXT | NUMERIC | GEO | GEOSHAPE 
 @cluster_wide
 def ft_create(ctx: Context, argv: Argv) -> Reply:
     if argv[1] in search_indexes(ctx):
-        raise (search_error if ctx.version >= V10 else CommandError)("Index already exists")
+        raise (module_error if ctx.version >= V10 else CommandError)("Index already exists")
     definition = SearchDefinition(argv[1], tuple(argv[2:]), 2 if ctx.version >= V10 else 1)
     if SKIP_SCAN in (schema := definition.parse()).options:
         check_nothing_to_skip(ctx, schema.prefixes)
@@ -74,11 +74,11 @@ def ft_alter(ctx: Context, argv: Argv) -> Reply:
     skips_scan = argv[2].upper() == b"SKIPINITIALSCAN"
     subject, action, *fields = argv[2 + skips_scan :]
     if subject.upper() != b"SCHEMA":
-        raise search_error("ALTER must be followed by SCHEMA")
+        raise module_error("ALTER must be followed by SCHEMA")
     if action.upper() != b"ADD":
-        raise search_error("Unknown action passed to ALTER SCHEMA")
+        raise module_error("Unknown action passed to ALTER SCHEMA")
     if not fields:
-        raise search_error("No fields provided")
+        raise module_error("No fields provided")
     if skips_scan:
         check_nothing_to_skip(ctx, index.prefixes)
     additions = (*index.definition.additions, tuple(fields))

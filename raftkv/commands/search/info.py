@@ -15,7 +15,7 @@ from raftkv.commands.search.lookup import find_index, open_index, search_indexes
 from raftkv.commands.search.version9_info import describe_as_version_9
 from raftkv.commands.traits import always
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import search_error
+from raftkv.errors import module_error
 from raftkv.indexes.fields.terms import TagIndex
 from raftkv.indexes.schema import FLAGS, GEO, GEOSHAPE, NUMERIC, TAG, TEXT, VECTOR, Field, Schema, VectorOptions
 from raftkv.indexes.search_index import SearchIndex
@@ -81,7 +81,7 @@ def ft_tagvals(ctx: Context, argv: Argv) -> Reply:
     with open_index(ctx, argv[1]) as index:
         field = index.fields.get(argv[2])
         if not isinstance(field, TagIndex):
-            raise search_error("No such field" if field is None else "Not a tag field")
+            raise module_error("No such field" if field is None else "Not a tag field")
         WorkBudget().spend(len(field.terms) + field.term_bytes // BYTES_PER_STEP)
         return SetReply(field.terms)
 

@@ -12,7 +12,7 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.registry import Context
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.fast import HashValue
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.expiring_hash import ExpiringHash
@@ -40,7 +40,7 @@ def find_index(ctx: Context, name: bytes) -> SearchIndex:
     if index is None:
         # Clients and the proxy act on an error's first word, so only a plain name may take the place of ERR.
         is_plain = ctx.version >= V10 and _PLAIN_NAME.fullmatch(name)
-        raise (search_error if is_plain else CommandError)(f"{printable_arg(name)}: no such index")
+        raise (module_error if is_plain else CommandError)(f"{printable_arg(name)}: no such index")
     return index
 
 

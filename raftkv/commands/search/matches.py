@@ -17,7 +17,7 @@ from raftkv.commands.search.ranking import lowest_keys, shortlist
 from raftkv.commands.search.results import SortValue, ordered
 from raftkv.commands.search.scoring import coarse_rarity, scores
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import search_error
+from raftkv.errors import module_error
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.numbering import Floats, Numbers, take
 from raftkv.indexes.search_index import SearchIndex
@@ -108,7 +108,7 @@ class Matches:
         """Return the first ``count`` matches by an attribute or a named distance, each with that value."""
         index, field = self._index, self._index.fields.get(name)
         if name not in self.distances and (field is None or field.field.kind == "VECTOR"):
-            raise search_error(f"Property `{printable_arg(name)}` not loaded nor in schema")
+            raise module_error(f"Property `{printable_arg(name)}` not loaded nor in schema")
         if not (count and self.total):
             return []
         if name in self.distances or field is None:

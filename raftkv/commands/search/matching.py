@@ -19,7 +19,7 @@ from raftkv.commands.search.proximity import within_slop
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope, Selection
 from raftkv.commands.search.vocabulary import Vocabulary
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.numeric import NumericIndex
@@ -34,6 +34,7 @@ from raftkv.indexes.tokens import fold, tokenize
 _Field = TypeVar("_Field", bound=FieldIndex)
 
 _KEYS_PER_STEP: Final = 4
+_PHRASE_WORD_STEPS: Final = 40
 _STEM_STEPS: Final = 10
 """Per byte of the word."""
 _KINDS: Final[dict[type, str]] = {
@@ -72,7 +73,7 @@ def _is_literal(pattern: Pattern) -> bool:
 
 def _require_empty_values(field: TermIndex) -> None:
     if "INDEXEMPTY" not in field.field.flags:
-        raise search_error("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")
+        raise module_error("Use `INDEXEMPTY` in field creation in order to index and query for empty strings")
 
 
 class Matcher:
@@ -268,7 +269,7 @@ class Matcher:
                 return Node(Kind.UNSCORED, self.numbers_of(near))
             case tree.Missing(name) if self._field(name, FieldIndex) is not None:  # type: ignore[type-abstract]  # it is only for isinstance
                 if name not in self._index.missing:
-                    raise search_error(
+                    raise module_error(
                         f"'ismissing' requires field '{printable_arg(name)}' to be defined with 'INDEXMISSING'"
                     )
                 within = self._explicit(within)
@@ -278,9 +279,9 @@ class Matcher:
 
     def _name_distances(self, alias: bytes, found: dict[bytes, float]) -> None:
         if alias in self.distances:
-            raise search_error(f"Property `{printable_arg(alias)}` specified more than once")
+            raise module_error(f"Property `{printable_arg(alias)}` specified more than once")
         if alias in self._index.fields and not self._is_legacy:
-            raise search_error(f"Property `{printable_arg(alias)}` already exists in schema")
+            raise module_error(f"Property `{printable_arg(alias)}` already exists in schema")
         self.distances[alias] = found
 
     # ------------------------------------------------------------ words and tags
@@ -319,6 +320,7 @@ class Matcher:
     def _consecutive(
         self, words: list[bytes], fields: list[TextIndex], positioned: list[TextIndex], within: Numbers | None
     ) -> Node:
+        self._work.spend(_PHRASE_WORD_STEPS * len(words))
         vocabulary, children = Vocabulary(self._index, fields, self._work), []
         for word in words:
             children.append(vocabulary.read([vocabulary.word(word)], within))

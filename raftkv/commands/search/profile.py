@@ -12,7 +12,7 @@ from raftkv.commands.search.query import Search
 from raftkv.commands.search.request import Arguments
 from raftkv.commands.traits import always
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import search_error
+from raftkv.errors import module_error
 from raftkv.protocol.replies import ByProtocol, Reply
 from raftkv.versions import V10
 
@@ -24,13 +24,13 @@ def parse_profile(argv: Argv, work: WorkBudget) -> Request:
     words = Arguments(argv[2:5])
     parse = _PARSERS.get(words.keyword())
     if parse is None:
-        raise search_error("No `SEARCH`, `AGGREGATE`, or `HYBRID` provided")
+        raise module_error("No `SEARCH`, `AGGREGATE`, or `HYBRID` provided")
     start = 4 + words.skip(b"LIMITED")  # which shortens only the list of iterators, and there is none
     if not words.skip(b"QUERY") or start == len(argv):
-        raise search_error("The QUERY keyword is expected")
+        raise module_error("The QUERY keyword is expected")
     request = parse([*argv[:2], *argv[start:]], work)
     if request.has_cursor:
-        raise search_error("FT.PROFILE does not support cursor")
+        raise module_error("FT.PROFILE does not support cursor")
     request.wrap = _with_profile
     return request
 

@@ -11,7 +11,7 @@ from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.query_scanner import QUOTED, SINGLE_QUOTED, WILDCARD, Kind, Scanner, pattern
 from raftkv.commands.search.query_tree import Clause, Pattern
 from raftkv.commands.search.query_values import parse_integer, parse_radius, parse_range, unsupported
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.schema import VECTOR
 
 NEIGHBOURS_MAX: Final = 1_000_000
@@ -194,19 +194,19 @@ def _invalid(name: str, value: bytes) -> str:
 def _weight(value: bytes) -> float:
     weight = parse_float(value, _invalid("weight", value))
     if not 0 <= weight < math.inf:
-        raise search_error(_invalid("weight", value))
+        raise module_error(_invalid("weight", value))
     return weight
 
 
 def _boolean(name: str, value: bytes) -> bool:
     if value.lower() not in _BOOLEANS:
-        raise search_error(_invalid(name, value))
+        raise module_error(_invalid(name, value))
     return _BOOLEANS[value.lower()]
 
 
 def _with_vector_attribute(clause: Clause, name: bytes, value: bytes) -> Clause:
     if not isinstance(clause, tree.VectorRange):
-        raise search_error(f"Invalid attribute {printable_arg(name)}")
+        raise module_error(f"Invalid attribute {printable_arg(name)}")
     if name.upper() == b"YIELD_DISTANCE_AS":
         return replace(clause, alias=value)
     _check_tuning(name.upper(), value)
@@ -230,7 +230,7 @@ def parse_attributes(scanner: Scanner, clause: Clause | None) -> Clause | None:
                 settings = settings._replace(in_order=_boolean("inorder", value))
             case b"phonetic":
                 if _boolean("phonetic", value):
-                    raise search_error("field does not support phonetics")
+                    raise module_error("field does not support phonetics")
             case _:
                 clause = _with_vector_attribute(clause, name, value)
     return tree.with_attributes(clause, settings)

@@ -13,7 +13,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from raftkv.commands.args import printable_arg
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.tokens import fold
 
 PARAMETER_BYTES_MAX: Final = 1024 * 1024
@@ -201,7 +201,7 @@ class Scanner:
         self.need_dialect_2("a parameter")
         value = self._params.get(word[1:])
         if value is None:
-            raise search_error(f"No such parameter `{printable_arg(word[1:])}`")
+            raise module_error(f"No such parameter `{printable_arg(word[1:])}`")
         return value
 
     def value(self, word: bytes) -> bytes:
@@ -226,14 +226,14 @@ class Scanner:
         if not reason and self.peek().kind is not Kind.END:
             self.take()
         near = printable_arg(self.last_text.removeprefix(b"$"))
-        return search_error(f"Syntax error at offset {self._last_start} near {near}{reason and ': '}{reason}")
+        return module_error(f"Syntax error at offset {self._last_start} near {near}{reason and ': '}{reason}")
 
     def check_field(self, name: bytes, offset: int, kind: str | None = None) -> None:
         """From dialect 2 on, refuse a field that the index lacks, or that is not of the type ``kind``."""
         kinds = self.syntax.kinds
         if self.syntax.dialect > 1 and (name not in kinds or kind not in (None, kinds[name])):
             problem = f"Expected a {kind} field" if name in kinds else "Unknown field"
-            raise search_error(f"{problem} at offset {offset} near {printable_arg(name)}")
+            raise module_error(f"{problem} at offset {offset} near {printable_arg(name)}")
 
     def need_dialect_2(self, what: str) -> None:
         """Refuse what was taken last in dialect 1."""

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int, printable_arg
 from raftkv.commands.search import query_tree as tree
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.schema import parse_number
 
 _UNITS: Final = (b"m", b"km", b"mi", b"ft")
@@ -23,7 +23,7 @@ def parse_integer(word: bytes, message: str, *, low: int = INT64_MIN, high: int 
     try:
         return parse_int(word, low=low, high=high)
     except CommandError:
-        raise search_error(message) from None
+        raise module_error(message) from None
 
 
 def parse_double(word: bytes, what: str) -> float:
@@ -31,7 +31,7 @@ def parse_double(word: bytes, what: str) -> float:
     try:
         return number if (number := parse_number(word)) is not None else parse_float(word)
     except CommandError:
-        raise search_error(f"Bad {what}: {printable_arg(word)}") from None
+        raise module_error(f"Bad {what}: {printable_arg(word)}") from None
 
 
 def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
@@ -50,9 +50,9 @@ def parse_radius(name: bytes, longitude: bytes, latitude: bytes, radius: bytes, 
     x, y, size = [parse_double(word, "GeoFilter number") for word in (longitude, latitude, radius)]
     circle = tree.GeoRadius(name, x, y, size, printable_arg(unit.lower()))
     if unit.lower() not in _UNITS:
-        raise search_error(f"Invalid GeoFilter unit '{printable_arg(unit)}'; use m, km, mi or ft")
+        raise module_error(f"Invalid GeoFilter unit '{printable_arg(unit)}'; use m, km, mi or ft")
     if not (abs(circle.longitude) <= 180 and abs(circle.latitude) <= 90):
-        raise search_error("Invalid GeoFilter lat/lon")
+        raise module_error("Invalid GeoFilter lat/lon")
     if circle.radius <= 0:
-        raise search_error("Invalid GeoFilter radius")
+        raise module_error("Invalid GeoFilter radius")
     return circle

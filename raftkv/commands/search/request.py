@@ -11,7 +11,7 @@ from raftkv.commands.search.query_scanner import TERMS_MAX, Syntax
 from raftkv.commands.search.query_syntax import parse_query
 from raftkv.commands.search.query_tree import Clause, Query, Scope, Selection
 from raftkv.commands.search.query_values import parse_integer, parse_radius, parse_range, unsupported
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.schema import Schema
 from raftkv.indexes.stemming import LANGUAGES
 
@@ -53,7 +53,7 @@ class Arguments:
     def take(self, option: bytes, count: int = 1) -> list[bytes]:
         """Take ``count`` arguments of ``option``."""
         if self._at + count > len(self._words):
-            raise search_error(f"Bad arguments for {option.decode()}: Expected an argument, but none provided")
+            raise module_error(f"Bad arguments for {option.decode()}: Expected an argument, but none provided")
         self._at += count
         return list(self._words[self._at - count : self._at])
 
@@ -62,7 +62,7 @@ class Arguments:
         name, (word,) = option.decode(), self.take(option)
         number = parse_integer(word, f"Bad arguments for {name}: Could not convert argument to expected type")
         if not low <= number <= high:
-            raise search_error(f"Bad arguments for {name}: Value is outside acceptable bounds, {low} to {high}")
+            raise module_error(f"Bad arguments for {name}: Value is outside acceptable bounds, {low} to {high}")
         return number
 
     def counted(self, option: bytes, most: int = ARGUMENTS_MAX) -> list[bytes]:
@@ -72,18 +72,18 @@ class Arguments:
     def limit(self) -> tuple[int, int]:
         """Take the offset and the count of LIMIT."""
         if self._at + 2 > len(self._words):
-            raise search_error("LIMIT requires two arguments")
+            raise module_error("LIMIT requires two arguments")
         offset, count = [
             parse_integer(word, "LIMIT needs two numeric arguments", low=0) for word in self.take(b"LIMIT", 2)
         ]
         if max(offset, count) > LIMIT_MAX:
-            raise search_error(f"{'LIMIT' if count > LIMIT_MAX else 'OFFSET'} exceeds maximum of {LIMIT_MAX}")
+            raise module_error(f"{'LIMIT' if count > LIMIT_MAX else 'OFFSET'} exceeds maximum of {LIMIT_MAX}")
         return offset, count
 
     def unknown(self) -> CommandError:
         """Return the error for the argument that was taken last. Redis counts the query as position 0."""
         word = printable_arg(self._words[self._at - 1])
-        return search_error(f"Unknown argument `{word}` at position {self._at} for <main>")
+        return module_error(f"Unknown argument `{word}` at position {self._at} for <main>")
 
 
 @dataclass(slots=True)
@@ -112,7 +112,7 @@ class QueryOptions:
                 self.timeout_ms = parse_integer(words.keyword(), "TIMEOUT requires a non negative integer", low=0)
             case b"FORMAT":
                 if (name := words.take(option)[0]).upper() != b"STRING":
-                    raise search_error(f"FORMAT {printable_arg(name)} is not supported; the only format is STRING")
+                    raise module_error(f"FORMAT {printable_arg(name)} is not supported; the only format is STRING")
             case b"WITHCOUNT" | b"WITHOUTCOUNT":
                 pass  # WITHOUTCOUNT permits an inexact total, and ours is always exact
             case _:
@@ -131,11 +131,11 @@ class QueryOptions:
 
 def _params(words: list[bytes]) -> dict[bytes, bytes]:
     if len(words) % 2:
-        raise search_error("Parameters must be specified in PARAM VALUE pairs")
+        raise module_error("Parameters must be specified in PARAM VALUE pairs")
     params: dict[bytes, bytes] = {}
     for name, value in zip(words[::2], words[1::2], strict=True):
         if name in params:
-            raise search_error(f"Duplicate parameter `{printable_arg(name)}`")
+            raise module_error(f"Duplicate parameter `{printable_arg(name)}`")
         params[name] = value
     return params
 
@@ -150,11 +150,11 @@ def _selection_change(option: bytes, words: Arguments) -> dict[str, Any]:
             return {"keys": tuple(words.counted(option))}
         case b"LANGUAGE":
             if (language := words.take(option)[0].lower().decode("latin-1")) not in LANGUAGES:
-                raise search_error("No such language")
+                raise module_error("No such language")
             return {"language": language}
         case b"SCORER":
             if (name := words.take(option)[0]).upper() not in _SCORERS:
-                raise search_error(f"No such scorer {printable_arg(name)}")
+                raise module_error(f"No such scorer {printable_arg(name)}")
             return {"scorer": name.upper().decode()}
         case b"BM25STD_TANH_FACTOR":
             return {"tanh_factor": words.integer(option, 1, 10_000)}
@@ -216,7 +216,7 @@ def _returned(words: list[bytes]) -> dict[bytes, bytes]:
     while at < len(words):
         renamed = at + 1 < len(words) and words[at + 1].upper() == b"AS"
         if renamed and at + 2 == len(words):
-            raise search_error("RETURN path AS name - must be accompanied with NAME")
+            raise module_error("RETURN path AS name - must be accompanied with NAME")
         returned[words[at + 2 * renamed]] = words[at]
         at += 3 if renamed else 1
     return returned
@@ -243,7 +243,7 @@ def _summary(words: Arguments) -> Summary:
 
 def _read_order(options: Options, words: Arguments) -> None:
     if options.sort_by is not None:
-        raise search_error("Multiple SORTBY steps are not allowed")
+        raise module_error("Multiple SORTBY steps are not allowed")
     options.sort_by = words.take(b"SORTBY")[0].removeprefix(b"@")
     options.descending = not words.skip(b"ASC") and words.skip(b"DESC")
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from raftkv.documents import powers
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import search_error
+from raftkv.errors import module_error
 from raftkv.geo.geohash import EXACT
 from raftkv.indexes.expressions import dates
 from raftkv.indexes.expressions.values import Value, shown, size_of, to_number, to_string
@@ -78,14 +78,14 @@ def _ln(number: float) -> Decimal:
 def _to_number(_work: WorkBudget, value: Value) -> Value:
     number = to_number(value)
     if number is None:
-        raise search_error(f"to_number: cannot convert string '{shown(to_string(value))}'")
+        raise module_error(f"to_number: cannot convert string '{shown(to_string(value))}'")
     return float(number)
 
 
 # ------------------------------------------------------------------ strings
 def _string(work: WorkBudget, function: str, value: Value) -> bytes:
     if not isinstance(value, bytes):
-        raise search_error(f"Invalid type for {function}. Expected string")
+        raise module_error(f"Invalid type for {function}. Expected string")
     work.spend(len(value) // BYTES_PER_STEP)
     return value
 
@@ -97,7 +97,7 @@ def _change_case(convert: Callable[[bytes], bytes]) -> Function:
 def _substr(work: WorkBudget, value: Value, offset: Value, length: Value) -> Value:
     text = _string(work, "substr", value)
     if not (isinstance(offset, float) and isinstance(length, float) and math.isfinite(offset + length)):
-        raise search_error("Invalid type for substr. Expected numbers as the offset and length")
+        raise module_error("Invalid type for substr. Expected numbers as the offset and length")
     start, count = int(offset), int(length)
     start = min(max(start + len(text) if start < 0 else start, 0), len(text))
     return text[start : max(len(text) + count, start) if count < 0 else start + count]
@@ -111,11 +111,11 @@ def _format(work: WorkBudget, pattern: Value, *values: Value) -> Value:
         if pieces[at] == b"%%":
             pieces[at] = b"%"
         elif pieces[at] == b"%":
-            raise search_error("Bad format string!")
+            raise module_error("Bad format string!")
         elif not rest:
-            raise search_error("Not enough arguments for format")
+            raise module_error("Not enough arguments for format")
         elif pieces[at] != b"%s":
-            raise search_error("Unknown format specifier passed")
+            raise module_error("Unknown format specifier passed")
         else:
             pieces[at] = b"(null)" if (value := rest.pop()) is None else to_string(value)
     return b"".join(pieces)
@@ -183,7 +183,7 @@ def _geodistance(work: WorkBudget, *values: Value) -> Value:
         parts += found.groups() if found else [value]
     numbers = [number for number in map(to_number, parts) if number is not None and abs(number) <= 360]
     if len(parts) != 4 or len(numbers) != 4:
-        raise search_error("Invalid geo string")
+        raise module_error("Invalid geo string")
     if max(abs(numbers[1]), abs(numbers[3])) > 90:
         return math.nan
     return math.floor(EXACT.distance((numbers[0], numbers[1]), (numbers[2], numbers[3])) * 100 + 0.5) / 100

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftkv.documents import powers
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.expressions.functions import ARITHMETIC, FUNCTIONS
 from raftkv.indexes.expressions.values import Value, compare, shown, size_of, to_number
 
@@ -79,7 +79,7 @@ def parse_expression(text: bytes) -> Expression:
 def _number(value: Value) -> float:
     number = to_number(value)
     if number is None:
-        raise search_error("Could not convert value to a number")
+        raise module_error("Could not convert value to a number")
     return number
 
 
@@ -93,7 +93,7 @@ class _Property:
 
     def __call__(self, row: Properties, _work: WorkBudget) -> Value:
         if self.name not in row:
-            raise search_error(
+            raise module_error(
                 "Could not find the value for a parameter name, consider using EXISTS if applicable "
                 f"for {shown(self.name)}"
             )
@@ -150,9 +150,9 @@ def _call(name: bytes, args: list[_Node]) -> _Node:
             if fewest <= len(args) <= most:
                 return lambda row, work: function(work, *[arg(row, work) for arg in args])
         case _:
-            raise search_error(f"Unknown function name '{shown(name)}'")
+            raise module_error(f"Unknown function name '{shown(name)}'")
     expected = fewest if fewest == most else f"between {fewest} and {most}"
-    raise search_error(f"Function '{shown(name)}' expects {expected} arguments, but got {len(args)}")
+    raise module_error(f"Function '{shown(name)}' expects {expected} arguments, but got {len(args)}")
 
 
 class _Parser:
@@ -184,7 +184,7 @@ class _Parser:
         return is_next
 
     def _syntax_error(self) -> CommandError:
-        return search_error(f"Syntax error at offset {self._offset} near '{shown(self._word)}'")
+        return module_error(f"Syntax error at offset {self._offset} near '{shown(self._word)}'")
 
     def _precedence(self) -> int:
         return _PRECEDENCE.get(self._word, 0) if self._kind == "operator" else 0
@@ -230,7 +230,7 @@ class _Parser:
     def _symbol(self, name: bytes, depth: int) -> _Node:
         if not self._takes(b"("):
             if name != b"NULL":
-                raise search_error(f"Unknown symbol '{shown(name)}'")
+                raise module_error(f"Unknown symbol '{shown(name)}'")
             return _constant(None)
         args: list[_Node] = []
         while not self._takes(b")"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final, TypeAlias
 
 from raftkv.documents import text
-from raftkv.errors import search_error
+from raftkv.errors import module_error
 
 Value: TypeAlias = "float | bytes | list[Value] | None"
 
@@ -81,7 +81,7 @@ def compare(left: Value, right: Value, *, for_equality: bool) -> float:
         return 0 if one == other else one - other
     if for_equality:
         return 1
-    raise search_error(f"Error converting string '{shown(to_string(left if one is None else right))}' to number")
+    raise module_error(f"Error converting string '{shown(to_string(left if one is None else right))}' to number")
 
 
 def size_of(value: object) -> int:

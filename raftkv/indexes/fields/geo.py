@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import search_error
+from raftkv.errors import module_error
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES
 from raftkv.geo.geohash import UNITS, Shape, encode_location
 from raftkv.indexes.collection import RANKS, SortedIndex
@@ -98,11 +98,11 @@ class GeoIndex(FieldIndex):
         """Return those of ``keys`` that have a location in a circle. Raises CommandError."""
         metres = UNITS.get(unit.lower().encode())
         if metres is None:
-            raise search_error("Invalid GeoFilter unit")
+            raise module_error("Invalid GeoFilter unit")
         if not (abs(longitude) <= 180 and abs(latitude) <= 90):
-            raise search_error("Invalid GeoFilter lat/lon")
+            raise module_error("Invalid GeoFilter lat/lon")
         if not radius > 0:
-            raise search_error("Invalid GeoFilter radius")
+            raise module_error("Invalid GeoFilter radius")
         work.spend(_QUERY_STEPS)
         if not _is_on_map(longitude, latitude):
             return set()

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.geo import wkt
 from raftkv.geo.relations import Geometry, Polygon, Spend, contains, geometry_of, intersect
 from raftkv.geo.wkt import BOX, Figure, InvalidShapeError
@@ -87,7 +87,7 @@ class ShapeIndex(FieldIndex):
             figure = wkt.parse(text, is_spherical=self._is_spherical)
             query = _validated(figure, work.spend)
         except InvalidShapeError as error:
-            raise search_error(f"Error querying geoshape index: {error}") from None
+            raise module_error(f"Error querying geoshape index: {error}") from None
         found = set()
         for key in self._near(figure, keys, work):
             shape = geometry_of(self.figures[key], work.spend)

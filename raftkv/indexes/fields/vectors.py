@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.fields.base import VALUE_BYTES, VALUES_MAX, FieldIndex, InvalidValueError
 from raftkv.indexes.schema import Field
 from raftkv.vectors import distances, indexing
@@ -153,7 +153,7 @@ class VectorIndex(FieldIndex):
         """Return the distances of those of ``keys`` that are within ``radius``, in no order. See :meth:`nearest`."""
         query = self._query(vector)
         if radius < 0:
-            raise search_error(
+            raise module_error(
                 f"Error parsing vector similarity query: negative radius ({radius:g}) given in a range query"
             )
         candidates = None
@@ -172,7 +172,7 @@ class VectorIndex(FieldIndex):
     def _query(self, vector: bytes) -> bytes:
         options = self.options
         if len(vector) != options.size:
-            raise search_error(
+            raise module_error(
                 f"Error parsing vector similarity query: query vector blob size ({len(vector)}) does not match "
                 f"index's expected size ({options.size})."
             )

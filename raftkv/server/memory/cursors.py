@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.config import Settings
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import Reply
 from raftkv.server.memory.budget import MemoryBudget
 from raftkv.server.runtime import Component
@@ -70,7 +70,7 @@ class Cursors(Component):
         self.step()
         memory, owners = self._memory, Counter(cursor.user for cursor in self._cursors.values())
         if len(self._cursors) >= CURSORS_MAX or owners[user] >= USER_CURSORS_MAX:
-            raise search_error(
+            raise module_error(
                 f"Too many cursors allocated: a node keeps {USER_CURSORS_MAX} for one user and {CURSORS_MAX} in all; "
                 "read them to the end, or delete them with FT.CURSOR DEL"
             )
@@ -93,7 +93,7 @@ class Cursors(Component):
         """Return the total, the next page, and the cursor's ID or 0 after the last page. Raises CommandError."""
         cursor = self._find(user, number)
         if cursor is None:
-            raise search_error("Cursor not found")
+            raise module_error("Cursor not found")
         cursor.page_size, cursor.expires_at = page_size or cursor.page_size, self.monotonic() + cursor.idle_s
         page = cursor.results[: -cursor.page_size - 1 : -1]
         del cursor.results[-len(page) :]
@@ -107,7 +107,7 @@ class Cursors(Component):
     def delete(self, user: str, number: int) -> None:
         """Delete a cursor. Raises CommandError."""
         if self._find(user, number) is None:
-            raise search_error("Cursor does not exist")
+            raise module_error("Cursor does not exist")
         self.discard_cursor(number)
 
     def _find(self, user: str, number: int) -> _Cursor | None:

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.commands.registry import Argv, Command
-from raftkv.errors import BusyError, CommandError, RaftKVError, UnknownOutcomeError, search_error
+from raftkv.errors import BusyError, CommandError, RaftKVError, UnknownOutcomeError, module_error
 from raftkv.fast import advance_replies, split_replies
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
@@ -237,7 +237,7 @@ def decode(reply: bytes) -> Any:
     (value,) = ReplyParser().feed(reply)
     if isinstance(value, RaftKVError):
         is_bare = value.code == CommandError.code and not reply.startswith(b"-ERR")
-        raise search_error(value.message) if is_bare else value
+        raise module_error(value.message) if is_bare else value
     return value
 
 

@@ -26,7 +26,7 @@ from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX
 from raftkv.commands.search.query_tree import Query
 from raftkv.commands.search.request import ARGUMENTS_MAX, QueryOptions
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
@@ -76,7 +76,7 @@ class Run:
         self.stages.append(Stage(kind, rows, self.work.spent - steps, now_ms - before_ms))
         self._recorded = self.work.spent, now_ms
         if rows >= _TIMED_ROWS and 0 < self.timeout_ms < now_ms:
-            raise search_error("Timeout limit was reached")
+            raise module_error("Timeout limit was reached")
 
     def apply(self, steps: Iterable[Step], batch: Batch) -> Batch:
         """Run steps."""

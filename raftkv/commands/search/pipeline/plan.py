@@ -14,7 +14,7 @@ from raftkv.commands.search.pipeline.reducers import Reducer, parse_reducer
 from raftkv.commands.search.pipeline.steps import Apply, Filter, Group, Page, Step
 from raftkv.commands.search.request import LIMIT_MAX, RETURNED_MAX, Arguments
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import CommandError, search_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.expressions.parser import EXPRESSION_BYTES_MAX, Expression, parse_expression
 
 PAGE_SIZE: Final = 10
@@ -109,7 +109,7 @@ class Plan:
             self.inputs[name] = self.content.columns.pop(name)
         elif name not in self.columns:
             if self.is_grouped:
-                raise search_error(error)
+                raise module_error(error)
             self.load(name, name)
             if self.content.columns.pop(name, None) is not None:
                 self.inputs[name] = Column(name, None if self.content.is_whole else error)
@@ -123,7 +123,7 @@ class Plan:
 
     def _read_load(self, words: Arguments) -> None:
         if self.is_grouped:
-            raise search_error("LOAD cannot be applied after projectors or reducers")
+            raise module_error("LOAD cannot be applied after projectors or reducers")
         self.has_load = True
         if words.skip(b"*"):
             self.content.is_whole = True
@@ -133,7 +133,7 @@ class Plan:
             source = names.take(b"LOAD")[0].removeprefix(b"@")
             is_renamed = names.skip(b"AS")
             if is_renamed and not names:
-                raise search_error("LOAD path AS name - must be accompanied with NAME")
+                raise module_error("LOAD path AS name - must be accompanied with NAME")
             self.load(names.take(b"AS")[0] if is_renamed else source, source)
 
     def _read_group(self, words: Arguments) -> None:
@@ -141,7 +141,7 @@ class Plan:
         for word in words.counted(b"GROUPBY", RETURNED_MAX):
             if not word.startswith(b"@"):
                 shown = printable_arg(word)
-                raise search_error(f"Bad arguments for GROUPBY: Unknown property `{shown}`. Did you mean `@{shown}`?")
+                raise module_error(f"Bad arguments for GROUPBY: Unknown property `{shown}`. Did you mean `@{shown}`?")
             self._require(word[1:], "No such property `{}`")
             properties.append(word[1:])
         reducers: dict[bytes, Reducer] = {}
@@ -153,7 +153,7 @@ class Plan:
             generated = b"__generated_alias" + function + b",".join([arg.lstrip(b"@") for arg in args])
             name = words.take(b"AS")[0] if words.skip(b"AS") else generated.lower()
             if name in reducers or name in properties:
-                raise search_error(f"Property `{printable_arg(name)}` specified more than once")
+                raise module_error(f"Property `{printable_arg(name)}` specified more than once")
             reducers[name] = reducer
         self.steps.append(Group(tuple(properties), reducers))
         self.columns, self.content = dict.fromkeys([*properties, *reducers]), Content()
@@ -172,18 +172,18 @@ class Plan:
     def _read_order(self, words: Arguments) -> None:
         page = self._page
         if page.order:
-            raise search_error("Multiple SORTBY steps are not allowed. Sort multiple fields in a single step")
+            raise module_error("Multiple SORTBY steps are not allowed. Sort multiple fields in a single step")
         order: list[tuple[bytes, bool]] = []
         for word in words.counted(b"SORTBY"):
             if word.startswith(b"@"):
                 if len(order) == SORT_KEYS_MAX:
-                    raise search_error(f"Cannot sort by more than {SORT_KEYS_MAX} fields")
+                    raise module_error(f"Cannot sort by more than {SORT_KEYS_MAX} fields")
                 self._require(word[1:], "Property `{}` not loaded nor in schema")
                 order.append((word[1:], False))
             elif order and word.upper() in (b"ASC", b"DESC"):
                 order[-1] = order[-1][0], word.upper() == b"DESC"
             else:
-                raise search_error(f"MISSING ASC or DESC after sort field ({printable_arg(word)})")
+                raise module_error(f"MISSING ASC or DESC after sort field ({printable_arg(word)})")
         size = words.integer(b"MAX", 0, LIMIT_MAX) if words.skip(b"MAX") else 0
         if self._page_at is not None:  # an earlier LIMIT moves here, where the sort keys exist
             del self.steps[self._page_at]

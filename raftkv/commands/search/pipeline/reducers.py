@@ -20,7 +20,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.search.pipeline.rows import Row, key_of
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import search_error
+from raftkv.errors import module_error
 from raftkv.indexes.expressions.values import Value, to_number
 
 SAMPLE_MAX: Final = 1000
@@ -35,9 +35,9 @@ class Reducer(ABC):
     def __init__(self, name: bytes, args: list[bytes]) -> None:
         if len(args) not in self.arguments:
             if name == b"COUNT":
-                raise search_error("Count accepts 0 values only")
+                raise module_error("Count accepts 0 values only")
             problem = "Missing" if len(args) < max(self.arguments) else "Too many"
-            raise search_error(f"{problem} arguments for {name.decode()}")
+            raise module_error(f"{problem} arguments for {name.decode()}")
         self.name = name
         self.properties = [arg.removeprefix(b"@") for arg in args[:1]]
         """The names that it reads."""
@@ -128,7 +128,7 @@ class _Quantile(Reducer):
         super().__init__(name, args)
         share = to_number(args[1])
         if share is None or not 0 <= share <= 1:
-            raise search_error("Percentage must be between 0.0 and 1.0")
+            raise module_error("Percentage must be between 0.0 and 1.0")
         if args[2:]:
             parse_int(args[2], "Invalid resolution", low=1, high=SAMPLE_MAX)
         self._share = share
@@ -166,7 +166,7 @@ class _First(Reducer):
         super().__init__(name, args)
         words = [*map(bytes.upper, args[1::2])]
         if words not in ([], [b"BY"], [b"BY", b"ASC"], [b"BY", b"DESC"]):
-            raise search_error("Bad arguments for FIRST_VALUE: expected property [BY property [ASC | DESC]]")
+            raise module_error("Bad arguments for FIRST_VALUE: expected property [BY property [ASC | DESC]]")
         self.properties += [arg.removeprefix(b"@") for arg in args[2:3]]
         self._choose = max if b"DESC" in words else min
 
@@ -193,7 +193,7 @@ class _Sample(Reducer):
         super().__init__(name, args)
         self._size = parse_int(args[1], "Bad arguments for <sample size>: expected a whole number", low=0)
         if self._size > SAMPLE_MAX:
-            raise search_error(f"Sample size too large, the most is {SAMPLE_MAX}")
+            raise module_error(f"Sample size too large, the most is {SAMPLE_MAX}")
 
     def summarize(self, rows: list[Row], _work: WorkBudget) -> Any:
         name = self.properties[0]
@@ -223,5 +223,5 @@ _REDUCERS: Final[dict[bytes, type[Reducer]]] = {
 def parse_reducer(name: bytes, args: list[bytes]) -> Reducer:
     """Return the reducer of a REDUCE clause. Raises CommandError."""
     if name.upper() not in _REDUCERS:
-        raise search_error(f"No such reducer: {printable_arg(name)}")
+        raise module_error(f"No such reducer: {printable_arg(name)}")
     return _REDUCERS[name.upper()](name.upper(), args)
