@@ -166,9 +166,8 @@ def main() -> None:
             connections[system] = connection
         additions = ([b"VADD", b"vectors", b"FP32", v.tobytes(), b"%d" % at] for at, v in enumerate(data.vectors))
         _load(connections[ours], additions)
-        connections[ours].request(
-            *_search("*=>[KNN 1 @v $v]", "PARAMS", "2", "v", data.queries[0][-1])
-        )  # starts a graph
+        for first in (data.queries[0], _search("*=>[KNN 1 @v $v]", "PARAMS", "2", "v", data.queries[0][-1])):
+            connections[ours].request(*first)  # which starts a graph
         wait_until(lambda: _is_indexed(connections[ours]), "the vector set has its graph", _TIMEOUT_S)
         ours.wait_quiet()  # until the vector field also has its graph
 

@@ -392,7 +392,7 @@ class StateMachine:
         authors = self.runner.authors
         assert authors.of_request is not None
         # A command may overwrite an expired key that has yet to be removed, and that one change then stands for both.
-        author_of = (lambda _: NOBODY) if self.keyspace.overdue() else authors.of_request
+        author_of: Callable[[Any], int] = (lambda _: NOBODY) if self.keyspace.overdue() else authors.of_request
         result: GroupResult
         if group.kind == PLAIN and group.run is None:
             result = replies = PerRequestResults()

@@ -20,8 +20,8 @@ def _documents(ctx: Context, name: bytes, keys: Argv) -> list[Reply]:
     work = SearchBudget()
     with open_index(ctx, name) as index:
         for key in keys:
-            fields = fields_at(ctx, key) if key in index and not index.on_json else {}
-            words = [word for pair in fields.items() for word in pair]
+            pairs = fields_at(ctx, key).items() if key in index and not index.on_json else ()
+            words = [word for pair in pairs for word in pair]
             work.spend(len(words) + sum(map(len, words)) // BYTES_PER_STEP)
             replies.append(words or None)
     return replies
