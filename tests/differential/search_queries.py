@@ -62,6 +62,8 @@ TAGS = ["red", "Blue", "new york", "New Jersey", "a-b", "a@b.c", "3.5", "the", "
 GAPS = [" "] * 12 + [", ", ". ", "  ", "; ", " - ", "! "]
 PARAMS = {"word": "Running", "tag": "new york", "low": "1990", "stem": "conn", "shape": "c?r*"}
 FIELDS = {
+    # First, because Redis 7.4 adds a vector that follows the text to the divisor of TFIDF.
+    "v": "VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
     "title": "TEXT WEIGHT 2 SORTABLE",
     "body": "TEXT",
     "note": "TEXT INDEXMISSING",
@@ -70,7 +72,6 @@ FIELDS = {
     "year": "NUMERIC SORTABLE",
     "price": "NUMERIC INDEXMISSING",
     "place": "GEO",
-    "v": "VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
 }
 _HASH_VALUES = [
     {"note": ""},

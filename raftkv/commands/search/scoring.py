@@ -20,8 +20,7 @@ from raftkv.commands.search.proximity import spreads
 from raftkv.commands.search.query_tree import Selection
 from raftkv.documents.budget import WorkBudget
 from raftkv.indexes import postings
-from raftkv.indexes.fields.terms import GAP, TextIndex
-from raftkv.indexes.fields.vectors import VectorIndex
+from raftkv.indexes.fields.terms import GAP
 from raftkv.indexes.numbering import Floats, Numbers, take
 from raftkv.indexes.search_index import SearchIndex, single
 
@@ -195,11 +194,9 @@ class _Scorer:
         by_word: dict[bytes, int] = {}
         by_stem: dict[bytes, int] = {}
         by_group: dict[bytes, int] = {}
-        self._work.spend(1 + len(index.fields) // 4)
-        for field in index.fields.values():
-            if isinstance(field, VectorIndex):
-                highest += field.has(key)  # as in Redis
-            elif isinstance(field, TextIndex) and "NOINDEX" not in field.field.flags and field.lengths[number]:
+        self._work.spend(1 + len(index.texts) // 4)
+        for field in index.texts:
+            if field.lengths[number]:
                 self._work.spend(2 + field.lengths[number] // 4 + (len(by_word) + len(by_group)) // 16)
                 stems = field.stems_of(number).by_word if field.is_stemmed else {}
                 counts = Counter(field.terms_of(key))

@@ -76,10 +76,11 @@ def test_overflowing_weights_give_no_nan(pets):
     assert scores(pets, query) == {"a": 0, "b": 0, "c": 0}
 
 
-def test_a_vector_adds_to_the_divisor_of_tfidf():
+def test_a_vector_does_not_count_as_a_word_in_tfidf():
+    """It does in Redis Stack 7.4, but not in Redis 8.4."""
     vector = "VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
     node = node_with(f"FT.CREATE idx SCHEMA t TEXT v {vector}", "HSET a t aa v aaaa", "HSET b t aa")
-    assert scores(node, "aa", "SCORER TFIDF") == {"a": 0.5, "b": 1}
+    assert scores(node, "aa", "SCORER TFIDF") == {"a": 1, "b": 1}
 
 
 def test_hamming_compares_payloads():
