@@ -81,15 +81,15 @@ def tour_index(name, storage):
     assert index.batch_query([CountQuery(science), CountQuery(Num("year") > 0)]) == [2, 4]
     assert found(TextQuery("worm", "blurb", return_fields=["year"], stopwords=None)) == ["dune"]
 
-    # Odes and Ubik have the word, and Emma and Ubik are near.
+    # Ubik and Odes have the word, which RedisVL makes optional. Emma and Ubik are near.
     both = {"text": "time", "text_field_name": "blurb", "vector": [0, 1], "vector_field_name": "vector"}
     both |= {"return_fields": ["year"], "stopwords": None}
 
     def years(query):
         return [int(row["year"]) for row in index.query(query)]
 
-    assert years(HybridQuery(**both, combination_method="RRF"))[:2] == [1969, 1819]
-    assert years(HybridQuery(**both, combination_method="LINEAR", linear_alpha=0))[:2] == [1815, 1969]
+    assert years(HybridQuery(**both, combination_method="RRF")) == [1969, 1815, 1819, 1965]
+    assert years(HybridQuery(**both, combination_method="LINEAR", linear_alpha=0.01))[:2] == [1815, 1969]
     assert years(HybridQuery(**both, filter_expression=science)) == [1969, 1965]
     assert years(AggregateHybridQuery(**both, alpha=0.7))[0] == 1969
     assert years(AggregateHybridQuery(**both, alpha=1))[:2] == [1815, 1969]
