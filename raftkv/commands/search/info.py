@@ -12,9 +12,10 @@ from raftkv.commands import costs
 from raftkv.commands.index_builds import pause_reason, require_complete
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.search.lookup import find_index, open_index, search_indexes
-from raftkv.commands.search.version9_info import describe_as_version_9
+from raftkv.commands.search.matching import SearchBudget
+from raftkv.commands.search.version9.info import describe_as_version_9
 from raftkv.commands.traits import always
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
+from raftkv.documents.budget import BYTES_PER_STEP
 from raftkv.errors import module_error
 from raftkv.indexes.fields.terms import TagIndex
 from raftkv.indexes.schema import FLAGS, GEO, GEOSHAPE, NUMERIC, TAG, TEXT, VECTOR, Field, Schema, VectorOptions
@@ -82,7 +83,7 @@ def ft_tagvals(ctx: Context, argv: Argv) -> Reply:
         field = index.fields.get(argv[2])
         if not isinstance(field, TagIndex):
             raise module_error("No such field" if field is None else "Not a tag field")
-        WorkBudget().spend(len(field.terms) + field.term_bytes // BYTES_PER_STEP)
+        SearchBudget().spend(len(field.terms) + field.term_bytes // BYTES_PER_STEP)
         return SetReply(field.terms)
 
 
