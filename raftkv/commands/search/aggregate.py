@@ -74,9 +74,12 @@ class Aggregation(Request):
         columns = self.plan.columns if self.neighbours is None else {self.neighbours.alias: None} | self.plan.columns
         results: list[Result] = [{b"extra_attributes": row.fields(columns)} for row in batch.rows]
         if not self.has_cursor:
-            return reply_of(batch.total, results)
+            return reply_of(batch.total, results, run.warnings())
         size = self._cursor.page_size
-        return [reply_of(batch.total, results[:size]), self._cursor.open(run, batch.total, results, size)]
+        return [
+            reply_of(batch.total, results[:size], run.warnings()),
+            self._cursor.open(run, batch.total, results, size),
+        ]
 
 
 @command(

@@ -232,12 +232,12 @@ class Hybrid(Request):
             return {
                 b"SEARCH": self._cursor.open(run, len(by_text), [_scored(row.key, row.score) for row in by_text]),
                 b"VSIM": self._cursor.open(run, len(by_vector), [_scored(row.key, row.rank) for row in by_vector]),
-                b"warnings": [],
+                b"warnings": run.warnings(b" (SEARCH)"),
             }
         return {
             b"total_results": batch.total,
             b"results": [row.fields(self.plan.columns) for row in batch.rows],
-            b"warnings": [],
+            b"warnings": run.warnings(b" (SEARCH)"),
             b"execution_time": run.elapsed_ms,
         }
 

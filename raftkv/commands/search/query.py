@@ -88,8 +88,8 @@ class Search(Request):
             total = len(rows)
         return Batch(total, sort_rows(rows, attrgetter("rank"), self._work, descending=self._is_descending)[self._page])
 
-    def reply(self, batch: Batch, _run: Run) -> Reply:
-        return reply_of(batch.total, [*map(self._result, batch.rows)])
+    def reply(self, batch: Batch, run: Run) -> Reply:
+        return reply_of(batch.total, [*map(self._result, batch.rows)], run.warnings())
 
     def _result(self, row: Row) -> Result:
         result: Result = {b"id": row.key}

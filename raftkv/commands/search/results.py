@@ -21,10 +21,10 @@ def ordered(keys: Iterable[bytes], rank_of: Callable[[bytes], Any], *, descendin
     return ranked + [key for key, rank in ranks.items() if rank is None]
 
 
-def reply_of(total: int, results: list[Result]) -> Reply:
+def reply_of(total: int, results: list[Result], warnings: Iterable[Reply] = ()) -> Reply:
     """Return the reply for one page of results."""
     maps = [result | {b"values": []} for result in results]
     return ByProtocol(
         [total, *chain.from_iterable(map(dict.values, results))],
-        {b"attributes": [], b"format": "STRING", b"results": maps, b"total_results": total, b"warning": []},
+        {b"attributes": [], b"format": "STRING", b"results": maps, b"total_results": total, b"warning": [*warnings]},
     )

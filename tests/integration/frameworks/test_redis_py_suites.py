@@ -28,6 +28,8 @@ class Suite(NamedTuple):
     differences: str = ""
     """The tests that fail because of a difference that docs/reference/ lists."""
     runner: tuple[str, ...] = ("-m", "pytest")
+    protocols: tuple[int | None, ...] = (2, 3)
+    """None is the client's default, which reads RESP3 into the shapes of RESP2."""
 
 
 SUITES = {
@@ -38,16 +40,18 @@ SUITES = {
         50, "add_elem_reduced_dim add_elem_with_numlinks vdim vinfo vlinks vset_commands_without_decoding_responces"
     ),
     "search": Suite(
-        125,
+        140,
         # Unsupported features
         "auto_complete spell_check spellcheck_resp3_bytes_keys dict_operations phonetic_matcher skip_initial_scan "
-        "synupdate search_chinese_tokenization dialect_config hybrid_search_query_with_timeout "
+        "synupdate search_chinese_tokenization dialect_config parsed_commands_execute_in_pipeline "
+        # A timeout that FT.DEBUG forces
+        "search_query_with_timeout "
         # Ties in the order of insertion
         "aggregations_groupby hybrid_search_query_with_vsim_knn hybrid_search_query_with_combine "
         "hybrid_search_query_with_load hybrid_search_query_with_load_and_apply "
-        "hybrid_search_query_with_load_apply_and_params "
         # The execution time of a query in the log
         "hybrid_search_query_with_pipeline",
+        protocols=(2, None),
     ),
 }
 DESELECTED = (
@@ -56,14 +60,14 @@ DESELECTED = (
 )
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("name", SUITES)
+@pytest.mark.parametrize(("name", "protocol"), [(name, each) for name in SUITES for each in SUITES[name].protocols])
 def test_redis_py_suite(make_cluster, name, protocol):
     suite, source, cluster = SUITES[name], redis_py_source(), make_cluster(1, cluster_enabled="no")
     wait_for_version(cluster)
     url = f"redis://{cluster.addresses[0]}/0"
-    options = f"--redis-url={url}", f"--redis-mod-url={url}", f"--protocol={protocol}", "-q", "-rfE", "--tb=line"
+    options = f"--redis-url={url}", f"--redis-mod-url={url}", "-q", "-rfE", "--tb=line"
     args = [sys.executable, *suite.runner, f"tests/test_{name}.py", *options, "--disable-warnings"]
+    args += [f"--protocol={protocol}"] if protocol else []
     args += [f"--deselect={test}" for test in DESELECTED if protocol == 3 or "vsets" not in test]
     output = subprocess.run(args, cwd=source, capture_output=True, text=True, timeout=500, check=False).stdout
     print(output)

@@ -275,11 +275,19 @@ def test_the_reply_limit_of_the_node_bounds_large_documents():
     assert "steps" in read(node, f"FT.SEARCH idx * RETURN 900 {copies}").message
 
 
-def test_timeout_applies_only_outside_the_log():
-    node, line = Node(), "FT.AGGREGATE idx * TIMEOUT 1 GROUPBY 0"
-    node.apply("FT.CREATE idx SCHEMA n NUMERIC", *[f"HSET k{number} n 1" for number in range(1000)])
-    assert decoded(node(line)) == [1, []]
-    assert text_of(read(node, line, monotonic=iter(range(100)).__next__)) == "Timeout limit was reached"
+def test_a_timeout_warns_only_outside_the_log_and_leaves_the_result_whole():
+    node, line = Node(), "FT.AGGREGATE idx * TIMEOUT 1 GROUPBY 0 REDUCE COUNT 0 AS k"
+    node.apply("FT.CREATE idx SCHEMA n NUMERIC", *[f"HSET k{number} n 1" for number in range(2500)])
+    logged, late = node(line).resp3, read(node, line, monotonic=iter(range(100)).__next__).resp3
+    assert (logged[b"warning"], late[b"warning"]) == ([], [b"Timeout limit was reached"])
+    assert late[b"results"] == logged[b"results"] == [{b"extra_attributes": {b"k": b"2500"}, b"values": []}]
+    small = read(node, "FT.AGGREGATE idx * TIMEOUT 1 LIMIT 0 1", monotonic=iter(range(100)).__next__)
+    assert small.resp3[b"warning"] == []
+
+
+def test_an_empty_page_has_no_offset(node):
+    """Redis refuses it from 8.4 on."""
+    assert "must be 0 when" in node("FT.AGGREGATE h * LIMIT 5 0").message
 
 
 def test_a_cursor_is_refused_in_the_log(node):

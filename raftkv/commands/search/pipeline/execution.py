@@ -26,7 +26,7 @@ from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX
 from raftkv.commands.search.query_tree import Query
 from raftkv.commands.search.request import ARGUMENTS_MAX, QueryOptions
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
@@ -36,8 +36,8 @@ SHARD_ROWS: Final = b"_SHARD_ROWS"
 _PARAMETER_BYTES_PER_STEP: Final = 4
 SHARD_ROWS_MAX: Final = 10_000
 """The most ranked documents that the proxy asks of each shard."""
-_TIMED_ROWS: Final = 1000
-"""TIMEOUT is checked only after stages with this many rows, so that a busy node does not fail small queries."""
+_TIMED_STEPS_MIN: Final = 10_000
+"""A query with less work never warns of its TIMEOUT, because then the node was busy with something else."""
 _STEP_TYPES: Final = {Apply: "Projector", Filter: "Filter", Group: "Grouper", Page: "Pager/Limiter"}
 
 
@@ -71,12 +71,16 @@ class Run:
         return 0.0 if self.node is None else 1000 * (self.node.monotonic() - self._started)
 
     def record(self, kind: str, rows: int) -> None:
-        """End a stage that has produced ``rows``. Raises CommandError after the timeout."""
+        """End a stage that has produced ``rows``."""
         (steps, before_ms), now_ms = self._recorded, self.elapsed_ms
         self.stages.append(Stage(kind, rows, self.work.spent - steps, now_ms - before_ms))
         self._recorded = self.work.spent, now_ms
-        if rows >= _TIMED_ROWS and 0 < self.timeout_ms < now_ms:
-            raise module_error("Timeout limit was reached")
+
+    def warnings(self, subject: bytes = b"") -> list[Reply]:
+        """Return Redis's warning if the command has outlasted its TIMEOUT. Unlike in Redis, the result is complete."""
+        steps = sum([stage.steps for stage in chain(self.stages, *self.shard_stages)])
+        is_late = 0 < self.timeout_ms < self.elapsed_ms and steps >= _TIMED_STEPS_MIN
+        return [b"Timeout limit was reached" + subject] if is_late else []
 
     def apply(self, steps: Iterable[Step], batch: Batch) -> Batch:
         """Run steps."""
@@ -226,6 +230,7 @@ def merge(request: Request, replies: Sequence[bytes], run: Run) -> Reply:
     """Return the reply to a command, given those of all shards to its form with SHARD_ROWS. Raises CommandError."""
     parts = [*map(_PART_DECODER.decode, replies)]
     run.shard_stages, request.neighbours = [part.stages for part in parts], parts[0].neighbours
+    run.timeout_ms = request.options.timeout_ms
     _, shared, steps = _split(request)
     if isinstance(shared, Group):
         batch = shared.merge(chain.from_iterable(part.summaries for part in parts), run.work)

@@ -95,7 +95,10 @@ class Plan:
             case b"SORTBY":
                 self._read_order(words)
             case b"LIMIT":
-                self._set_page(Page(self._page.order, *words.limit()))
+                offset, count = words.limit()
+                if offset and not count:
+                    raise module_error("The `offset` of the LIMIT must be 0 when `num` is 0")
+                self._set_page(Page(self._page.order, offset, count))
             case _:
                 return False
         if max(len(self.steps), len(self.columns)) > STEPS_MAX or self._groupings > GROUPINGS_MAX:
