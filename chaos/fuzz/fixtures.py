@@ -25,6 +25,8 @@ SMALL: Final = (
     _commands("DEL set; SADD set a b 1 2"),
     _commands("DEL hash; HSET hash a 1 b 1.5 c text d inf"),
     _commands("DEL {t}hash; HSETEX {t}hash PX 100000 FIELDS 2 a 1 b 2; HSETEX {t}hash PX 50 FIELDS 1 c 3"),
+    _commands("HSET place a 2 t runs,texts,run,text w abcd g 13.36,38.11 l english"),
+    [[b"HSET", b"place", b"s", b"POLYGON((1 1,2 1,2 2,1 1))"]],
     _commands("DEL zset lex; ZADD zset 1 a -inf b inf c 2.5 d; ZADD lex 0 a 0 b 0 c 0 d"),
     _commands('DEL vset; VADD vset VALUES 2 1 2 a SETATTR {"n":1}; VADD vset VALUES 2 2 4 b; VADD vset VALUES 2 0 0 c'),
     _commands("DEL geo; GEOADD geo 13.36 38.11 a 15.08 37.5 b 0 0 c"),
@@ -55,10 +57,9 @@ DEFINITIONS: Final = [
         "FT.CREATE jdx ON JSON SCHEMA $.n AS a NUMERIC $.b AS b TAG INDEXMISSING $.s AS c TEXT; "
         "FT.CREATE full FILTER @a!=7 LANGUAGE_FIELD l SCORE_FIELD b PAYLOAD_FIELD d SCHEMA a NUMERIC b TAG INDEXMISSING "
         "c TEXT WEIGHT 2 t TEXT g GEO s GEOSHAPE FLAT w AS v VECTOR HNSW 6 TYPE FLOAT16 DIM 2 DISTANCE_METRIC COSINE; "
-        "HSET place a 2 t runs,texts,run,text w abcd g 13.36,38.11 l english; FT.SYNUPDATE full g running text; "
+        "FT.SYNUPDATE full g running text; "
         "FT.ALIASUPDATE a full"
     ),
-    [b"HSET", b"place", b"s", b"POLYGON((1 1,2 1,2 2,1 1))"],
     *([b"FUNCTION", b"LOAD", b"REPLACE", text] for text in lua.LIBRARIES[:2]),
     *([b"SCRIPT", b"LOAD", text] for text in lua.SCRIPTS[:3]),
 ]

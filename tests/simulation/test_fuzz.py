@@ -219,7 +219,7 @@ DIFFERENCE = re.compile(r"^[^:]*differ")
 def first_failure(mode):
     """Search for a bug that nearly every case finds, in the tests of the generator and of the report."""
     for seed in fuzzer(mode).seeds:
-        case = Case(mode, seed, 500)
+        case = Case(mode, seed, 1000)
         if (failure := case.failure(case.steps())) is not None:
             return case, failure
     pytest.fail("the injected bug was not found")

@@ -187,7 +187,7 @@ def test_the_info_of_a_search_index_covers_all_shards(proxy):
         10,
         [10, b"age:00"],
     )
-    assert info[b"attributes"] == [b"identifier n attribute n type NUMERIC SORTABLE".split()]
+    assert info[b"attributes"] == [b"identifier n attribute n type NUMERIC SORTABLE UNF".split()]
     assert (proxy.request("FT._LIST"), proxy.request("FT.DROPINDEX", "ages")) == ([b"ages"], "OK")
 
 

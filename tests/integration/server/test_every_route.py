@@ -193,13 +193,14 @@ def test_no_route_reaches_a_key_that_the_user_lacks(site):
 def test_a_plugin_runs_no_command_that_the_user_lacks(site):
     if site.is_sharded:
         pytest.skip("a sharded cluster has no plugins")
-    calls = {f"f{at}": found for at, found in enumerate(calls_with_keys())}
-    steps = {name: [((write if command.write else read)("")[0], argv)] for name, (command, argv) in calls.items()}
-    site.admin("PLUGIN.LOAD", "all", plugin(**steps))
+    calls = [*calls_with_keys()]
+    steps = [[((write if command.write else read)("")[0], argv)] for command, argv in calls]
+    for half in (0, 1):  # the arguments of all calls do not fit one module's data
+        site.admin("PLUGIN.LOAD", f"half{half}", plugin(**{f"f{at}": steps[at] for at in range(half, len(calls), 2)}))
     with site.user("~* +plugin.call") as user:
-        for name, (command, argv) in calls.items():
+        for at, (command, argv) in enumerate(calls):
             keys = command.keys_of(argv)
-            reply = user.connection.call("PLUGIN.CALL", "all", name, len(keys), *keys)
+            reply = user.connection.call("PLUGIN.CALL", f"half{at % 2}", f"f{at}", len(keys), *keys)
             assert reply.startswith("NOPERM") or "may run only data commands" in reply, (argv, reply)
 
 

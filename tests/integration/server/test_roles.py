@@ -52,7 +52,7 @@ LEAST_ROLE = {
         watch xgroup|help xinfo|consumers xinfo|groups xinfo|help xinfo|stream xlen xpending xrange xread xrevrange
         zcard zcount zdiff zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank
         zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion
-        plugin.call_ro plugin.list
+        plugin.call_ro plugin.list ft.cursor|del ft.cursor|read
         raft.quarantine|help raft.quarantine|list cluster|myshardid raft.shards|help raft.shards|status raft.slots
         json.arrindex json.arrlen json.debug|help json.debug|memory json.find json.get json.index|help json.index|list
         json.mget json.objkeys json.objlen json.resp json.strlen json.type

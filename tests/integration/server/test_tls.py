@@ -344,8 +344,8 @@ def test_commands_suggested_by_raftkv_dev_work(tmp_path, monkeypatch):
     )
     try:
         dev.wait_ready()
-        told = [run(*shlex.split(line)) for line in dev.lines if "redis-cli --tls" in line]
-        assert [item.splitlines()[0] for item in told] == ["OK", "hello"]
+        told = [run(*shlex.split(line, comments=True)) for line in dev.lines if "redis-cli --tls" in line]
+        assert [item.splitlines()[0] for item in told] == ["OK", "hello", "hello"]
         assert dev.reason("curl --cacert", "https://")
         (api,) = (shlex.split(line.partition("   ")[0]) for line in dev.lines if "/kv/greeting" in line)
         assert run(*api, "-s", "--noproxy", "*") == '{"value":"hello"}\n'
