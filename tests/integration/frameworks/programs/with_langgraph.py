@@ -47,11 +47,11 @@ def tour_time_travel(thread):
 def tour_store(user):
     store = RedisStore(db)
     store.setup()
-    store.put((user,), "tea", {"kind": "green"})
-    store.put((user,), "cake", {"kind": "lemon"})
-    assert store.get((user,), "tea").value == {"kind": "green"}
+    store.put((user, "likes"), "tea", {"kind": "green"})
+    store.put((user, "likes"), "cake", {"kind": "lemon"})
+    assert store.get((user, "likes"), "tea").value == {"kind": "green"}
     assert [item.key for item in store.search((user,), filter={"kind": "lemon"})] == ["cake"]
-    store.delete((user,), "tea")
+    store.delete((user, "likes"), "tea")
     assert [item.key for item in store.search((user,))] == ["cake"]
 
 
