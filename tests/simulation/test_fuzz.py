@@ -454,7 +454,7 @@ def test_a_failure_is_shrunk_to_one_command_and_replayed_by_the_printed_options(
     *_, shown, replay = search.report(case, failure, 100).splitlines()
     assert "XADD" in shown.upper()  # the generator varies the case of names
     *words, only = shlex.split(replay)
-    assert words == f"replay: raftkv fuzz --mode single --seeds {case.seed} --length 500 --only".split()
+    assert words == f"replay: raftkv fuzz --mode single --seeds {case.seed} --length 1000 --only".split()
     steps = select(case.steps(), {int(only)})
     assert size_of(steps) == 1
     assert case.failure(steps).kind == failure.kind

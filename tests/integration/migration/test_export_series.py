@@ -35,7 +35,9 @@ def test_redis_gets_all_other_keys_and_keeps_its_own(node, tmp_path):
         assert (other.get("series"), other.info("keyspace")["db1"]["keys"]) == (b"its own", 1)
         assert done.returncode == 1
         assert "All keys were exported except the following" in done.stderr
-        left_out = [line.rpartition(": ")[2].split(", ") for line in done.stderr.splitlines() if line.startswith("LEFT OUT")]
+        left_out = [
+            line.rpartition(": ")[2].split(", ") for line in done.stderr.splitlines() if line.startswith("LEFT OUT")
+        ]
         assert sorted(chain(*left_out)) == ["bloom", "cuckoo", "document", "series", "vectors"]
 
 

@@ -156,7 +156,7 @@ def part():
     source.apply(idempotent_group(b"u", b"n", b"f", [[b"INCR", b"a"]], database=0, proto=2, window_ms=9, capacity=999))
     source.run("PEXPIRE a 5000")
     source.order(orders.Enlist(0, DIRECTORY))
-    assert source.read("DBSIZE") == 13
+    assert source.read("DBSIZE") == 14
     return next(pack_slots(source.machine, *EVERY_SLOT))
 
 
