@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from raftkv.store.keyspace import Keyspace
 
-NOBODY: Final = 0
+NO_AUTHOR: Final = 0
 """Stands for expiry, a hook, or any client whose changes need no author."""
 
 
@@ -22,15 +22,15 @@ class Authors:
     __slots__ = ("current", "of_blocked", "of_request")
 
     def __init__(self) -> None:
-        self.current = NOBODY
+        self.current = NO_AUTHOR
         """The ID of the client whose command is running."""
         self.of_request: Callable[[Any], int] | None = None
         """Returns the author of a request. None while no listener needs authors, and apply then does nothing for them."""
-        self.of_blocked: Callable[[bytes, int], int] = lambda _origin, _client: NOBODY
+        self.of_blocked: Callable[[bytes, int], int] = lambda _origin, _client: NO_AUTHOR
         """Returns the author of a blocking command, given how the log identifies its client."""
 
     def of_change(self, keyspace: Keyspace) -> int:
         """Return the author of the change that listeners are being told of."""
         if keyspace.removes_keys or keyspace.removes_fields or keyspace.changes_all or keyspace.cause == b"evicted":
-            return NOBODY
+            return NO_AUTHOR
         return self.current

@@ -32,7 +32,7 @@ from raftkv.errors import (
 )
 from raftkv.machine.alarms import Alarm, Alarms
 from raftkv.machine.alarms import command_of as alarm_command_of
-from raftkv.machine.authors import NOBODY
+from raftkv.machine.authors import NO_AUTHOR
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
@@ -247,7 +247,7 @@ class StateMachine:
         except ColdReadError:
             raise  # not the entry's fault, so it must not be aborted
         except Exception as error:
-            self.index, runner.authors.current = before, NOBODY
+            self.index, runner.authors.current = before, NO_AUTHOR
             raise ApplyFailedError(index, self._locate() if stepper is None else stepper.position, error) from error
         finally:
             runner.stepper = runner.after_command = self._group = None
@@ -392,7 +392,7 @@ class StateMachine:
         authors = self.runner.authors
         assert authors.of_request is not None
         # A command may overwrite an expired key that has yet to be removed, and that one change then stands for both.
-        author_of: Callable[[Any], int] = (lambda _: NOBODY) if self.keyspace.overdue() else authors.of_request
+        author_of: Callable[[Any], int] = (lambda _: NO_AUTHOR) if self.keyspace.overdue() else authors.of_request
         result: GroupResult
         if group.kind == PLAIN and group.run is None:
             result = replies = PerRequestResults()
@@ -402,7 +402,7 @@ class StateMachine:
         else:
             authors.current = author_of(requests[0])
             result = self._apply_group(context, group, commands_in(group), self._ordinal)
-        authors.current = NOBODY
+        authors.current = NO_AUTHOR
         return result
 
     def _run_new_requests(self, found: list[Group], at: int) -> list[tuple[bytes, bytes]]:
@@ -598,7 +598,7 @@ class StateMachine:
         self.runner.authors.of_request = of_request
 
     def author(self) -> int:
-        """Return the client of this node that made the change that listeners are being told of, or NOBODY."""
+        """Return the client of this node that made the change that listeners are being told of, or NO_AUTHOR."""
         return self.runner.authors.of_change(self.keyspace)
 
     def observe(self, observer: Observer, *, wanted: bool, removals_only: bool = False) -> None:

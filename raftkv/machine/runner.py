@@ -14,7 +14,7 @@ from raftkv.commands.registry import TABLE, Argv, Context, lookup, unknown_comma
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space
-from raftkv.machine.authors import NOBODY, Authors
+from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.results import (
     EncodedReplies,
@@ -209,7 +209,7 @@ class Runner:
         """Implement :class:`raftkv.commands.registry.FollowUps`. The script is atomic with the running command."""
         for observer in self.observers:
             observer.end(context, argv)
-        author, self.authors.current = self.authors.current, NOBODY
+        author, self.authors.current = self.authors.current, NO_AUTHOR
         if self.growth.ceiling is None:
             script()
         else:

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from raftkv.errors import CommandError
-from raftkv.machine.authors import NOBODY
+from raftkv.machine.authors import NO_AUTHOR
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Reply
 from raftkv.server.client_state import CHANNEL, Client, ClientRegistry, PendingRequest, TrackingOptions
@@ -94,7 +94,7 @@ class Tracking:
 
     def _author_of(self, request: PendingRequest) -> int:
         client = request.client
-        return client.id if client is not None and client.id in self._no_loop else NOBODY
+        return client.id if client is not None and client.id in self._no_loop else NO_AUTHOR
 
     # ------------------------------------------------------------ reads
     def read(self, client: Client, keys: Iterable[bytes]) -> None:
@@ -125,9 +125,9 @@ class Tracking:
     def changed(self, _database: int, key: bytes) -> None:
         """Invalidate a key that a log entry has changed. As in Redis, the database is ignored."""
         try:
-            author = self._changes.author() if self._no_loop else NOBODY
+            author = self._changes.author() if self._no_loop else NO_AUTHOR
             if author not in self._no_loop:
-                author = NOBODY
+                author = NO_AUTHOR
             for client in self._readers.pop(key, ()):
                 if client == author:
                     self._readers[key] = {client: None}

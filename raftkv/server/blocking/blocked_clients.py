@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError, UnknownOutcomeError
-from raftkv.machine.authors import NOBODY
+from raftkv.machine.authors import NO_AUTHOR
 from raftkv.machine.batch import Group, SessionRequest
 from raftkv.machine.blocked_clients import block_group, leave_group, unblock_group
 from raftkv.machine.pop_batches import decode_outcome
@@ -185,9 +185,9 @@ class BlockedClients:
             self._submit_group(unblock_group(self.origin, slot.number, slot.sequence, error=error), done)
 
     def client_id(self, origin: bytes, number: int) -> int:
-        """Return the ID of the connection that the log knows by this origin and number, or NOBODY if it is not here."""
+        """Return the ID of the connection that the log knows by this origin and number, or NO_AUTHOR if it is not here."""
         slot = self._slots.get(number) if origin == self.origin else None
-        return NOBODY if slot is None else slot.client
+        return NO_AUTHOR if slot is None else slot.client
 
     def _new_slot(self, client: int) -> ClientSlot:
         self._number += 1
