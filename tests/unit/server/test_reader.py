@@ -48,7 +48,7 @@ class Connection:
         self.socket_state = ClientSocket()
         self.socket_state.owner = self
         self.database = database
-        self.client = SimpleNamespace(user="default")
+        self.client = SimpleNamespace(user="default", tracking=None)
         self.got = []
         self.errors = []
 
