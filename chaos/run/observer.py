@@ -10,8 +10,8 @@ from chaos.run.targets import Target
 
 POLL_S: Final = 0.25
 
-Roles = dict[str, list[tuple[float, str, int]]]
-"""The role changes of each node, as (time on the history's clock, role, term)."""
+Roles = dict[str, list[tuple[float, str, int | None]]]
+"""The role changes of each node, as (time on the history's clock, role, term). Redis has no terms."""
 
 
 class Observer:
@@ -36,15 +36,18 @@ class Observer:
 
     @property
     def leader(self) -> str:
-        """The name of the node that was last seen as the leader with the highest term."""
-        found = [(seen[-1][2], name) for name, seen in self.roles.items() if seen and seen[-1][1] == "leader"]
-        return max(found)[1] if found else "none"
+        """The name of the node that was last seen as the leader with the highest term, or else the newest leader."""
+        last = {name: seen[-1] for name, seen in self.roles.items() if seen}
+        found = [(term or 0, since, name) for name, (since, role, term) in last.items() if role == "leader"]
+        return max(found)[2] if found else "none"
 
     def _watch(self, node: int) -> None:
         seen = self.roles[self._target.names[node]]
         while not self._stopped.wait(POLL_S):
             status = self._target.status(node)
-            last = seen[-1][2] if seen else 0
-            role, term = ("down", last) if status is None else (status["role"], int(status["term"]))
+            if status is None:
+                role, term = "down", seen[-1][2] if seen else None
+            else:
+                role, term = status["role"], int(status["term"]) if "term" in status else None
             if not seen or (role, term) != seen[-1][1:]:
                 seen.append((self._now(), role, term))

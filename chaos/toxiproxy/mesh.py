@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterable, Mapping
-from itertools import permutations
+from itertools import permutations, product
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -122,8 +122,8 @@ class Mesh:
         """Add this round-trip time to every link between two nodes. It is no fault, so :meth:`heal` keeps it."""
         for source, target in permutations(self._peers, 2):
             latency_ms = (milliseconds + (source < target)) // 2  # toxiproxy takes whole milliseconds
-            for stream in ("upstream", "downstream"):
-                self._proxy(source, target).add_toxic(
+            for proxy, stream in product(self._link(source, target), ("upstream", "downstream")):
+                proxy.add_toxic(
                     name=f"{DISTANCE}-{stream}", type="latency", stream=stream, attributes={"latency": latency_ms}
                 )
 
@@ -134,7 +134,8 @@ class Mesh:
 
     def reset(self, source: str, target: str) -> None:
         """Close the link's connections and refuse new ones."""
-        self._proxy(source, target).disable()
+        for proxy in self._link(source, target):
+            proxy.disable()
 
     def slow(self, source: str, target: str, latency_ms: int, jitter_ms: int = 0) -> None:
         """Delay the traffic from ``source`` to ``target``."""
@@ -174,21 +175,27 @@ class Mesh:
                 proxy.destroy()
         self._proxies.clear()
 
-    def _proxy(self, source: str, target: str) -> Proxy:
+    def _link(self, source: str, target: str) -> list[Proxy]:
+        """Return the proxies of the connections that ``source`` opens to ``target``."""
         self._server()
         name = f"{source}-to-{target}"
         if name not in self._proxies:
             msg = f"unknown link {name}; the links are {', '.join(self._proxies)}"
             raise ValueError(msg)
-        return self._proxies[name]
+        return [self._proxies[name]]
+
+    def _streams(self, source: str, target: str) -> list[tuple[Proxy, str]]:
+        """Return the proxies that carry the traffic from ``source`` to ``target``, each with its direction."""
+        return [(proxy, "upstream") for proxy in self._link(source, target)]
 
     def _set_toxic(self, source: str, target: str, kind: str, **attributes: int) -> None:
         """Add a toxic to the traffic from ``source`` to ``target``, or update the existing toxic of that type."""
-        proxy = self._proxy(source, target)
-        if proxy.get_toxic(kind) is None:
-            proxy.add_toxic(name=kind, type=kind, stream="upstream", attributes=attributes)
-        else:  # the client library has no method for updates
-            APIConsumer.post(f"/proxies/{proxy.name}/toxics/{kind}", json={"attributes": attributes})
+        for proxy, stream in self._streams(source, target):
+            name = kind if stream == "upstream" else f"{kind}-{stream}"
+            if proxy.get_toxic(name) is None:
+                proxy.add_toxic(name=name, type=kind, stream=stream, attributes=attributes)
+            else:  # the client library has no method for updates
+                APIConsumer.post(f"/proxies/{proxy.name}/toxics/{name}", json={"attributes": attributes})
 
     def _fetch_proxies(self) -> dict[str, dict[str, Any]]:
         """Fetch the current state of this mesh's proxies."""
