@@ -76,6 +76,8 @@ class Load:
     """The addresses of the proxy ports. They are given if, and only if, the cluster is sharded."""
     ballast: int = 0
     """The number of additional clients that write ballast. With any, the load follows :mod:`chaos.workloads.tiering`."""
+    only_client: Callable[..., RedisPyClient] | None = None
+    """Creates every client, with the arguments of :class:`RedisPyClient`, if the server is not raftkv."""
     recorder: Recorder = field(init=False)
     indeterminate: list[tuple[float, IndeterminateResult]] = field(init=False, default_factory=list)
     """The indeterminate results of the redis-py clients, with their times."""
@@ -118,7 +120,7 @@ class Load:
     def _session(self, number: int, kind: type[Workload], *, plain: bool, routes: bool = False) -> Session:
         database = EVENTUAL_DATABASE if kind.eventual else 0
         client: Client = (
-            (RedisClusterClient if routes else RedisPyClient)(
+            (self.only_client or (RedisClusterClient if routes else RedisPyClient))(
                 self.addresses if routes else self.proxies or self.addresses,
                 number // 2 % len(self.addresses),
                 self._stopped,
@@ -128,7 +130,7 @@ class Load:
                 timeout_s=LONG_TIMEOUT_S if self.plain else REDIS_TIMEOUT_S,
                 on_indeterminate=lambda result: self.indeterminate.append((self.now(), result)),
             )
-            if plain
+            if plain or self.only_client
             else RaftKVClient(self.addresses, database=database, password=self.password, user=self.user)
         )
         rng = Random(self.seed * 1000 + number)  # noqa: S311 -- reproducible, no secret
