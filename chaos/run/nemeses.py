@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -17,6 +17,8 @@ from typing import Final, TypeAlias
 from chaos.cluster import wait_until
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import Ability, LocalCluster, Target
+from raftkv.admin import probe, tls
+from raftkv.admin.topology import LOOPBACK
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.server.disk import EXIT_DISK
 
@@ -35,29 +37,30 @@ class Nemesis:
     begin: Callable[[Target, Random], AbstractContextManager[str]]
     sharded: bool = False
     """Whether it acts on a whole sharded cluster. In a sharded run, the others act on one shard at a time."""
-    on_follower: bool = False
+    nodes_min: int = 1
+    """How many members the cluster, or each shard, must have."""
 
 
 NEMESES: Final[dict[str, Nemesis]] = {}
 
 
 def nemesis(
-    name: str, about: str, needs: Ability, *, sharded: bool = False, on_follower: bool = False
+    name: str, about: str, needs: Ability, *, sharded: bool = False, nodes_min: int = 1
 ) -> Callable[[FaultGenerator], FaultGenerator]:
     """Return a decorator that registers a nemesis."""
 
     def declare(inject: FaultGenerator) -> FaultGenerator:
-        NEMESES[name] = Nemesis(name, about, needs, contextmanager(inject), sharded, on_follower)
+        NEMESES[name] = Nemesis(name, about, needs, contextmanager(inject), sharded, nodes_min)
         return inject
 
     return declare
 
 
-def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, followers: bool = True) -> list[Nemesis]:
+def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, nodes: int = 3) -> list[Nemesis]:
     """Resolve a list such as ``partition,kill-leader``, ``all`` or ``none``. Raise ConfigError for an unknown name.
 
     ``all`` excludes the nemeses that need another version of raftkv. Those for sharded clusters need ``sharded``,
-    and those for the disk tier need ``tier``. Those that act on a follower need ``followers``.
+    and those for the disk tier need ``tier``. Some need a minimum number of ``nodes``.
     """
     found: dict[str, Nemesis] = {}
     for name in filter(None, names.split(",")):
@@ -78,10 +81,10 @@ def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, fol
         usable = {key: nemesis for key, nemesis in usable.items() if tier or nemesis.needs != "tier"}
         if not usable:
             raise ConfigError(f"--nemesis {name} needs nodes with tiering; add --tier")
-        usable = {key: nemesis for key, nemesis in usable.items() if followers or not nemesis.on_follower}
-        if not usable:
-            raise ConfigError(f"--nemesis {name} needs a follower; use a cluster of at least two nodes")
-        found |= usable
+        if nodes < (needed := min(nemesis.nodes_min for nemesis in usable.values())):
+            lacking = "a follower" if needed == 2 else "a majority without the node that it strikes"
+            raise ConfigError(f"--nemesis {name} needs {lacking}; use a cluster of at least {needed} nodes")
+        found |= {key: nemesis for key, nemesis in usable.items() if nodes >= nemesis.nodes_min}
     return list(found.values())
 
 
@@ -106,7 +109,7 @@ def _partition_leader(target: Target, _rng: Random) -> Iterator[str]:
     target.links.heal()
 
 
-@nemesis("partition-follower", "isolates a follower from all other nodes", "links", on_follower=True)
+@nemesis("partition-follower", "isolates a follower from all other nodes", "links", nodes_min=2)
 def _partition_follower(target: Target, rng: Random) -> Iterator[str]:
     one = rng.choice(target.others(target.leader()))
     yield _partition(target, [one], target.others(one))
@@ -183,7 +186,7 @@ def _kill_leader(target: Target, _rng: Random) -> Iterator[str]:
     target.start(leader)
 
 
-@nemesis("kill-follower", "kills a follower and restarts it", "processes", on_follower=True)
+@nemesis("kill-follower", "kills a follower and restarts it", "processes", nodes_min=2)
 def _kill_follower(target: Target, rng: Random) -> Iterator[str]:
     one = rng.choice(target.others(target.leader()))
     target.kill(one)
@@ -191,6 +194,7 @@ def _kill_follower(target: Target, rng: Random) -> Iterator[str]:
     target.start(one)
 
 
+@nemesis("kill-all-shards", "kills all nodes of all shards at once; needs --shards", "processes", sharded=True)
 @nemesis("kill-all", "kills all nodes at once and restarts them", "processes")
 def _kill_all(target: Target, _rng: Random) -> Iterator[str]:
     nodes = target.present
@@ -210,6 +214,7 @@ def _pause_leader(target: Target, _rng: Random) -> Iterator[str]:
     target.resume(leader)
 
 
+@nemesis("pause-all-shards", "pauses all nodes of all shards at once; needs --shards", "processes", sharded=True)
 @nemesis("pause-all", "pauses all nodes at once", "processes")
 def _pause_all(target: Target, _rng: Random) -> Iterator[str]:
     paused = target.present
@@ -229,17 +234,29 @@ def _restart(target: Target, _rng: Random) -> Iterator[str]:
     yield "all, in turn"
 
 
+@nemesis("power-all-shards", "cuts the power of all shards at once; needs --shards", "power", sharded=True)
 @nemesis("power", "cuts the power of all nodes at once, which discards unsynced writes", "power")
-def _power(target: LocalCluster, _rng: Random) -> Iterator[str]:
+def _power(target: LocalCluster | ShardedTarget, _rng: Random) -> Iterator[str]:
+    nodes = target.present
     target.cut_power()
     yield "all"
-    target.cluster.start_all()
+    for node in nodes:
+        target.start(node)
 
 
 # ---------------------------------------------------------------- clocks and disks
 @nemesis("clock", "shifts one node's wall clock by up to a minute in either direction", "clock")
 def _clock(target: LocalCluster, rng: Random) -> Iterator[str]:
-    node, seconds = rng.choice(target.present), rng.choice((-60.0, -5.0, -0.3, 0.3, 5.0, 60.0))
+    yield from _shift_clock(target, rng.choice(target.present), rng)
+
+
+@nemesis("clock-leader", "shifts the wall clock of the leader, which decides when keys expire", "clock")
+def _clock_leader(target: LocalCluster, rng: Random) -> Iterator[str]:
+    yield from _shift_clock(target, target.leader(), rng)
+
+
+def _shift_clock(target: LocalCluster, node: int, rng: Random) -> Iterator[str]:
+    seconds = rng.choice((-60.0, -5.0, -0.3, 0.3, 5.0, 60.0))
     target.clocks[node].set_offset(seconds)
     yield f"{target.names[node]} {seconds:+g} s"
     target.clocks[node].set_offset(0)
@@ -267,7 +284,15 @@ def _disk_failed(target: LocalCluster, _rng: Random) -> Iterator[str]:
     process = target.cluster.processes[leader]
     assert process is not None
     target.disks[leader].inject("EIO-sync")
-    wait_until(lambda: process.poll() is not None, "the node exits after its disk has failed")
+
+    def has_exited() -> bool:
+        with suppress(RaftKVError, OSError):  # the node dies before it replies
+            target.execute(leader, "RAFT.SESSION", "OPEN")  # a write, without which an idle shard would never sync
+        return process.poll() is not None
+
+    wait_until(has_exited, "the node exits after its disk has failed")
+    if process.returncode != EXIT_DISK:
+        raise AssertionError(f"{target.names[leader]} exited with code {process.returncode} instead of {EXIT_DISK}")
     yield target.names[leader]
     target.disks[leader].heal()
     target.cluster.start(leader)
@@ -277,7 +302,7 @@ def _disk_failed(target: LocalCluster, _rng: Random) -> Iterator[str]:
     "flip",
     "flips a bit in the log of a stopped follower, which is then repaired from its peers",
     "disk",
-    on_follower=True,
+    nodes_min=2,
 )
 def _flip(target: LocalCluster, rng: Random) -> Iterator[str]:
     one = rng.choice(target.others(target.leader()))
@@ -297,6 +322,34 @@ def flip_bit(data: Path, rng: Random) -> str:
     content[offset] ^= 1 << rng.randrange(8)
     newest.write_bytes(content)
     return f"byte {offset} of {newest.name}"
+
+
+@nemesis("wipe-leader", "restarts the leader with an empty data directory, then re-adds it", "members", nodes_min=3)
+def _wipe_leader(target: LocalCluster, _rng: Random) -> Iterator[str]:
+    yield from _wipe(target, target.leader())
+
+
+@nemesis("wipe-follower", "restarts a follower with an empty data directory, then re-adds it", "members", nodes_min=3)
+def _wipe_follower(target: LocalCluster, rng: Random) -> Iterator[str]:
+    yield from _wipe(target, rng.choice(target.others(target.leader())))
+
+
+def _wipe(target: LocalCluster, node: int) -> Iterator[str]:
+    """Restart a member without its data. Its peers must keep it out until an operator removes it and adds it again."""
+    name = target.names[node]
+    target.wait_registered()
+    target.replicate_eventual_writes(node)  # an eventual write may be lost with the only disk that has it
+    target.wipe(node)
+    target.start(node)
+
+    def is_kept_out() -> bool:
+        readiness = probe.readiness((LOOPBACK, target.cluster.http_ports[node]), tls=bool(tls.arguments()))
+        return "wiped or replaced" in readiness.get("reason", "")
+
+    wait_until(is_kept_out, f"the peers of {name} refuse its empty data directory", target.timeout_s)
+    yield name
+    target.remove(node)
+    target.add(node)
 
 
 @nemesis("tier-flip", "flips bits in a running node's tier until it exits, and restarts it; needs --tier", "tier")

@@ -88,6 +88,8 @@ class ShardedTarget:
         return [item for item in self.present if item != node]
 
     def kill(self, *indexes: int) -> None:
+        for index in indexes:  # otherwise the later shards would run on while the first one's processes exit
+            self.pause(index)
         for shard in self.shards:
             shard.kill(*(self._nodes[index][1] for index in indexes if self._nodes[index][0] is shard))
 
@@ -102,6 +104,13 @@ class ShardedTarget:
 
     def resume(self, node: int) -> None:
         LocalCluster.resume(*self._nodes[node])
+
+    def cut_power(self) -> None:
+        """Simulate a power failure of all shards at the same moment."""
+        running = {shard: shard.present for shard in self.shards}
+        self.kill(*self.present)
+        for shard, nodes in running.items():
+            shard.discard_unsynced(nodes)
 
     def status(self, node: int) -> dict[str, str] | None:
         return LocalCluster.status(*self._nodes[node])

@@ -27,6 +27,8 @@ from persistence import tier
 from raftkv.admin import tls
 from raftkv.errors import ConfigError
 
+USUAL_NODES: Final = 3
+"""The size that an existing cluster is assumed to have when the nemeses are selected."""
 SEED_MAX: Final = 1_000_000
 PROGRESS_LINE_S: Final = 10.0
 """The interval between progress lines when the output is not a terminal."""
@@ -68,8 +70,8 @@ def start(options: RunOptions) -> Validity:
     if options.tier and not (tier.is_available() and shutil.which("cc")):
         raise ConfigError("--tier needs the package rocksdict and a C compiler named cc; install them")
     workloads = select_workloads(options.workload, sharded=sharded)
-    followers = options.cluster != "dev" or options.nodes > 1
-    nemeses = select_nemeses(options.nemesis, sharded=sharded, tier=options.tier, followers=followers)
+    nodes = options.nodes if options.cluster == "dev" else USUAL_NODES
+    nemeses = select_nemeses(options.nemesis, sharded=sharded, tier=options.tier, nodes=nodes)
     seed = secrets.randbelow(SEED_MAX) if options.seed is None else options.seed
     command = options.command if options.seed is not None else f"{options.command} --seed {seed}"
     if (

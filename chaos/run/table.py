@@ -24,6 +24,7 @@ GROUPS: Final = (
     "clock",
     "disk,flip",
     "members",
+    "wipe",
     "transfer,snapshots",
 )
 """The groups of faults that alternate within one run. Each fault occurs several times a minute."""

@@ -25,6 +25,7 @@ from chaos.trouble import FailingDisk, JumpingClock
 from chaos.workloads import EVENTUAL_DATABASE
 from raftkv.admin.children import search_path
 from raftkv.admin.topology import LOOPBACK, free_layout, free_ports
+from raftkv.client.conversion import report, reports
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
 
@@ -264,10 +265,9 @@ class LocalCluster:
         cluster = self.cluster
         if node is None:
             node = self.rng.choice(sorted(cluster.absent))
-        process, member = cluster.processes[node], cluster.members[node]
-        if process is not None:  # a former member
-            cluster.kill(node)
-            shutil.rmtree(member.data)
+        member = cluster.members[node]
+        if cluster.processes[node] is not None:  # a former member
+            self.wipe(node)
         cluster.join(node)
         args = ["RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}"]
         if replaces is not None:
@@ -282,6 +282,40 @@ class LocalCluster:
         """Remove a member. Its process keeps running, so that clients keep trying to write to it."""
         self._change(["RAFT.REMOVE", self.names[node]], len(self.present) - 1)
         self.cluster.absent.add(node)
+
+    def wipe(self, node: int) -> None:
+        """Kill a node and delete its data directory."""
+        self.cluster.kill(node)
+        if self._powers:
+            self._powers[node].wipe()
+        else:
+            shutil.rmtree(self.cluster.members[node].data)
+
+    def replicate_eventual_writes(self, node: int) -> None:
+        """If a node has eventual data, pause its clients' writes and wait until its peers have all that it acknowledged."""
+        if "RAFTKV_EVENTUAL" not in self.cluster.env:
+            return
+        timeout_ms = round(self.timeout_s * 1000)
+        with self.cluster.connect(node) as connection:
+            connection.request("SELECT", EVENTUAL_DATABASE)
+            if not connection.request("DBSIZE"):
+                return
+            connection.request("CLIENT", "PAUSE", timeout_ms, "WRITE")
+            token: Any = connection.request("CRDT.TOKEN")
+        for peer in self.others(node):
+            with self.cluster.connect(peer, 2 * self.timeout_s) as connection:
+                connection.request("SELECT", EVENTUAL_DATABASE)
+                if not connection.request("CRDT.WAIT", token, timeout_ms):
+                    raise AssertionError(f"{self.names[peer]} did not get the eventual writes of {self.names[node]}")
+
+    def wait_registered(self) -> None:
+        """Wait until every member knows the disk ID of every other, by which it recognizes a wiped one."""
+
+        def knows_disks(node: int) -> bool:
+            found = report(self.execute(node, "RAFT.MEMBERS"))
+            return not found["changing"] and all(member["disk"] for member in reports(found["members"]))
+
+        wait_until(lambda: all(map(knows_disks, self.present)), "every disk is registered", self.timeout_s)
 
     def _change(self, args: list[str], members: int) -> None:
         """Retry a membership change until it is acknowledged or the leader reports ``members`` members."""
@@ -315,7 +349,11 @@ class LocalCluster:
         """Simulate a power failure of all nodes at once, discarding unsynced writes."""
         running = self.cluster.running
         self.cluster.kill(*running)
-        for node in running:
+        self.discard_unsynced(running)
+
+    def discard_unsynced(self, nodes: Sequence[int]) -> None:
+        """Discard the writes that the dead ``nodes`` had not synced."""
+        for node in nodes:
             self._powers[node].cut()
 
     # ------------------------------------------------------------ afterwards

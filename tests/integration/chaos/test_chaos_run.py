@@ -211,6 +211,9 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
         "upgrade",
         "rebalance",
         "partition-shard",
+        "kill-all-shards",
+        "pause-all-shards",
+        "power-all-shards",
         "tier-flip",
     }
     assert {nemesis.name for nemesis in select_nemeses("all", sharded=True, tier=True)} == NEMESES.keys() - {"upgrade"}
@@ -222,7 +225,13 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
 def test_follower_nemeses_are_refused_on_a_single_node(tmp_path):
     done = chaos("run", "--nodes", "1", "--nemesis", "kill-follower", cwd=tmp_path)
     assert (done.returncode, "needs a follower" in done.stderr) == (2, True)
-    assert {nemesis.name for nemesis in select_nemeses("kill", followers=False)} == {"kill-leader", "kill-all"}
+    assert {nemesis.name for nemesis in select_nemeses("kill", nodes=1)} == {"kill-leader", "kill-all"}
+
+
+def test_a_wipe_needs_a_majority_without_the_wiped_node():
+    with pytest.raises(ConfigError, match=r"wipe needs a majority .* at least 3 nodes"):
+        select_nemeses("wipe", nodes=2)
+    assert not any("wipe" in nemesis.name for nemesis in select_nemeses("all", nodes=2))
 
 
 def test_list_shows_every_workload_and_nemesis(tmp_path):

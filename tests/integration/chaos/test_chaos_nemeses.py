@@ -1,0 +1,114 @@
+"""Every nemesis takes effect in a sharded cluster, which survives it while slots move."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from random import Random
+
+import pytest
+
+from chaos.cluster import wait_until
+from chaos.run.nemeses import NEMESES, select_nemeses
+from chaos.run.sharded_target import ShardedTarget
+from chaos.run.targets import LocalCluster
+from raftkv.server.disk import EXIT_DISK
+from tests.integration.chaos.test_chaos_run import chaos, results
+from tests.integration.consensus.test_upgrades import lead
+from tests.repetition import scaled
+
+pytestmark = pytest.mark.integration
+SHARDED_RUNS = (
+    "partition",
+    "clients-cut,slow,throttled,lossy",
+    "kill",
+    "pause,clock",
+    "power,restart",
+    "disk,flip",
+    "members",
+    "wipe,power",
+    "transfer,snapshots",
+    "tier-flip",
+)
+SECONDS_PER_FAULT = 15
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory):
+    """Two shards of one node each. The second has not been added, so nothing writes to it."""
+    wanted = frozenset({"disk", "power", "clock", "shards"})
+    with closing(ShardedTarget(tmp_path_factory.mktemp("shards"), 2, 1, wanted, Random(1))) as started:
+        yield started
+
+
+def test_a_failed_disk_stops_the_leader_of_an_idle_shard(target):
+    idle = target.shards[1]
+    with NEMESES["disk-failed"].begin(idle, Random(1)):
+        assert idle.cluster.processes[0].returncode == EXIT_DISK
+    target.heal()
+
+
+def test_a_slow_disk_delays_writes(target):
+    with NEMESES["disk-slow"].begin(target.shards[0], Random(1)):
+        begun = time.monotonic()
+        target.execute(0, "SET", "slow", "1")
+        assert time.monotonic() - begun >= 0.3
+
+
+def test_a_power_cut_discards_what_any_shard_has_not_synced(target):
+    unsynced = [shard.cluster.members[0].data / "unsynced" for shard in target.shards]
+    target.execute(0, "SET", "synced", "1")
+    for path in unsynced:
+        path.touch()
+    with NEMESES["power-all-shards"].begin(target, Random(1)):
+        assert target.present == []
+        assert not any(path.exists() for path in unsynced)
+    target.heal()
+    assert target.execute(0, "GET", "synced") == b"1"
+
+
+def test_a_jump_of_the_leaders_clock_reaches_the_shard(target):
+    ahead = Random(1)
+    ahead.choice = max
+    with NEMESES["clock-leader"].begin(target.shards[1], ahead) as what:
+        assert what == "s1-n1 +60 s"
+        wait_until(lambda: int(target.execute(1, "TIME")[0]) > time.time() + 50, "the shard's time jumps")
+
+
+def test_a_wiped_member_is_kept_out_and_then_gets_its_data_back(tmp_path):
+    with closing(LocalCluster(tmp_path, 3, frozenset({"members", "power"}), Random(1))) as local:
+        local.execute(local.leader(), "SET", "key", "kept")
+        for refusal in ("MISCONF", "CLUSTERDOWN"):  # a founder halts, and a node with --join waits
+            with NEMESES["wipe-leader"].begin(local, Random(1)) as name:
+                node = local.names.index(name)
+                with local.cluster.connect(node) as connection:
+                    assert connection.call("GET", "key").startswith(refusal)
+            local.heal()
+            lead(local.cluster, node)
+            assert local.execute(node, "GET", "key") == b"kept"
+        local.wipe(node)
+        local.discard_unsynced([node])
+        assert not local.cluster.members[node].data.exists(), "a power cut must not undo a wipe"
+
+
+def test_every_nemesis_has_a_sharded_run():
+    selected = select_nemeses(",".join(("rebalance", *SHARDED_RUNS)), sharded=True, tier=True)
+    assert {nemesis.name for nemesis in selected} == NEMESES.keys() - {"upgrade"}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("names", SHARDED_RUNS)
+def test_a_sharded_cluster_survives_each_fault_while_slots_move(tmp_path, names):
+    tier = ["--tier"] if names == "tier-flip" else []
+    wanted = {nemesis.name for nemesis in select_nemeses(f"rebalance,{names}", sharded=True, tier=bool(tier))}
+    seconds = scaled(1) * SECONDS_PER_FAULT * len(wanted)
+    options = ["--shards", "2", "-n", f"rebalance,{names}", "--time", str(seconds), "--concurrency", "10", *tier]
+    done = chaos("run", "-w", "register,append,queue,expiry,lock", *options, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert {fault["name"] for fault in results(tmp_path / "runs")[1]["faults"]} == wanted
+
+
+@pytest.mark.soak
+def test_every_workload_survives_wiped_disks(tmp_path):
+    done = chaos("run", "-w", "all", "-n", "wipe", "--time", str(scaled(40)), cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
