@@ -416,6 +416,10 @@ class AsyncTransaction(AsyncCommands[T]):
         """Return the pipeline for the writes. Its ``execute()`` applies all of them, or none and raises WatchError."""
         return AsyncPipeline(Batch(transaction=True, decode=self._decode), self._commit)
 
+    async def execute_command(self, *args: Word) -> Any:
+        """Send any read, given as its name and arguments, and return the unconverted reply."""
+        return await self._call(*split_name(args))
+
     async def __aenter__(self) -> Self:
         request = Request([[b"WATCH", *self._keys]], RequestKind.READ)
         self._address, self._connection = await drive(self._policy.watch(request), self._pool)

@@ -400,6 +400,10 @@ class Transaction(Commands[T]):
         """Return the pipeline for the writes. Its ``execute()`` applies all of them, or none and raises WatchError."""
         return Pipeline(Batch(transaction=True, decode=self._decode), self._commit)
 
+    def execute_command(self, *args: Word) -> Any:
+        """Send any read, given as its name and arguments, and return the unconverted reply."""
+        return self._call(*split_name(args))
+
     def __enter__(self) -> Self:
         request = Request([[b"WATCH", *self._keys]], RequestKind.READ)
         self._address, self._connection = drive(self._policy.watch(request), self._pool)
