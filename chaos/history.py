@@ -42,6 +42,7 @@ Model: TypeAlias = Literal[
     "fenced",
     "ids",
     "block",
+    "txn",
     "tally",
     "cart",
     "latest",
@@ -51,7 +52,7 @@ Model: TypeAlias = Literal[
 ]
 Action: TypeAlias = Literal[
     "read", "write", "change", "add", "remove", "append", "replace", "prolong", "keep", "push", "pop", "transfer", "enter",
-    "leave", "take", "drain", "prepend", "clear", "observe", "expire", "persist",
+    "leave", "take", "drain", "prepend", "clear", "observe", "expire", "persist", "txn",
 ]  # fmt: skip
 """The actions of each model, as ``action(argument) -> result``:
 
@@ -66,6 +67,8 @@ Action: TypeAlias = Literal[
 - ids: take -> number.
 - fenced (a list of fencing tokens): read, enter(token) -> whether the write was accepted, leave.
 - block (many keys written in one transaction): read -> the value, or a list if the keys differ; write(value).
+- txn (a group of lists): txn(micro-operations) -> the same with the reads filled in, and read for a transaction without
+  appends. As in Elle, a micro-operation is ["append", key, element] or ["r", key, elements].
 
 The models of eventual databases are read on each node at the end of the test:
 

@@ -70,6 +70,17 @@ class _ExpiringValue(NamedTuple):
     """The time from which the value must have expired."""
 
 
+class Dependency(NamedTuple):
+    """An edge of a cycle of transactions: the reason why one must precede the next."""
+
+    kind: str
+    """``ww``, ``wr``, ``rw`` or ``realtime``."""
+    key: str
+    """The list that shows the dependency, as text. It is empty for ``realtime``."""
+    explanation: str
+    """A sentence, which calls the transactions of the cycle T1, T2 and so on."""
+
+
 @dataclass(frozen=True, slots=True)
 class Violation:
     """An anomaly that makes the history of a key invalid."""
@@ -78,6 +89,10 @@ class Violation:
     reason: str
     operations: tuple[Operation, ...] = ()
     """The operations that demonstrate the anomaly, if specific ones do."""
+    anomaly: str = ""
+    """The anomaly's usual name, such as G-single, if it has one."""
+    cycle: tuple[Dependency, ...] = ()
+    """If the anomaly is a cycle, the dependency from each of ``operations`` to the next."""
 
     def __str__(self) -> str:
         return "\n    ".join([f"{self.key}: {self.reason}", *map(str, self.operations)])

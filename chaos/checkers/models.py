@@ -1,9 +1,10 @@
 """Checks a history of any workload by running the checker of each model that it contains.
 
 Registers, counters, lists and expiring keys must be linearizable (:mod:`chaos.checkers.linearizability`), and so must
-queues (:mod:`chaos.checkers.queues`). Eventual databases must converge (:mod:`chaos.checkers.convergence`). The other
-properties are checked in this module, without a search. If a key has malformed operations, lacks a final read or cannot
-be checked in time, the result for the history is *unknown*, never valid.
+queues (:mod:`chaos.checkers.queues`). Transactions must be strictly serializable (:mod:`chaos.checkers.transactions`).
+Eventual databases must converge (:mod:`chaos.checkers.convergence`). The other properties are checked in this module,
+without a search. If a key has malformed operations, lacks a final read or cannot be checked in time, the result for the
+history is *unknown*, never valid.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from chaos.checkers.linearizability import (
 )
 from chaos.checkers.queues import check_queue
 from chaos.checkers.signatures import frozen
+from chaos.checkers.transactions import DEFAULT_LEVEL, LEVELS, check_transactions
 from chaos.history import NEVER, Model, Operation
 from chaos.workloads import ACCOUNTS, FUNDS
 
@@ -76,22 +78,28 @@ class CheckResult:
         return f"undecided: {', '.join(shown)}{f' and {more} more' if more else ''}" if shown else ""
 
 
-def check_history(operations: Iterable[Operation], within_s: float = 600.0) -> list[CheckResult]:
+def check_history(
+    operations: Iterable[Operation], within_s: float = 600.0, level: str = DEFAULT_LEVEL
+) -> list[CheckResult]:
     """Check a history and return one result per model. Keys that remain after ``within_s`` seconds are reported as
-    unknown.
+    unknown. ``level`` is the consistency level of transactions.
     """
     by_model: defaultdict[Model, defaultdict[str, list[Operation]]] = defaultdict(lambda: defaultdict(list))
     for operation in operations:
         by_model[operation.model][operation.key].append(operation)
     shared = {key for key, models in Counter(key for keys in by_model.values() for key in keys).items() if models > 1}
     until = time.monotonic() + within_s
-    return [_check_model(model, by_key, shared, until) for model, by_key in sorted(by_model.items())]
+    return [_check_model(model, by_key, shared, until, level) for model, by_key in sorted(by_model.items())]
 
 
-def _check_model(model: Model, by_key: dict[str, list[Operation]], shared: set[str], until: float) -> CheckResult:
+def _check_model(
+    model: Model, by_key: dict[str, list[Operation]], shared: set[str], until: float, level: str
+) -> CheckResult:
     promise, checker = CHECKERS.get(model, ("no checker knows this model", check_key))
     if checker in _SEARCHES:
         checker = partial(checker, until=until)
+    elif checker is check_transactions:
+        promise, checker = LEVELS[level].promise, partial(checker, level=level)
     found, began = CheckResult(model, promise), time.monotonic()
     observed = any(observes(operation) for history in by_key.values() for operation in history)
     for key, history in sorted(by_key.items()):
@@ -313,6 +321,7 @@ CHECKERS: Final[dict[Model, tuple[str, Checker]]] = {
     "bank": ("the total never changes", _check_bank),
     "fenced": ("no write from a stale lock holder is accepted", _check_fenced),
     "block": ("transactions are atomic, and a single order explains every reply", _check_block),
+    "txn": (LEVELS[DEFAULT_LEVEL].promise, check_transactions),
     "tally": ("all nodes converge to the sum of all acknowledged increments", check_counter),
     "cart": ("all nodes converge to the elements that were added and not removed", check_or_set),
     "latest": ("all nodes converge to the same value", check_lww_register),

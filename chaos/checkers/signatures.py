@@ -86,6 +86,27 @@ FIELDS: Final = Shape(
 )
 
 
+def _is_element(value: Any) -> bool:
+    return isinstance(value, str) or type(value) is int or (type(value) is float and not math.isnan(value))
+
+
+def _is_micro_operation(value: Any) -> bool:
+    if not isinstance(value, list | tuple) or len(value) != 3 or not _is_value(value[1]):
+        return False
+    function, _, operand = value
+    if function == "append":
+        return _is_element(operand)
+    if function != "r" or operand is None:
+        return bool(function == "r")
+    return type(operand) in {list, tuple} and (set(map(type, operand)) <= {int, str} or all(map(_is_element, operand)))
+
+
+TRANSACTION: Final = Shape(
+    "a list of [append key element] and [r key elements], with numbers or strings as elements",
+    lambda value: isinstance(value, list | tuple) and all(map(_is_micro_operation, value)),
+)
+
+
 class Signature(NamedTuple):
     """The expected forms of the argument and of the successful reply for one kind of operation in a history, such as a
     read.
@@ -127,6 +148,10 @@ SIGNATURES: Final[dict[str, dict[str, Signature]]] = {
     "bank": {"read": _read(INTEGERS), "transfer": Signature(row(VALUE, VALUE, INTEGER), IGNORED)},
     "fenced": {"read": _read(INTEGERS), "enter": Signature(INTEGER, BOOLEAN), "leave": Signature(IGNORED, IGNORED)},
     "block": {"read": _read(VALUE), "write": Signature(SCALAR, IGNORED)},
+    "txn": {
+        "read": Signature(optional(TRANSACTION), TRANSACTION, observes=True),
+        "txn": Signature(TRANSACTION, TRANSACTION, observes=True),
+    },
     "tally": {"read": _read(optional(INTEGER)), "add": Signature(INTEGER, IGNORED)},
     "cart": {
         "read": _read(ELEMENTS),
