@@ -38,6 +38,8 @@ WATCH_ABORTED: Final = "Watched variable changed."
 """The redis-py error message for an EXEC that was aborted because a watched key changed."""
 
 Arguments: TypeAlias = Sequence[str]
+Decision: TypeAlias = Callable[[list[Any]], Sequence[Arguments]]
+"""Takes the replies to the reads of an optimistic transaction, and returns the commands to commit."""
 
 
 class RefusedError(Exception):
@@ -80,10 +82,10 @@ class Client(Protocol):
         """
         ...
 
-    def check_and_set(self, key: str, decide: Callable[[str | None], Sequence[Arguments]]) -> bool:
-        """WATCH and read the string at ``key``, then run the commands that ``decide`` returns in a transaction.
+    def watch(self, reads: Sequence[Arguments], decide: Decision) -> list[Any] | None:
+        """WATCH the key of each read, send the reads, and run the commands that ``decide`` returns in a transaction.
 
-        Return whether the transaction committed. The result is also False if ``decide`` returns no commands.
+        Return the replies to the reads and the commands, or None if a watched key changed or there were no commands.
         """
         ...
 
@@ -159,25 +161,24 @@ class RedisPyClient:
             replies = pipeline.execute(raise_on_error=atomic)
         return [self._classify(reply) if isinstance(reply, Exception) else reply for reply in replies]
 
-    def check_and_set(self, key: str, decide: Callable[[str | None], Sequence[Arguments]]) -> bool:
+    def watch(self, reads: Sequence[Arguments], decide: Decision) -> list[Any] | None:
         connection = self._connected()
         sent = False
         try:
             with self._classified_errors(), connection.pipeline(transaction=True) as pipeline:
-                pipeline.watch(key)  # type: ignore[no-untyped-call]  # redis-py is untyped here
-                found: Any = pipeline.execute_command("GET", key)  # type: ignore[no-untyped-call]  # likewise
-                commands = decide(text_of(found))
+                pipeline.watch(*(args[1] for args in reads))  # type: ignore[no-untyped-call]  # redis-py is untyped here
+                found: list[Any] = [pipeline.execute_command(*args) for args in reads]  # type: ignore[no-untyped-call]  # likewise
+                commands = decide(found)
                 if not commands:
-                    return False
+                    return None
                 pipeline.multi()
                 for args in commands:
                     pipeline.execute_command(*args)  # type: ignore[no-untyped-call]  # likewise
                 sent = True
-                pipeline.execute()
-                return True
+                return [*found, *pipeline.execute()]
         except redis.exceptions.WatchError as error:
             if str(error) == WATCH_ABORTED or isinstance(error.__cause__, redis.exceptions.MovedError):
-                return False
+                return None
             self.close()  # redis-py also raises WatchError on a lost connection, when EXEC may have run
             if not sent:
                 raise RefusedError(str(error)) from error
@@ -267,22 +268,27 @@ class RaftKVClient:
             replies = pipeline.execute(raise_on_error=atomic)
         return [_classify(kverror) if isinstance(kverror, RaftKVError) else kverror for kverror in replies]
 
-    def check_and_set(self, key: str, decide: Callable[[str | None], Sequence[Arguments]]) -> bool:
-        with _classified_errors(), self._client.watch(key) as transaction:
-            commands = decide(text_of(transaction.get(key)))
+    def watch(self, reads: Sequence[Arguments], decide: Decision) -> list[Any] | None:
+        with _classified_errors(), self._client.watch(*(args[1] for args in reads)) as transaction:
+            found = [transaction.execute_command(*args) for args in reads]
+            commands = decide(found)
             if not commands:
-                return False
+                return None
             pipeline = transaction.multi()
             for args in commands:
                 pipeline.add(*args)
             try:
-                pipeline.execute()
+                return [*found, *pipeline.execute()]
             except WatchError:
-                return False
-            return True
+                return None
 
     def close(self) -> None:
         self._client.close()
+
+
+def check_and_set(client: Client, key: str, decide: Callable[[str | None], Sequence[Arguments]]) -> bool:
+    """WATCH and read the string at ``key``, and return whether the commands that ``decide`` returns for it committed."""
+    return client.watch([("GET", key)], lambda found: decide(text_of(found[0]))) is not None
 
 
 @contextmanager

@@ -37,12 +37,14 @@ from chaos.workloads.linearizable import (
     Set,
     distinct,
 )
+from chaos.workloads.transactions import FINAL_READ, Transactions
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
     item.name: item
     for item in (
         Register,
         Append,
+        Transactions,
         Set,
         Counter,
         Queue,
@@ -74,6 +76,7 @@ FINAL_READS: Final[dict[Model, FinalRead]] = {
     "fenced": FinalRead(lambda key: ("LRANGE", key, "0", "-1"), lambda reply: [int(item) for item in reply]),
     "ids": FinalRead(lambda key: ("GET", key), number),
     "block": FinalRead(lambda key: ("MGET", *(f"{key}:{place}" for place in range(BLOCK_KEYS))), distinct),
+    "txn": FINAL_READ,
     "tally": FinalRead(lambda key: ("GET", key), number, eventual=True),
     "cart": FinalRead(lambda key: ("SMEMBERS", key), members, eventual=True),
     "latest": FinalRead(lambda key: ("GET", key), text_of, eventual=True),

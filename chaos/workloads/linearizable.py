@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, ClassVar, Final
 
-from chaos.clients import Arguments, IndeterminateError, RefusedError, text_of
+from chaos.clients import Arguments, IndeterminateError, RefusedError, check_and_set, text_of
 from chaos.history import Action
 from chaos.workloads.base import Session, Workload, ignore_reply, members, number, texts
 from chaos.workloads.tiering import KEY_SETS
@@ -76,7 +76,7 @@ class Register(Workload):
         commands: list[Arguments] = [("SET", key, value)]
 
         def run() -> bool:
-            return self.session.client.check_and_set(key, lambda now: commands if now == found else [])
+            return check_and_set(self.session.client, key, lambda now: commands if now == found else [])
 
         self.session.perform("register", "change", key, [found, value], run)
 
@@ -226,8 +226,8 @@ class Lock(Workload):
         def own(holder: str | None) -> list[Arguments]:
             return [("DEL", lock)] if holder == owner else []
 
-        self.session.perform("fenced", "enter", key, token, lambda: client.check_and_set(f"{lock}:seen", newer))
-        self.session.perform("fenced", "leave", key, token, lambda: client.check_and_set(lock, own))
+        self.session.perform("fenced", "enter", key, token, lambda: check_and_set(client, f"{lock}:seen", newer))
+        self.session.perform("fenced", "leave", key, token, lambda: check_and_set(client, lock, own))
 
 
 class Expiry(Workload):

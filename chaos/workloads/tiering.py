@@ -8,10 +8,10 @@ readers and writers meet on the same cold keys. :class:`PaddingClient` makes str
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
-from chaos.clients import Arguments, Client
+from chaos.clients import Arguments, Client, Decision
 from chaos.workloads.base import Workload, ignore_reply
 from raftkv.fast.plain_accounting import USES_MAX
 
@@ -74,8 +74,9 @@ class PaddingClient:
     def batch(self, commands: Sequence[Arguments], *, atomic: bool) -> list[Any]:
         return [unpad(reply) for reply in self._client.batch([_padded(args) for args in commands], atomic=atomic)]
 
-    def check_and_set(self, key: str, decide: Callable[[str | None], Sequence[Arguments]]) -> bool:
-        return self._client.check_and_set(key, lambda found: [_padded(args) for args in decide(unpad(found))])
+    def watch(self, reads: Sequence[Arguments], decide: Decision) -> list[Any] | None:
+        replies = self._client.watch(reads, lambda found: [_padded(args) for args in decide(unpad(found))])
+        return replies and [unpad(reply) for reply in replies]
 
     def close(self) -> None:
         self._client.close()
