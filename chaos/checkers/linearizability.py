@@ -79,6 +79,10 @@ class Dependency(NamedTuple):
     """The list that shows the dependency, as text. It is empty for ``realtime``."""
     explanation: str
     """A sentence, which calls the transactions of the cycle T1, T2 and so on."""
+    earlier: Any = None
+    """The element that the first transaction appended, for ``ww`` and ``wr``."""
+    later: Any = None
+    """The element that the second transaction appended, for ``ww`` and ``rw``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +97,8 @@ class Violation:
     """The anomaly's usual name, such as G-single, if it has one."""
     cycle: tuple[Dependency, ...] = ()
     """If the anomaly is a cycle, the dependency from each of ``operations`` to the next."""
+    elements: tuple[tuple[Any, Any], ...] = ()
+    """For another anomaly of transactions, the key and value of each list element that it is about."""
 
     def __str__(self) -> str:
         return "\n    ".join([f"{self.key}: {self.reason}", *map(str, self.operations)])

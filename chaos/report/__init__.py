@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from msgspec import structs
+from msgspec import convert, structs
 
-from chaos.history import load
+from chaos.history import Operation, load
 from chaos.report.evidence import add_writers
 from chaos.report.markup import html
-from chaos.report.page import page
-from chaos.report.results import read
+from chaos.report.page import history_page, page
+from chaos.report.results import Results, read
 from chaos.report.series import summarize
 
-__all__ = ["NAME", "write"]
+__all__ = ["NAME", "write", "write_check"]
 
 NAME: Final = "report.html"
 
@@ -37,3 +39,13 @@ def write(directory: Path) -> Path:
     target = directory / NAME
     target.write_text(html(page(results, series)), encoding="utf-8")
     return target
+
+
+def write_check(target: Path, found: dict[str, Any], operations: Sequence[Operation]) -> None:
+    """Write the verdict on a saved history and its violations to ``target``. Raise OSError if that fails.
+
+    ``found`` has the ``id``, ``verdict``, ``checks`` and ``violations`` of a ``results.json``.
+    """
+    results = convert(found, Results)
+    results = structs.replace(results, violations=add_writers(results.violations, operations))
+    target.write_text(html(history_page(results, Counter(one.outcome for one in operations))), encoding="utf-8")

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Sequence
 from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
 from chaos.checkers.models import VERDICT_LABELS
-from chaos.report import plots, timeline
+from chaos.history import Outcome
+from chaos.report import plots, violations
+from chaos.report.blocks import collapsible, note, section, table
 from chaos.report.formatting import format_count, format_duration, format_number, format_setting, truncate
 from chaos.report.markup import Node, element
 from chaos.report.plots import Axis
-from chaos.report.results import Results, Violation
+from chaos.report.results import Check, Results
 from chaos.report.script import SCRIPT, SOURCE
 from chaos.report.series import Reason, Series
 from chaos.report.style import STYLE
@@ -22,16 +25,33 @@ from chaos.report.verdict import sentence
 POLICY: Final = (
     f"default-src 'none'; script-src {SOURCE}; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
 )
-ROWS_MAX: Final = 200
-"""The maximum number of rows in a table. A note below the table gives the number of omitted rows."""
-VIOLATIONS_MAX: Final = 20
-"""The maximum number of violations drawn. One bug often shows in many replies."""
 
 
 def page(results: Results, series: Series) -> Element:
-    """Build the report's ``html`` element."""
+    """Build the ``html`` element of a run's report."""
     axis = Axis(series.until, results.faults)
-    title = f"{VERDICT_LABELS[results.verdict]}: chaos run {results.id}".strip()
+    return _document(
+        f"{VERDICT_LABELS[results.verdict]}: chaos run {results.id}".strip(),
+        _header(results, series),
+        element("main", _timelines(axis, results, series), _evidence(results, series), _reproduction(results)),
+        element("script", SCRIPT),
+    )
+
+
+def history_page(results: Results, outcomes: Counter[Outcome]) -> Element:
+    """Build the ``html`` element of the report on a saved history, whose faults and cluster are not known."""
+    header = element(
+        "header",
+        element("p", "History ", element("bdi", truncate(results.id))),
+        element("h1", sentence(results, outcomes), class_=results.verdict),
+        violations.summary(results),
+    )
+    clock = note("If the history has no usable timestamps, each event counts as one second.")
+    main = element("main", _checks(results.checks), violations.examples(results), clock if results.violations else None)
+    return _document(f"{VERDICT_LABELS[results.verdict]}: {results.id}", header, main)
+
+
+def _document(title: str, *content: Element) -> Element:
     head = element(
         "head",
         element("meta", charset="utf-8"),
@@ -40,43 +60,7 @@ def page(results: Results, series: Series) -> Element:
         element("title", title),
         element("style", STYLE),
     )
-    body = element(
-        "body",
-        _header(results, series),
-        element("main", _timelines(axis, results, series), _evidence(results, series), _reproduction(results)),
-        element("script", SCRIPT),
-    )
-    return element("html", head, body, lang="en")
-
-
-def _section(title: str, *content: Node | Iterable[Node]) -> Element:
-    return element("section", element("h2", title), *content)
-
-
-def _note(text: str) -> Element:
-    return element("p", text, class_="note")
-
-
-def _table(headings: Sequence[str], rows: Sequence[Sequence[Node]], figures: str = "") -> Element:
-    """Build a table. ``figures`` has one letter per column: ``f`` for numbers, ``t`` for long text, anything else for
-    short text.
-    """
-    kinds = [{"f": "figure", "t": "text"}.get(item, "") for item in figures.ljust(len(headings))]
-    head = element(
-        "tr", (element("th", text, class_=kind, scope="col") for text, kind in zip(headings, kinds, strict=True))
-    )
-    body = [
-        element("tr", (element("td", cell, class_=kind) for cell, kind in zip(row, kinds, strict=True)))
-        for row in rows[:ROWS_MAX]
-    ]
-    more = _note(f"and {format_number(len(rows) - ROWS_MAX)} more") if len(rows) > ROWS_MAX else None
-    return element(
-        "div", element("table", element("thead", head), element("tbody", body)), more, class_="wide", tabindex="0"
-    )
-
-
-def _collapsible(title: str, *content: Node) -> Element:
-    return element("details", element("summary", title), *content)
+    return element("html", head, element("body", content), lang="en")
 
 
 # ---------------------------------------------------------------- verdict
@@ -94,8 +78,8 @@ def _header(results: Results, series: Series) -> Element:
     return element(
         "header",
         element("p", " · ".join(filter(None, ["Chaos run", *about]))),
-        element("h1", sentence(results, series), class_=results.verdict),
-        _first_violation(results.violations),
+        element("h1", sentence(results, series.outcomes), class_=results.verdict),
+        violations.summary(results),
         element(
             "dl",
             (element("div", element("dt", name), element("dd", value)) for name, value in figures.items()),
@@ -105,31 +89,22 @@ def _header(results: Results, series: Series) -> Element:
     )
 
 
-def _first_violation(violations: Sequence[Violation]) -> Element | None:
-    if not violations:
-        return None
-    first = violations[0]
-    where = element("a", "See the anomalies", href="#contradictions")
-    key = element("span", element("bdi", truncate(first.key)), ": ") if first.key else None
-    return element("p", key, element("bdi", truncate(first.reason), class_="words"), ". ", where, class_="why")
-
-
 def _errors(findings: Sequence[str]) -> Element | None:
     if not findings:
         return None
     rows = [[element("bdi", truncate(finding))] for finding in findings]
-    return _section("Failed recoveries and unexpected errors", _table(["error"], rows, "t"))
+    return section("Failed recoveries and unexpected errors", table(["error"], rows, "t"))
 
 
 # -------------------------------------------------------------- over time
 def _timelines(axis: Axis, results: Results, series: Series) -> Element:
     if results.faults:
-        note = _note(
+        hint = note(
             "A fault lasts until every member serves requests and has caught up. Hatched: healed, but still recovering."
         )
-        faults = _section("Faults", note, plots.faults(axis, results), _fault_table(results))
+        faults = section("Faults", hint, plots.faults(axis, results), _fault_table(results))
     else:
-        faults = _section("Faults", _note("No faults were injected."))
+        faults = section("Faults", note("No faults were injected."))
     slices = [
         [
             f"{item.begin:g} s",
@@ -146,17 +121,17 @@ def _timelines(axis: Axis, results: Results, series: Series) -> Element:
         "div",
         faults,
         _moves(results) if results.moves else None,
-        _section("Latency", plots.legend(), plots.latency(axis, series)),
-        _section("Throughput", plots.rates(axis, series)),
+        section("Latency", plots.legend(), plots.latency(axis, series)),
+        section("Throughput", plots.rates(axis, series)),
         element(
             "div",
-            _collapsible(
+            collapsible(
                 f"Latency and operations as a table, every {format_duration(series.width)}",
-                _table(headings, slices, "ffffff"),
+                table(headings, slices, "ffffff"),
             ),
             class_="slices",
         ),
-        _section("Roles and terms", plots.role_legend(), plots.roles(axis, results), _leaders(results))
+        section("Roles and terms", plots.role_legend(), plots.roles(axis, results), _leaders(results))
         if results.roles
         else None,
         element("div", id="cursor", hidden="hidden"),
@@ -182,7 +157,7 @@ def _fault_table(results: Results) -> Element:
         for fault in results.faults
     ]
     headings = ["fault", "target", "from", "healed", "recovered"]
-    return _collapsible(f"{format_count(len(rows), 'fault')} as a table", _table(headings, rows, "  fff"))
+    return collapsible(f"{format_count(len(rows), 'fault')} as a table", table(headings, rows, "  fff"))
 
 
 def _moves(results: Results) -> Element:
@@ -203,10 +178,10 @@ def _moves(results: Results) -> Element:
         for move in results.moves
     ]
     headings = ["plan", "from", "until", "slots", "shard", "faults meanwhile", "keys in use"]
-    return _section(
+    return section(
         "Slot migrations",
-        _note("A key is in use if clients wrote it before its slot moved, and accessed it again afterwards."),
-        _collapsible(f"{format_count(len(rows), 'move')} as a table", _table(headings, rows, " fff  t")),
+        note("A key is in use if clients wrote it before its slot moved, and accessed it again afterwards."),
+        collapsible(f"{format_count(len(rows), 'move')} as a table", table(headings, rows, " fff  t")),
     )
 
 
@@ -219,18 +194,18 @@ def _leaders(results: Results) -> Element:
     ]
     led.sort(key=lambda item: item[0])
     rows = [[f"{begin:.1f} s", node, "" if term is None else str(term)] for begin, node, term in led]
-    return _collapsible("Leaders as a table", _table(["from", "leader", "term"], rows, "f f"))
+    return collapsible("Leaders as a table", table(["from", "leader", "term"], rows, "f f"))
 
 
 # --------------------------------------------------------------- evidence
-def _evidence(results: Results, series: Series) -> list[Element]:
+def _evidence(results: Results, series: Series) -> list[Node]:
     unknown, refused = series.reasons["info"], series.reasons["fail"]
     sections = [
-        _section(
+        section(
             "Indeterminate operations",
-            _note("These operations (info in the history) may or may not have taken effect. The checkers allow both."),
+            note("These operations (info in the history) may or may not have taken effect. The checkers allow both."),
             _reasons(unknown) if unknown else element("p", "None."),
-            _collapsible(
+            collapsible(
                 f"{format_count(series.outcomes['fail'], 'operation')} that definitely failed", _reasons(refused)
             )
             if refused
@@ -249,24 +224,24 @@ def _evidence(results: Results, series: Series) -> list[Element]:
             for availability in results.availability
         ]
         headings = ["fault", "count", "longest downtime", "median", "first success after healing"]
-        sections.append(_section("Availability", _table(headings, rows, " ffff")))
-    if results.checks:
-        rows = [
-            [
-                f"{check.name}: {check.about}" if check.about else check.name,
-                check.workload,
-                VERDICT_LABELS[check.verdict],
-                "" if check.judged is None else format_number(check.judged),
-                format_duration(check.seconds) if check.seconds else "",
-                check.note,
-            ]
-            for check in results.checks
+        sections.append(section("Availability", table(headings, rows, " ffff")))
+    return [*sections, _checks(results.checks), violations.examples(results)]
+
+
+def _checks(checks: Sequence[Check]) -> Element | None:
+    rows = [
+        [
+            f"{check.name}: {check.about}" if check.about else check.name,
+            check.workload,
+            VERDICT_LABELS[check.verdict],
+            "" if check.judged is None else format_number(check.judged),
+            format_duration(check.seconds) if check.seconds else "",
+            check.note,
         ]
-        headings = ["property", "workload", "verdict", "operations checked", "duration", "note"]
-        sections.append(_section("Checker results", _table(headings, rows, "t  ff")))
-    if results.violations:
-        sections.append(_violations(results.violations))
-    return sections
+        for check in checks
+    ]
+    headings = ["property", "workload", "verdict", "operations checked", "duration", "note"]
+    return section("Checker results", table(headings, rows, "t  ff")) if rows else None
 
 
 def _reasons(reasons: Sequence[Reason]) -> Element:
@@ -283,52 +258,7 @@ def _reasons(reasons: Sequence[Reason]) -> Element:
         ]
         for reason in reasons
     ]
-    return _table(["operations", "reason", "first", "last"], rows, "ftff")
-
-
-def _violations(violations: Sequence[Violation]) -> Element:
-    more = len(violations) - VIOLATIONS_MAX
-    return _section(
-        "Anomalies",
-        element("a", id="contradictions"),
-        _note(
-            "Time runs to the right. Bars show the order of invocations and completions, not durations. An open "
-            "bar is an indeterminate operation. The operations that show the anomaly are marked."
-        ),
-        (_violation(violation) for violation in violations[:VIOLATIONS_MAX]),
-        _note(f"and {format_number(more)} more in results.json") if more > 0 else None,
-    )
-
-
-def _violation(one: Violation) -> Element:
-    records = sorted(
-        [*one.witnesses, *(other for other in one.context if other not in one.witnesses)],
-        key=lambda record: record.invoked,
-    )
-    rows: list[list[Node]] = [
-        [
-            str(record.process),
-            f"{record.invoked:.6f} s",
-            "never" if record.completed is None else f"{record.completed:.6f} s",
-            element("bdi", timeline.format_request(record)),
-            element("bdi", truncate(str(record.result)) if record.outcome != "ok" else timeline.format_result(record)),
-            "anomaly" if record in one.witnesses else record.outcome,
-        ]
-        for record in records
-    ]
-    headings = ["process", "invoked", "completed", "operation", "result", ""]
-    return element(
-        "article",
-        element("h3", "Key ", element("bdi", truncate(one.key))) if one.key else None,
-        element("p", element("bdi", truncate(one.reason), class_="words")),
-        timeline.draw(one) if records else None,
-        _collapsible(
-            f"{format_count(len(records), 'operation')} near the anomaly as a table", _table(headings, rows, "fffttt")
-        )
-        if records
-        else None,
-        class_="violation",
-    )
+    return table(["operations", "reason", "first", "last"], rows, "ftff")
 
 
 # ------------------------------------------------------------------ reproduction
@@ -347,10 +277,10 @@ def _reproduction(results: Results) -> Element:
         for node, path in results.logs.items()
     ]
     rows: list[list[Node]] = [[name, element("bdi", value)] for name, value in facts.items() if value]
-    return _section(
+    return section(
         "Reproduce this run",
-        element("pre", results.command) if results.command else _note("The command was not recorded."),
-        _table(["", ""], rows, " t") if rows else None,
+        element("pre", results.command) if results.command else note("The command was not recorded."),
+        table(["", ""], rows, " t") if rows else None,
         element(
             "ul",
             logs,

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from chaos.checkers.models import Validity
+from chaos.report.anomalies import rank
 
 FORMAT: Final = 1
 
@@ -28,6 +30,18 @@ class OperationRecord(msgspec.Struct, frozen=True):
     """The completion time, or None if the outcome is indeterminate."""
 
 
+class Dependency(msgspec.Struct, frozen=True):
+    """An edge of a cycle: the reason why one transaction must precede the next. The fields are those of
+    ``chaos.checkers.linearizability.Dependency``.
+    """
+
+    kind: str
+    key: str = ""
+    explanation: str = ""
+    earlier: Any = None
+    later: Any = None
+
+
 class Violation(msgspec.Struct, frozen=True):
     """An anomaly that a checker found, with the operations that show it."""
 
@@ -37,6 +51,16 @@ class Violation(msgspec.Struct, frozen=True):
     witnesses: tuple[OperationRecord, ...] = ()
     context: tuple[OperationRecord, ...] = ()
     """Other operations on the key that are close to the witnesses in time."""
+    anomaly: str = ""
+    """The name of an anomaly of transactions, such as G-single."""
+    cycle: tuple[Dependency, ...] = ()
+    """The dependency that leads from each witness to the next, and from the last to the first."""
+    elements: tuple[tuple[Any, Any], ...] = ()
+    """The key and value of each list element that the reason is about."""
+
+    def __post_init__(self) -> None:
+        if self.cycle and len(self.cycle) != len(self.witnesses):
+            raise ValueError("a cycle needs one dependency for each witness")
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -49,6 +73,10 @@ class Check(msgspec.Struct, frozen=True):
     judged: int | None = None
     note: str = ""
     seconds: float | None = None
+    violations: int = 0
+    """The number of violations that were found, of which only some are saved."""
+    anomalies: dict[str, int] = {}
+    """The number of violations for each named anomaly."""
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -127,6 +155,18 @@ class Results(msgspec.Struct, frozen=True):
     logs: dict[str, str] = {}
     findings: tuple[str, ...] = ()
     """Errors that no client should ever see."""
+
+    @property
+    def violations_found(self) -> int:
+        """The number of violations, including those that were not saved."""
+        return max(sum(check.violations for check in self.checks), len(self.violations))
+
+    @property
+    def anomalies(self) -> dict[str, int]:
+        """The number of violations for each named anomaly, in the order of the report."""
+        counts = sum((Counter(check.anomalies) for check in self.checks), Counter[str]())
+        counts |= Counter(violation.anomaly for violation in self.violations if violation.anomaly)
+        return {name: counts[name] for name in sorted(counts, key=rank)}
 
 
 def read(path: Path) -> Results:

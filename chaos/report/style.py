@@ -79,6 +79,18 @@ details { margin: .6rem 0; font-size: .92rem; } summary { cursor: pointer; color
 .deed.fail { border-style: dotted; border-color: var(--fail); }
 header > p.why { color: var(--ink); margin: -.8rem 0 1.6rem; max-width: none; }
 .deed.marked { border: 2px solid var(--bad); } .deed strong { color: var(--bad); font-size: .75rem; } .deed strong::before { content: "✗ "; }
+.deed b { font-size: .8rem; } .deed .aside { color: var(--soft); }
+.deed .element { color: var(--bad); font-weight: 700; text-decoration: underline; }
+.anomalies { margin: -.6rem 0 1.6rem; } .anomalies td:first-child { white-space: nowrap; font-weight: 600; }
+.cycle { display: block; direction: ltr; font: 13px ui-monospace, monospace; fill: var(--ink); }
+.cycle text { white-space: pre; } .cycle rect { fill: var(--page); stroke: var(--follower); }
+.cycle .involved rect, .cycle .title rect { fill: var(--pale); stroke: var(--soft); }
+.cycle .title text, .cycle .element, .cycle .kind { font-weight: 700; } .cycle .aside text, .cycle .about { fill: var(--soft); }
+.cycle .element { fill: var(--bad); text-decoration: underline; } .cycle .about { font-size: 11px; }
+.edge { color: var(--soft); } .edge.ww { color: var(--fail); } .edge.wr { color: var(--info); } .edge.rw { color: var(--ok); }
+.edge path { stroke: currentColor; stroke-width: 1.75; } .edge polygon, .edge text { fill: currentColor; }
+.edge.realtime path { stroke-dasharray: 6 4; } .edge.omitted path { stroke-dasharray: 1 5; stroke-linecap: round; }
+ol.edges { max-width: 56rem; margin: .6rem 0; padding-left: 2.4rem; } ol.edges li { margin: .25rem 0; }
 pre { background: var(--pale); padding: .8rem 1rem; white-space: pre-wrap; user-select: all; border-radius: .25rem; }
 .time { position: relative; }
 #cursor { position: absolute; top: 0; bottom: 0; width: 0; border-left: 1px solid var(--ink); opacity: .5; pointer-events: none; }

@@ -14,8 +14,9 @@ from xml.etree.ElementTree import Element
 from chaos.report.evidence import choose, end, first_difference
 from chaos.report.formatting import format_value
 from chaos.report.lanes import pack_rows
-from chaos.report.markup import element
+from chaos.report.markup import Node, element
 from chaos.report.results import OperationRecord, Violation
+from chaos.report.transactions import OUTCOMES, Line, lines_of
 
 
 def format_request(one: OperationRecord) -> str:
@@ -36,6 +37,7 @@ def draw(violation: Violation) -> Element:
     times = sorted({moment for record in records for moment in (record.invoked, end(record))})
     column = {moment: index for index, moment in enumerate(times, 2)}  # column 1 holds the process names
     at, clock = first_difference(violation.witnesses), _TimeFormatter(times)
+    lines = lines_of(violation)
     cells: list[Element] = []
     row = 1
     for process in sorted({record.process for record in records}, key=lambda name: (isinstance(name, str), name)):
@@ -49,7 +51,13 @@ def draw(violation: Violation) -> Element:
             for record in line:
                 columns = f"{column[record.invoked]}/{max(column[end(record)], column[record.invoked] + 1)}"
                 where = f"grid-row:{index};grid-column:{columns}"
-                cells.append(_bar(record, where, at, clock, marked=record in violation.witnesses))
+                place = violation.witnesses.index(record) if record in violation.witnesses else None
+                if place is not None and violation.anomaly:
+                    content = _transaction(record, f"T{place + 1}", lines[place])
+                else:
+                    content = _operation(record, at, marked=place is not None)
+                classes = f"deed {record.outcome}{'' if place is None else ' marked'}"
+                cells.append(element("div", content, element("small", clock(record)), class_=classes, style=where))
         row += len(stacked)
     widths = f"grid-template-columns:auto repeat({max(len(times) - 1, 1)},minmax(1.25rem,auto))"
     description = f"{len(records)} operations, a lane for each process; the table below has them as text"
@@ -72,13 +80,16 @@ class _TimeFormatter:
         return f"{begin} to {(one.completed - self._start) / self._unit:.{self._digits}f} {self._name}"
 
 
-def _bar(one: OperationRecord, style: str, at: int | None, clock: _TimeFormatter, *, marked: bool) -> Element:
-    return element(
-        "div",
+def _operation(one: OperationRecord, at: int | None, *, marked: bool) -> list[Node]:
+    return [
         element("strong", "anomaly") if marked else None,
         element("bdi", format_request(one)),
         element("bdi", f"→ {format_result(one, at)}"),
-        element("small", clock(one)),
-        class_=f"deed {one.outcome}{' marked' if marked else ''}",
-        style=style,
-    )
+    ]
+
+
+def _transaction(one: OperationRecord, name: str, lines: Sequence[Line]) -> list[Node]:
+    return [
+        element("b", f"{name} {OUTCOMES.get(one.outcome, one.outcome)}"),
+        *(element("bdi", line.spans("span"), class_="involved" if line.involved else "aside") for line in lines),
+    ]

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import Final
 
 from chaos.checkers.models import VERDICT_LABELS
+from chaos.history import Outcome
 from chaos.report.formatting import format_count, format_number
 from chaos.report.results import Fault, Results
-from chaos.report.series import Series
 
 KINDS_NAMED_MAX: Final = 3
-"""With more kinds of faults than this, the sentence only counts them."""
+"""With more kinds of faults than this, the sentence only counts them. It names at most this many anomalies."""
 _FAULT_PHRASES: Final = {
     "partition": "the network was partitioned",
     "kill": "nodes were killed",
@@ -23,23 +24,39 @@ _ORDERING_CHECKS: Final = frozenset({"linearizable"})
 """The checks that verify the order of all operations. Other checks verify different properties."""
 
 
-def sentence(results: Results, series: Series) -> str:
-    """Return the headline of the report."""
-    operations = format_count(series.outcomes.total(), "operation")
+def sentence(results: Results, outcomes: Counter[Outcome]) -> str:
+    """Return the headline of the report. ``outcomes`` counts the operations by outcome."""
+    operations = format_count(outcomes.total(), "operation")
     label = VERDICT_LABELS[results.verdict]
     decisive = {check.name for check in results.checks if check.verdict == results.verdict}
     ordered = not decisive or bool(decisive & _ORDERING_CHECKS)
+    if results.verdict == "refuted" and results.anomalies:
+        return f"{label}: {_anomaly_phrase(results)} in {operations}{_fault_clause(results)}."
     if results.verdict == "refuted":
         what = "data was lost, duplicated or seen out of order" if ordered else "a property was violated"
-        return f"{label}: {what} {_times(len(results.violations) or 1)} in {operations}{_fault_clause(results)}."
+        return f"{label}: {what} {_times(results.violations_found or 1)} in {operations}{_fault_clause(results)}."
     if results.verdict == "unknown":
         reason = _notes(results) or "the history could not be checked in time"
         return f"{label}: {reason}. The checked part of {operations} contains no anomaly{_fault_clause(results)}."
-    if not series.outcomes["ok"]:
+    if not outcomes["ok"]:
         return f"Nothing was acknowledged in {operations}, so there was nothing to lose: this run proves nothing."
     if ordered:
         return f"No acknowledged write was lost or seen out of order in {operations}{_fault_clause(results)}."
     return f"All checked properties held in {operations}{_fault_clause(results)}."
+
+
+def _anomaly_phrase(results: Results) -> str:
+    """Return a phrase such as ``7 anomalies (lost-append and G1c)``."""
+    names = list(results.anomalies)
+    if len(names) > KINDS_NAMED_MAX:
+        names[KINDS_NAMED_MAX:] = ["others"]
+    elif results.violations_found > sum(results.anomalies.values()):
+        names.append("others")
+    return f"{format_count(results.violations_found, 'anomaly', 'anomalies')} ({_enumerate(names)})"
+
+
+def _enumerate(phrases: Sequence[str]) -> str:
+    return phrases[0] if len(phrases) == 1 else f"{', '.join(phrases[:-1])} and {phrases[-1]}"
 
 
 def _notes(results: Results) -> str:
@@ -58,7 +75,7 @@ def _fault_clause(results: Results) -> str:
     if len(kinds) > KINDS_NAMED_MAX:
         return f", while {format_number(kinds.total())} faults of {len(kinds)} kinds were injected"
     phrases = [f"{_fault_phrase(results, name)} {_times(count)}" for name, count in kinds.items()]
-    return ", while " + (phrases[0] if len(phrases) == 1 else f"{', '.join(phrases[:-1])} and {phrases[-1]}")
+    return f", while {_enumerate(phrases)}"
 
 
 def _fault_phrase(results: Results, name: str) -> str:

@@ -17,6 +17,7 @@ from chaos.checkers.availability import acknowledgements, longest_gap_between
 from chaos.checkers.linearizability import Violation
 from chaos.checkers.models import CheckResult
 from chaos.history import NEVER, Operation
+from chaos.report.anomalies import rank
 from chaos.workloads import FINAL_READS
 from raftkv import __version__
 from raftkv.revision import COMMIT
@@ -25,6 +26,7 @@ FORMAT: Final = 1
 CONTEXT_MAX: Final = 40
 """The maximum number of operations that are saved as the context of a violation."""
 VIOLATIONS_MAX: Final = 20
+"""The maximum number of violations that are saved for a model. It exceeds the number of named anomalies."""
 
 
 class Fault(NamedTuple):
@@ -53,32 +55,49 @@ def checks_of(check_results: Iterable[CheckResult]) -> list[dict[str, Any]]:
             "judged": result.judged,
             "seconds": round(result.seconds, 2),
             "note": result.note,
+            "violations": len(result.violations),
+            "anomalies": Counter(sorted((one.anomaly for one in result.violations if one.anomaly), key=rank)),
         }
         for result in check_results
     ]
 
 
 def violations_of(check_results: Iterable[CheckResult], operations: Sequence[Operation]) -> list[dict[str, Any]]:
-    """Return the ``violations`` list of ``results.json``: the first few violations that each checker found, with the
-    operations around each violation.
+    """Return the ``violations`` list of ``results.json``: examples of what each checker found, with the operations
+    around each violation.
     """
     return [
         {
             "check": result.model,
             "key": violation.key,
             "reason": violation.reason,
+            "anomaly": violation.anomaly,
+            "cycle": [dependency._asdict() for dependency in violation.cycle],
+            "elements": violation.elements,
             "witnesses": [_to_json(other) for other in violation.operations],
             "context": [_to_json(other) for other in context_of(violation, operations)],
         }
         for result in check_results
-        for violation in result.violations[:VIOLATIONS_MAX]
+        for violation in examples_of(result.violations)[:VIOLATIONS_MAX]
     ]
+
+
+def examples_of(violations: Iterable[Violation]) -> list[Violation]:
+    """Sort violations so that the first of every anomaly precedes the second of any. Lost appends lead, and so do
+    short cycles.
+    """
+    by_anomaly: dict[str, list[Violation]] = {}
+    for violation in sorted(violations, key=lambda one: (rank(one.anomaly), len(one.cycle))):
+        by_anomaly.setdefault(violation.anomaly, []).append(violation)
+    return [one for some in itertools.zip_longest(*by_anomaly.values()) for one in some if one is not None]
 
 
 def context_of(violation: Violation, operations: Sequence[Operation]) -> list[Operation]:
     """Return the operations that demonstrate a violation, and the operations on the same key that overlap
-    them in time.
+    them in time. A named anomaly has no context.
     """
+    if violation.anomaly:  # the checker of transactions names all that take part
+        return []
     same = [operation for operation in operations if operation.key == violation.key]
     if not violation.operations:
         return same[:CONTEXT_MAX]

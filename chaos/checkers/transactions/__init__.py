@@ -77,7 +77,8 @@ def _violation(key: str, history: Sequence[Operation], cycle: list[Edge]) -> Vio
         because = _BECAUSE[edge.kind].format(
             first=first, second=second, key=name, earlier=excerpt(edge.earlier), later=excerpt(edge.later)
         )
-        dependencies.append(Dependency(edge.kind, name, f"{first} precedes {second}, because {because}."))
+        explanation = f"{first} precedes {second}, because {because}."
+        dependencies.append(Dependency(edge.kind, name, explanation, edge.earlier, edge.later))
     return Violation(
         key,
         f"{len(cycle)} transactions form a cycle, in which each must precede the next",

@@ -64,7 +64,7 @@ class AppendList:
                 reason = (
                     f"the append of {excerpt(element)} to {self._name} was acknowledged, but the last read lacks it"
                 )
-                yield self._violation("lost-append", reason, writer, last)
+                yield self._violation("lost-append", reason, [element], writer, last)
 
     def lost_updates(self) -> Iterator[Violation]:
         """Yield the first two transactions that both appended to the list after reading the same version of it."""
@@ -74,7 +74,8 @@ class AppendList:
                 other = updaters.setdefault((len(elements), *elements[-1:]), reader)
                 if other != reader:
                     reason = f"two transactions read the same version of {self._name}, and both then appended to it"
-                    yield self._violation("lost-update", reason, other, reader)
+                    updates = [*self._appended[other], *self._appended[reader]]
+                    yield self._violation("lost-update", reason, updates, other, reader)
                     return
 
     def inspect_reads(self) -> Iterator[Violation]:
@@ -107,7 +108,7 @@ class AppendList:
         pairs = enumerate(zip(read.elements, longest.elements, strict=False))
         index, one, other = next((index, one, other) for index, (one, other) in pairs if one != other)
         reason = f"one read of {self._name} has {excerpt(one)} at index {index}, and another has {excerpt(other)}"
-        return self._violation("incompatible-order", reason, read.reader, longest.reader)
+        return self._violation("incompatible-order", reason, [one, other], read.reader, longest.reader)
 
     def _inspect_elements(self, read: _Read, seen: set[Any]) -> Iterator[Violation]:
         """Find the writer of each element that is not in ``seen``, and add it there."""
@@ -115,7 +116,7 @@ class AppendList:
             element, times = Counter(read.elements).most_common(1)[0]
             reason = f"a read of {self._name} contains {excerpt(element)} {times} times"
             writers = [self._writers[element]] if element in self._writers else []
-            yield self._violation("duplicate-elements", reason, *writers, read.reader)
+            yield self._violation("duplicate-elements", reason, [element], *writers, read.reader)
         for element in [] if seen.issuperset(read.elements) else read.elements:
             if element in seen:
                 continue
@@ -126,9 +127,13 @@ class AppendList:
                 continue
             contains = f"a read of {self._name} contains {excerpt(element)}"
             if writer is None:
-                yield self._violation("garbage-read", f"{contains}, which no transaction appended", read.reader)
+                yield self._violation(
+                    "garbage-read", f"{contains}, which no transaction appended", [element], read.reader
+                )
             else:
-                yield self._violation("G1a", f"{contains}, although its transaction failed", writer, read.reader)
+                yield self._violation(
+                    "G1a", f"{contains}, although its transaction failed", [element], writer, read.reader
+                )
 
     def _inspect_order_of_own_appends(self, read: _Read) -> Iterator[Violation]:
         """Check that each writer's elements appear in the order in which it appended them, without gaps."""
@@ -142,7 +147,7 @@ class AppendList:
                     f"a transaction appended {excerpt(expected)} and then {excerpt(element)} to {self._name}, "
                     "but a read has the second without the first before it"
                 )
-                yield self._violation("incompatible-order", reason, writer, read.reader)
+                yield self._violation("incompatible-order", reason, [expected, element], writer, read.reader)
                 return
 
     def _inspect_version(self, read: _Read) -> Iterator[Violation]:
@@ -153,11 +158,11 @@ class AppendList:
             reason = (
                 f"a read of {self._name} does not end with the transaction's own appends, {excerpt(appended[:own])}"
             )
-            yield self._violation("internal", reason, reader)
+            yield self._violation("internal", reason, appended[:own], reader)
             return
         if len(appended) > own and (early := set(appended[own:]).intersection(elements)):
             reason = f"a transaction read {excerpt(min(early, key=repr))} in {self._name} before it appended it"
-            yield self._violation("future-read", reason, reader)
+            yield self._violation("future-read", reason, sorted(early, key=repr), reader)
             return
         last = elements[length - 1] if length else None
         writer = self._writers.get(last, reader)
@@ -166,7 +171,7 @@ class AppendList:
                 f"a read of {self._name} saw {excerpt(last)} without {excerpt(self._appended[writer][-1])}, "
                 "which the same transaction appended later"
             )
-            yield self._violation("G1b", reason, writer, reader)
+            yield self._violation("G1b", reason, [last, self._appended[writer][-1]], writer, reader)
             return
         self._versions.append((reader, length, last))
 
@@ -217,9 +222,9 @@ class AppendList:
     def _failed(self, transaction: int) -> bool:
         return self._history[transaction].outcome == "fail"
 
-    def _violation(self, anomaly: str, reason: str, *transactions: int) -> Violation:
+    def _violation(self, anomaly: str, reason: str, elements: Sequence[Any], *transactions: int) -> Violation:
         witnesses = tuple(self._history[number] for number in dict.fromkeys(transactions))
-        return Violation(self._group, reason, witnesses, anomaly)
+        return Violation(self._group, reason, witnesses, anomaly, elements=tuple((self._key, one) for one in elements))
 
 
 def lists_of(group: str, history: Sequence[Operation]) -> list[AppendList]:

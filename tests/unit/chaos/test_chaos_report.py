@@ -157,11 +157,11 @@ ROLES = {"n1": ((0.0, "leader", 1), (3.0, "down", 1)), "n2": ((0.0, "follower", 
     ],
 )
 def test_the_verdict_is_a_sentence(results, text):
-    assert text in sentence(results, SERIES)
+    assert text in sentence(results, SERIES.outcomes)
 
 
 def test_run_without_acknowledged_operations_is_not_reported_as_a_success():
-    assert "this run proves nothing" in sentence(Results("ok"), summarize([]))
+    assert "this run proves nothing" in sentence(Results("ok"), summarize([]).outcomes)
 
 
 # --------------------------------------------------------------- figures
