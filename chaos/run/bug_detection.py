@@ -52,10 +52,9 @@ def detect_all(name: str, runs: Path) -> bool:
         detection = detect(item, runs)
         missed += not detection.reason
         found = f"{detection.runs} of {bug.runs}"
-        print(
-            row(item, bug.workload, bug.nemesis, found, detection.reason or f"NOT DETECTED; see {runs / item}"),
-            flush=True,
-        )
+        wanted = f" as {', '.join(bug.anomalies)}" if bug.anomalies else ""
+        reason = detection.reason or f"NOT DETECTED{wanted}; see {runs / item}"
+        print(row(item, bug.workload, bug.nemesis, found, reason), flush=True)
     print(f"{len(names) - missed} of {len(names)} were caught")
     return not missed
 
@@ -78,14 +77,21 @@ def detect(name: str, runs: Path) -> Detection:
     for number in range(1, bug.runs + 1):
         shutil.rmtree(directory, ignore_errors=True)
         found = run_scenario(bug, number, directory, patch)
-        reasons = [f"{item['key']}: {item['reason']}" for item in found["violations"] if item["check"] == bug.model]
-        reasons += [
-            check["note"] for check in found["checks"] if (check["name"], check["verdict"]) == (bug.model, "refuted")
-        ]
-        if reasons:
+        if reason := evidence_of(bug, found):
             shutil.rmtree(directory)
-            return Detection(name, number, reasons[0])
+            return Detection(name, number, reason)
     return Detection(name, bug.runs, "")
+
+
+def evidence_of(bug: InjectedBug, found: dict[str, Any]) -> str:
+    """Return what the results of a run say about ``bug``, or an empty string unless they have all that it must produce."""
+    refuted = [check for check in found["checks"] if (check["name"], check["verdict"]) == (bug.model, "refuted")]
+    if bug.anomalies:
+        counts = refuted[0]["anomalies"] if refuted else {}
+        named = all(name in counts for name in bug.anomalies)
+        return ", ".join(f"{name} ({count:,})" for name, count in counts.items()) if named else ""
+    reasons = [f"{item['key']}: {item['reason']}" for item in found["violations"] if item["check"] == bug.model]
+    return next(iter([*reasons, *(check["note"] for check in refuted)]), "")
 
 
 def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: Patch = NO_PATCH) -> dict[str, Any]:

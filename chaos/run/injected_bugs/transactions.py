@@ -1,0 +1,153 @@
+"""Injected bugs that break the atomicity or isolation of transactions, and the anomalies that each must produce."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Final
+
+from chaos.run.injected_bugs import replication
+from chaos.run.injected_bugs.bug import InjectedBug
+from raftkv.commands.registry import Argv, Context
+from raftkv.machine import machine
+from raftkv.machine.batch import Group
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.transactions import run_transaction
+from raftkv.machine.watches import Watches
+from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
+
+_pass_time = StateMachine._expire_state
+SLICE: Final = 50
+_deferred: list[tuple[int, Sequence[Argv]]] = []
+
+
+def _run_a_slice(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+    """Break atomicity on purpose: run only the first ``SLICE`` commands of a transaction, report the rest as
+    successful, and defer them to the next log entry.
+    """
+    done = run_transaction(host, context, group, commands[:SLICE])
+    if isinstance(done, list) and commands[SLICE:]:
+        _deferred.append((group.database, commands[SLICE:]))
+        done += [OK] * len(commands[SLICE:])
+    return done
+
+
+def _run_deferred(self: StateMachine) -> None:
+    _pass_time(self)
+    while _deferred:
+        database, commands = _deferred.pop(0)
+        self.runner.run(Context(self.keyspace, database, self.index), commands)
+
+
+def _is_append(argv: Argv) -> bool:
+    return argv[0].upper() == b"RPUSH"
+
+
+def _defer_last_append(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+    if len(commands) < 2 or not _is_append(commands[-1]):
+        return run_transaction(host, context, group, commands)
+    done = run_transaction(host, context, group, commands[:-1])
+    if isinstance(done, list):
+        _deferred.append((group.database, commands[-1:]))
+        done.append(1)
+    return done
+
+
+def _watch_written_keys(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+    written = {argv[1] for argv in commands if _is_append(argv)}
+    watches = tuple(watched for watched in group.watches if watched.key in written)
+    return run_transaction(host, context, group._replace(watches=watches), commands)
+
+
+def _apply_aborted(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+    done = run_transaction(host, context, group, commands)
+    if done is NIL_ARRAY:
+        host.runner.run(context, commands)
+    return done
+
+
+def _run_reordered(
+    host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], appends_first: bool
+) -> Reply:
+    order = sorted(range(len(commands)), key=lambda place: _is_append(commands[place]) != appends_first)
+    done = run_transaction(host, context, group, [commands[place] for place in order])
+    return [done[order.index(place)] for place in range(len(order))] if isinstance(done, list) else done
+
+
+def _buffer_writes(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+    return _run_reordered(host, context, group, commands, appends_first=False)
+
+
+def _write_first(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+    return _run_reordered(host, context, group, commands, appends_first=True)
+
+
+def _in_exec(description: str, seen_in: str, run: Callable[..., Reply], *anomalies: str) -> InjectedBug:
+    """Return a bug that replaces the code of EXEC. It needs no fault to show."""
+    replacements = [(machine, "run_transaction", run), (StateMachine, "_expire_state", _run_deferred)]
+    return InjectedBug(
+        description, seen_in, replacements, "txn", "none", "txn", runs=3, seconds=3.0, anomalies=anomalies
+    )
+
+
+def _under_transactions(bug: InjectedBug, *anomalies: str) -> InjectedBug:
+    """Return a bug of another workload, with the same faults."""
+    return replace(bug, workload="txn", model="txn", anomalies=anomalies)
+
+
+BUGS: Final[dict[str, InjectedBug]] = {
+    "slices-transactions": InjectedBug(
+        "a large transaction is applied in slices, which breaks atomicity",
+        "folklore",
+        [(machine, "run_transaction", _run_a_slice), (StateMachine, "_expire_state", _run_deferred)],
+        "blocks",
+        "none",
+        "block",
+        runs=3,
+        seconds=2.0,
+    ),
+    "ignores-watch": InjectedBug(
+        "a transaction commits although a watched key has changed",
+        "RedisRaft",
+        [(Watches, "unchanged", lambda _self, _watched: True)],
+        "register",
+        "none",
+        "register",
+        runs=3,
+        seconds=2.0,
+    ),
+}
+BUGS.update(
+    {
+        "txn-ignores-watch": _under_transactions(BUGS["ignores-watch"], "lost-update", "G-single"),
+        "txn-watches-writes": _in_exec(
+            "WATCH protects only the keys that the transaction writes, as snapshot isolation does",
+            "folklore",
+            _watch_written_keys,
+            "G2-item",
+        ),
+        "txn-defers-write": _in_exec(
+            "the last write of a transaction is applied with the next log entry, after other transactions",
+            "folklore",
+            _defer_last_append,
+            "G0",
+            "G1b",
+            "G1c",
+        ),
+        "txn-applies-aborted": _in_exec(
+            "a transaction is applied although EXEC reports that a watched key has changed",
+            "folklore",
+            _apply_aborted,
+            "G1a",
+        ),
+        "txn-buffers-writes": _in_exec(
+            "a transaction does not see its own writes", "folklore", _buffer_writes, "internal"
+        ),
+        "txn-writes-first": _in_exec(
+            "the writes of a transaction are applied before its reads", "folklore", _write_first, "future-read"
+        ),
+        "txn-reads-locally": _under_transactions(replication.BUGS["reads-locally"], "G-single-realtime"),
+        "txn-counts-sent": _under_transactions(replication.BUGS["counts-what-was-sent"], "lost-append"),
+        "txn-repeats-writes": _under_transactions(replication.BUGS["repeats-writes"], "duplicate-elements"),
+    }
+)
