@@ -443,7 +443,7 @@ def test_a_watched_transaction_commits_or_says_that_the_key_changed(cluster, for
         async with form(cluster.addresses) as client:
             await client.set("k", "1")
             async with client.watch("k") as transaction:
-                assert await transaction.get("k") == b"1"
+                assert await transaction.get("k") == await transaction.execute_command("GET", "k") == b"1"
                 batch = transaction.multi()
                 batch.set("k", "2")
                 assert await batch.execute() == [True]
