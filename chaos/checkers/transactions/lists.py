@@ -32,6 +32,7 @@ class AppendList:
         """The transactions that did not fail, and of which some read contains an element."""
         self._appended: dict[int, list[Any]] = {}
         self._writers: dict[Any, int] = {}
+        self._lost: set[Any] = set()
         self._order: list[Any] | None = None
         """The longest read, or None if the reads do not show one possible order."""
         self._versions: list[tuple[int, int, Any]] = []
@@ -61,6 +62,7 @@ class AppendList:
         present = set().union(*(read.elements for read in self.reads if history[read.reader].completed >= since))
         for element, writer in self._writers.items():
             if element not in present and history[writer].outcome == "ok" and history[writer].completed < since:
+                self._lost.add(element)
                 reason = (
                     f"the append of {excerpt(element)} to {self._name} was acknowledged, but the last read lacks it"
                 )
@@ -210,7 +212,7 @@ class AppendList:
                 graph.add(Edge(reader, dummy, "rw", key))
         for writer, element in unread.items():
             graph.add(Edge(dummy, writer, "", key, None, element))
-            if order:
+            if order and element not in self._lost:  # a lost append has no place in the order, and would look like G0
                 graph.add(Edge(self._writers[order[-1]], writer, "ww", key, order[-1], element))
             if updater is not None:
                 graph.add(Edge(updater, writer, "rw", key, None, element))

@@ -100,6 +100,10 @@ def test_every_lost_append_is_reported_with_the_read_that_lacks_it():
     assert [operation.process for operation in found[0].operations] == [1, 4]
 
 
+def test_a_lost_append_is_not_taken_for_a_reordered_one():
+    assert names("x+1; x+2; x=2") == ["G-single-realtime", "lost-append"]
+
+
 def test_a_stale_read_is_no_loss_if_a_concurrent_read_has_the_element():
     assert names("x+1; x= | x=1") == names("x+1; x=1 | x=") == ["G-single-realtime"]
 

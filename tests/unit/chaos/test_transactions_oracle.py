@@ -87,7 +87,7 @@ def test_the_comparison_notices_a_missing_rule(monkeypatch, owner, method):
         ("strict-serializable", "strict-serializable", set()),
         ("serializable", "strict-serializable", {"G0-realtime", "G1c-realtime"}),
         ("strong-snapshot-isolation", "serializable", {"G2-item"}),
-        ("read-committed", "snapshot-isolation", {"G-single", "lost-update"}),
+        ("read-committed", "snapshot-isolation", {"G-single"}),
     ],
 )
 def test_a_database_passes_its_own_level_and_no_stronger_one(isolation, stronger, names, seeds):
