@@ -129,7 +129,7 @@ def test_each_edge_of_a_cycle_is_explained():
     (found,) = check_transactions("lists", history)
     assert found.anomaly == "G-single-realtime"
     assert [operation.process for operation in found.operations] == [0, 1, 2, 3]
-    assert found.cycle == (
+    assert tuple(edge[:3] for edge in found.cycle) == (
         ("wr", "'x'", "T1 precedes T2, because T2 read T1's append of 1 to key 'x'."),
         ("rw", "'y'", "T2 precedes T3, because T2 read key 'y' without T3's append of 1."),
         ("realtime", "", "T3 precedes T4, because T3 completed before T4 began."),
