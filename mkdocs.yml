@@ -89,6 +89,7 @@ nav:
       - reference/sharding.md
       - reference/interfaces.md
       - reference/chaos.md
+      - reference/anomalies.md
       - reference/migration.md
       - reference/versions.md
       - reference/configuration.md
