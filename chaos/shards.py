@@ -17,7 +17,6 @@ from raftkv.admin.shards import Json, is_running, slots_of
 from raftkv.admin.topology import LOOPBACK, free_layout, in_shard
 from raftkv.errors import RaftKVError
 from raftkv.store.slots import SLOTS, key_slot
-from raftkv.versions import LATEST
 
 PLAN_WITHIN_S: Final = 120.0
 
@@ -207,6 +206,10 @@ def _wait_serving(shard: Cluster) -> None:
     shard.wait_ready()
     if not any("VERSION" in name for name in shard.env):
         wait_until(
-            lambda: all((shard.status(node) or {}).get("cluster_version") == str(LATEST) for node in shard.running),
-            "the cluster version is raised",
+            lambda: all(_has_highest_version(shard, node) for node in shard.running), "the cluster version is raised"
         )
+
+
+def _has_highest_version(shard: Cluster, node: int) -> bool:
+    status = shard.status(node)
+    return status is not None and status["cluster_version"] == status["supported_version"]

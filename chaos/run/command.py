@@ -102,7 +102,11 @@ def run(
     ] = "",
     other: Annotated[
         str,
-        typer.Option("--other", metavar="DIR", help="Source tree of another version of raftkv, for --nemesis upgrade."),
+        typer.Option(
+            "--other",
+            metavar="DIR",
+            help="Source tree of another version of raftkv, for --nemesis upgrade or rolling-upgrade.",
+        ),
     ] = "",
     on_fault: Annotated[
         str,

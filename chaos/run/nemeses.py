@@ -71,7 +71,7 @@ def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, nod
             for nemesis in NEMESES.values()
             if nemesis.name == name
             or nemesis.name.startswith(name + "-")
-            or (name == "all" and nemesis.needs != "versions")
+            or (name == "all" and nemesis.needs not in {"versions", "upgrade"})
         }
         if not some:
             raise ConfigError(f"unknown nemesis {name!r}; valid nemeses: {', '.join(NEMESES)}")
@@ -380,6 +380,17 @@ def _upgrade(target: LocalCluster, _rng: Random) -> Iterator[str]:
     yield "all, in turn"
     for item in target.present:
         target.restart(item, other=False)
+
+
+@nemesis("rolling-upgrade", "starts on --other, and upgrades one node at a time between the other faults", "upgrade")
+def _rolling_upgrade(target: LocalCluster, rng: Random) -> Iterator[str]:
+    """One step. :class:`chaos.run.upgrade.RollingUpgrade` says when the next is due."""
+    node = rng.choice(target.on_other)
+    if code := target.cluster.stop(node):
+        raise AssertionError(f"{target.names[node]} exited with code {code} after SIGTERM")
+    target.use_release(node, other=False)
+    yield target.names[node]
+    target.start(node)
 
 
 @nemesis("members", "adds a node, then removes an old one, which restarts and stays reachable", "members")

@@ -5,6 +5,7 @@ history.
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -24,8 +25,9 @@ from chaos.run import failover, results
 from chaos.run.nemeses import Nemesis
 from chaos.run.observer import Observer
 from chaos.run.results import Fault
-from chaos.run.targets import CONVERGED_WITHIN_S, Target
+from chaos.run.targets import CONVERGED_WITHIN_S, LocalCluster, Target
 from chaos.run.tier_probe import tier_check, total_counts
+from chaos.run.upgrade import RollingUpgrade
 from chaos.workloads import FINAL_READS, Workload
 from raftkv.errors import RaftKVError
 
@@ -84,10 +86,14 @@ class Run:
     """The liveness failures: the cluster did not elect a leader, recover or converge in time."""
     _tier_counts: dict[str, int] = field(init=False, default_factory=dict)
     _rng: Random = field(init=False)
+    _upgrade_step: Nemesis | None = field(init=False)
+    _upgrade: RollingUpgrade = field(init=False)
 
     def __post_init__(self) -> None:
         plan = self.plan
         self._rng = Random(plan.seed)  # noqa: S311 -- reproducible, no secret
+        self._upgrade_step = next((nemesis for nemesis in plan.nemeses if nemesis.needs == "upgrade"), None)
+        self._upgrade = RollingUpgrade(self._local_clusters() if self._upgrade_step else ())
         self.load = Load(
             self.target.addresses,
             plan.clients,
@@ -101,6 +107,10 @@ class Run:
             plain=plan.plain,
             ballast=1 if self.target.tiers else 0,
         )
+
+    def _local_clusters(self) -> Sequence[LocalCluster]:
+        assert isinstance(self.target, LocalCluster)
+        return [self.target]
 
     def execute(self) -> Validity:
         """Execute the run, write ``results.json`` and return the verdict."""
@@ -137,18 +147,25 @@ class Run:
     # ------------------------------------------------------------ faults
     def _inject_faults(self, until: float, observer: Observer) -> None:
         """Inject faults one at a time until ``until``, using each nemesis equally often. Inject at least one, however
-        short the run.
+        short the run. A rolling upgrade extends the run until it is complete, with another fault between its steps.
         """
+        begun, step = self.load.now(), self._upgrade_step
+        others = [nemesis for nemesis in self.plan.nemeses if nemesis is not step]
         left: list[Nemesis] = []
         while True:
-            now = self._wait(min(until, self.load.now() + self._rng.uniform(*QUIET_S)), "no fault", observer)
-            if now >= until and (self.faults or not self.plan.nemeses):
+            end = math.inf if self._upgrade.remaining else until
+            now = self._wait(min(end, self.load.now() + self._rng.uniform(*QUIET_S)), "no fault", observer)
+            if now >= end and (self.faults or not others):
                 return
-            if not self.plan.nemeses:
+            owes_fault = bool(step and others and self.faults and self.faults[-1].name == step.name)
+            if step and not owes_fault and self._upgrade.is_due(now - begun, self.plan.seconds):
+                nemesis = step
+            elif others:
+                left = left or self._rng.sample(others, len(others))
+                nemesis = left.pop()
+            else:
                 continue
-            if not left:
-                left = self._rng.sample(self.plan.nemeses, len(self.plan.nemeses))
-            if not self._inject_fault(left.pop(), until, observer):
+            if not self._inject_fault(nemesis, end, observer):
                 return  # a further fault could remove the majority, and would be blamed for this outage
             self._await_writes()
 
@@ -276,6 +293,9 @@ class Run:
                 self.load.indeterminate, self.faults, dict(zip(target.addresses, target.names, strict=True))
             )
             checks.append(named_check("failover", failover.PROPERTY, failover_errors))
+        if self._upgrade_step:
+            about = "every member was upgraded, and the cluster has this release's highest version"
+            checks.append(named_check("upgrade", about, []) | self._upgrade.check())
         more = self._more_results(operations, load[1])
         checks += more.pop("checks", ())
         if target.tiers:

@@ -16,7 +16,7 @@ from chaos.run.observer import Observer
 from chaos.run.rebalancer import Move, Rebalancer
 from chaos.run.runner import CLUSTER_ERRORS, Plan, ProgressCallback, Run, named_check
 from chaos.run.sharded_target import ShardedTarget
-from chaos.run.targets import CONVERGED_WITHIN_S, Target
+from chaos.run.targets import CONVERGED_WITHIN_S, LocalCluster, Target
 from chaos.shards import slot_of
 
 
@@ -38,9 +38,20 @@ class ShardedRun(Run):
 
     @contextmanager
     def _in_shard(self, nemesis: Nemesis, _target: Target, rng: Random) -> Iterator[str]:
-        number = rng.randrange(len(self._sharded.shards))
-        with nemesis.begin(self._sharded.shards[number], rng) as what:
-            yield f"shard {number}: {what}"
+        shard = self._choose_shard(nemesis, rng)
+        with nemesis.begin(shard, rng) as what:
+            yield f"shard {self._sharded.shards.index(shard)}: {what}"
+
+    def _choose_shard(self, nemesis: Nemesis, rng: Random) -> LocalCluster:
+        """Return a random shard. Shards are upgraded one after the other, and the one in between gets most faults."""
+        shards = self._sharded.shards
+        mixed = [shard for shard in shards if 0 < len(shard.on_other) < len(shard.present)]
+        if nemesis.needs == "upgrade":
+            return rng.choice(mixed or [shard for shard in shards if shard.on_other])
+        return rng.choice(shards + mixed * len(shards))
+
+    def _local_clusters(self) -> Sequence[LocalCluster]:
+        return self._sharded.shards
 
     @property
     def _checks_failover(self) -> bool:

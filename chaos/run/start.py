@@ -17,6 +17,7 @@ from chaos.checkers.models import Validity
 from chaos.report import write as write_report
 from chaos.run.attached import AttachedCluster, ComposeCluster
 from chaos.run.nemeses import Nemesis, select_nemeses
+from chaos.run.other_release import check_other
 from chaos.run.runner import Plan, ProgressCallback
 from chaos.run.sharded_run import new_run
 from chaos.run.sharded_target import ShardedTarget
@@ -74,13 +75,7 @@ def start(options: RunOptions) -> Validity:
     nemeses = select_nemeses(options.nemesis, sharded=sharded, tier=options.tier, nodes=nodes)
     seed = secrets.randbelow(SEED_MAX) if options.seed is None else options.seed
     command = options.command if options.seed is not None else f"{options.command} --seed {seed}"
-    if (
-        any(nemesis.needs == "versions" for nemesis in nemeses)
-        and not (Path(options.other) / "raftkv" / "__init__.py").exists()
-    ):
-        raise ConfigError(
-            f"--nemesis upgrade needs --other DIR, a checkout of another version; got {options.other or 'nothing'}"
-        )
+    check_other(options.other, [nemesis.name for nemesis in nemeses], sharded=sharded, tier=options.tier)
     attached, nemeses = _attached(options, nemeses)
     directory = _new_directory(options)
     needs_certificates = attached is None and tls.arguments()

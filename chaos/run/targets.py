@@ -18,6 +18,7 @@ from chaos.cluster import Cluster, wait_until
 from chaos.patches import NO_PATCH, Patch
 from chaos.power import Power, build
 from chaos.run import tier_probe
+from chaos.run.other_release import highest_version
 from chaos.run.tier_probe import TierProbe
 from chaos.toxiproxy.launch import start_server
 from chaos.toxiproxy.mesh import Mesh
@@ -28,13 +29,15 @@ from raftkv.admin.topology import LOOPBACK, free_layout, free_ports
 from raftkv.client.conversion import report, reports
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
+from raftkv.versions import LATEST
 
 Ability: TypeAlias = Literal[
-    "processes", "links", "disk", "clock", "power", "members", "versions", "commands", "shards", "tier"
+    "processes", "links", "disk", "clock", "power", "members", "versions", "upgrade", "commands", "shards", "tier"
 ]
 """A class of faults that a target supports: killing and pausing processes, network faults, disk faults, clock jumps,
-power failures, membership changes, version changes, administrative commands, moving slots between shards, or damage to
-the disk tier. With ``tier``, the nodes run with tiering.
+power failures, membership changes, version changes, a rolling upgrade, administrative commands, moving slots between
+shards, or damage to the disk tier. With ``tier``, the nodes run with tiering. With ``upgrade``, they start on another
+release.
 """
 CONVERGED_WITHIN_S: Final = 90.0
 SMALL_SIZES: Final = {"segment_bytes": "4mb", "snapshot_log_bytes": "4mb", "disk_reserve_bytes": "1mb"}
@@ -170,6 +173,12 @@ class LocalCluster:
         self.user, self.password = "", self.cluster.password
         self.addresses: Sequence[str] = self.cluster.addresses
         self._other = other
+        self._on_other: set[int] = set()
+        if "upgrade" in wanted:
+            for node in range(nodes):
+                self.use_release(node, other=True)
+        if "versions" in wanted and (limit := highest_version(other)) and limit < LATEST:
+            self.cluster.env["RAFTKV_MAX_CLUSTER_VERSION"] = str(limit)  # or the other release could never join
         self.mesh: Mesh | None = None
         self._proxy: subprocess.Popen[bytes] | None = None
         self._powers: list[Power] = []
@@ -268,6 +277,7 @@ class LocalCluster:
         member = cluster.members[node]
         if cluster.processes[node] is not None:  # a former member
             self.wipe(node)
+        self.use_release(node, other=False)  # a removal may have raised the cluster version
         cluster.join(node)
         args = ["RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}"]
         if replaces is not None:
@@ -341,9 +351,24 @@ class LocalCluster:
         otherwise it runs the version under test.
         """
         self.cluster.stop(node)
-        self.cluster.extra_env.setdefault(node, {}).update(search_path(Path(self._other) if other else None))
+        self.use_release(node, other=other)
         self.cluster.start(node)
         self.cluster.wait_ready(self.timeout_s)
+
+    def use_release(self, node: int, *, other: bool) -> None:
+        """Make every later start of a node use the other release, or the one under test."""
+        self.cluster.extra_env.setdefault(node, {}).update(search_path(Path(self._other) if other else None))
+        self._on_other = self._on_other | {node} if other else self._on_other - {node}
+
+    @property
+    def on_other(self) -> list[int]:
+        """The members that run the other release."""
+        return sorted(self._on_other - self.cluster.absent)
+
+    def cluster_version(self) -> int:
+        """Return the lowest cluster version that a running member reports, or 0 if one does not reply."""
+        found = (self.cluster.status(node, "cluster_version") or {} for node in self.present)
+        return min((int(status.get("cluster_version", 0)) for status in found), default=0)
 
     def cut_power(self) -> None:
         """Simulate a power failure of all nodes at once, discarding unsynced writes."""

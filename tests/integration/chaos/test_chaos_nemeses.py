@@ -93,7 +93,7 @@ def test_a_wiped_member_is_kept_out_and_then_gets_its_data_back(tmp_path):
 
 def test_every_nemesis_has_a_sharded_run():
     selected = select_nemeses(",".join(("rebalance", *SHARDED_RUNS)), sharded=True, tier=True)
-    assert {nemesis.name for nemesis in selected} == NEMESES.keys() - {"upgrade"}
+    assert {nemesis.name for nemesis in selected} == NEMESES.keys() - {"upgrade", "rolling-upgrade"}
 
 
 @pytest.mark.soak

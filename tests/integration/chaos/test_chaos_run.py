@@ -209,6 +209,7 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
     assert [nemesis.name for nemesis in select_nemeses("transfer,none")] == ["transfer"]
     assert {nemesis.name for nemesis in select_nemeses("all")} == NEMESES.keys() - {
         "upgrade",
+        "rolling-upgrade",
         "rebalance",
         "partition-shard",
         "kill-all-shards",
@@ -216,7 +217,8 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
         "power-all-shards",
         "tier-flip",
     }
-    assert {nemesis.name for nemesis in select_nemeses("all", sharded=True, tier=True)} == NEMESES.keys() - {"upgrade"}
+    everything = select_nemeses("all,upgrade,rolling-upgrade", sharded=True, tier=True)
+    assert {nemesis.name for nemesis in everything} == NEMESES.keys()
     assert [workload.name for workload in select_workloads("queue,append")] == ["queue", "append"]
     with pytest.raises(ConfigError, match="unknown nemesis 'x'"):
         select_nemeses("kill,x")
