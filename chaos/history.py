@@ -20,7 +20,6 @@ import json
 import math
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TextIO, TypeAlias
 
+from chaos import json_stream
 from chaos.checkers.signatures import excerpt, mismatch, not_one_of
 from raftkv.util.text_encoding import encoding_of
 
@@ -49,6 +49,8 @@ Model: TypeAlias = Literal[
     "eventual-ttl",
     "eventual-list",
     "eventual-hash",
+    "jepsen-bank",
+    "jepsen-counter",
 ]
 Action: TypeAlias = Literal[
     "read", "write", "change", "add", "remove", "append", "replace", "prolong", "keep", "push", "pop", "transfer", "enter",
@@ -75,6 +77,11 @@ The models of eventual databases are read on each node at the end of the test:
 - tally (a counter): add(amount).
 - cart (an observed-remove set): add(value), remove(value).
 - latest (a last-writer-wins register): write(value).
+
+Two models occur only in Jepsen's histories:
+
+- jepsen-bank: read -> a map of balances, transfer([from, to, amount]).
+- jepsen-counter: read, add(amount) without a reply.
 """
 Outcome: TypeAlias = Literal["ok", "fail", "info"]
 
@@ -240,31 +247,13 @@ def parse(text: str, *, strict: bool = False) -> list[Operation]:
 
 
 def _events(text: str, *, strict: bool) -> Iterator[dict[str, Any]]:
-    decode = json.JSONDecoder(object_pairs_hook=_object).decode
-    for number, raw in enumerate(text.split("\n"), 1):
-        line = raw.lstrip("\ufeff")  # concatenated files have several byte order marks
-        if not line or line.isspace():
-            continue
+    for line, event in json_stream.entries(text, unwrap=False):
         try:
-            event = decode(line)
             _validate(event, strict=strict)
-        except json.JSONDecodeError as error:
-            raise ValueError(
-                f"line {number}, column {error.colno}: not JSON ({error.msg}); expected one event per line"
-            ) from None
-        except RecursionError:
-            raise ValueError(f"line {number}: nested too deeply") from None
         except ValueError as error:
-            raise ValueError(f"line {number}: {error}") from None
-        event["line"] = number
+            raise ValueError(f"line {line}: {error}") from None
+        event["line"] = line
         yield event
-
-
-def _object(items: list[tuple[str, Any]]) -> dict[str, Any]:
-    fields = dict(items)
-    if len(fields) < len(items):
-        raise ValueError(f"field {excerpt(Counter(name for name, _ in items).most_common(1)[0][0])} appears twice")
-    return fields
 
 
 def _validate(event: Any, *, strict: bool) -> None:

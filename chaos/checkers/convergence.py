@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
+from chaos.checkers.counters import Increments
 from chaos.checkers.linearizability import UndecidedError, Violation, has_duplicates
 from chaos.checkers.signatures import frozen
 from chaos.history import NEVER, Operation
@@ -74,17 +75,11 @@ def check_counter(key: str, history: Sequence[Operation]) -> Iterator[Violation]
     """
     adds = [operation for operation in history if operation.action == "add"]
     last = final_reads(history)
-    for read in _reads(history):  # an earlier read may be stale, but it cannot show what was never added
-        amounts = [
-            operation.argument
-            for operation in adds
-            if operation.outcome != "fail" and operation.invoked <= read.completed
-        ]
-        if (
-            not sum(min(amount, 0) for amount in amounts)
-            <= (read.result or 0)
-            <= sum(max(amount, 0) for amount in amounts)
-        ):
+    increments = Increments(history)
+    for read in _reads(history):
+        # An earlier read may be stale, but it cannot show what was never added.
+        lower, upper = increments.bounds(-NEVER, read.completed)
+        if not lower <= (read.result or 0) <= upper:
             yield Violation(
                 key, f"the counter is {read.result}, which the increments invoked so far cannot explain", (read,)
             )

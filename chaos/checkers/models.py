@@ -2,9 +2,9 @@
 
 Registers, counters, lists and expiring keys must be linearizable (:mod:`chaos.checkers.linearizability`), and so must
 queues (:mod:`chaos.checkers.queues`). Transactions must be strictly serializable (:mod:`chaos.checkers.transactions`).
-Eventual databases must converge (:mod:`chaos.checkers.convergence`). The other properties are checked in this module,
-without a search. If a key has malformed operations, lacks a final read or cannot be checked in time, the result for the
-history is *unknown*, never valid.
+Eventual databases must converge (:mod:`chaos.checkers.convergence`). Banks (:mod:`chaos.checkers.bank`), Jepsen's
+counters (:mod:`chaos.checkers.counters`) and the properties that this module checks need no search. If a key has malformed
+operations, lacks a final read or cannot be checked in time, the result for the history is *unknown*, never valid.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from functools import partial
 from itertools import accumulate, pairwise
 from typing import Final, Literal, TypeAlias
 
+from chaos.checkers.bank import DEFAULT_RULES, BankRules, check_bank
 from chaos.checkers.convergence import check_counter, check_lww_register, check_or_set
+from chaos.checkers.counters import check_bounds
 from chaos.checkers.eventual import check_hash, check_list, check_ttl
 from chaos.checkers.linearizability import (
     OUT_OF_TIME,
@@ -79,27 +81,38 @@ class CheckResult:
 
 
 def check_history(
-    operations: Iterable[Operation], within_s: float = 600.0, level: str = DEFAULT_LEVEL
+    operations: Iterable[Operation],
+    within_s: float = 600.0,
+    level: str = DEFAULT_LEVEL,
+    bank: BankRules = DEFAULT_RULES,
 ) -> list[CheckResult]:
     """Check a history and return one result per model. Keys that remain after ``within_s`` seconds are reported as
-    unknown. ``level`` is the consistency level of transactions.
+    unknown. ``level`` is the consistency level of transactions, and ``bank`` applies to Jepsen's banks.
     """
     by_model: defaultdict[Model, defaultdict[str, list[Operation]]] = defaultdict(lambda: defaultdict(list))
     for operation in operations:
         by_model[operation.model][operation.key].append(operation)
     shared = {key for key, models in Counter(key for keys in by_model.values() for key in keys).items() if models > 1}
     until = time.monotonic() + within_s
-    return [_check_model(model, by_key, shared, until, level) for model, by_key in sorted(by_model.items())]
+    return [
+        _check_model(model, by_key, shared, until, *_checker_of(model, until, level, bank))
+        for model, by_key in sorted(by_model.items())
+    ]
+
+
+def _checker_of(model: Model, until: float, level: str, bank: BankRules) -> tuple[str, Checker]:
+    """Return the entry of CHECKERS for ``model``, with the options that apply to it."""
+    promise, checker = CHECKERS.get(model, ("no checker knows this model", check_key))
+    if checker is check_transactions:
+        return LEVELS[level].promise, partial(checker, level=level)
+    if checker is check_bank:
+        return bank.promise, partial(checker, rules=bank)
+    return promise, partial(checker, until=until) if checker in _SEARCHES else checker
 
 
 def _check_model(
-    model: Model, by_key: dict[str, list[Operation]], shared: set[str], until: float, level: str
+    model: Model, by_key: dict[str, list[Operation]], shared: set[str], until: float, promise: str, checker: Checker
 ) -> CheckResult:
-    promise, checker = CHECKERS.get(model, ("no checker knows this model", check_key))
-    if checker in _SEARCHES:
-        checker = partial(checker, until=until)
-    elif checker is check_transactions:
-        promise, checker = LEVELS[level].promise, partial(checker, level=level)
     found, began = CheckResult(model, promise), time.monotonic()
     observed = any(observes(operation) for history in by_key.values() for operation in history)
     for key, history in sorted(by_key.items()):
@@ -257,12 +270,11 @@ def _check_ids(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
             yield Violation(key, f"{operation.result} was {how} after {known.result}", (known, operation))
 
 
-def _check_bank(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    total = ACCOUNTS * FUNDS
+def _check_own_bank(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
+    """Check the workload ``bank``, whose reads list every account and whose transfers may overdraw."""
+    yield from check_bank(key, history, BankRules(ACCOUNTS * FUNDS, negative_balances=True))
     for operation in _reads(history):
-        if sum(operation.result) != total:
-            yield Violation(key, f"the accounts sum to {sum(operation.result)}, not {total}", (operation,))
-        elif len(operation.result) != ACCOUNTS:
+        if len(operation.result) != ACCOUNTS:
             yield Violation(key, f"there are {len(operation.result)} accounts, not {ACCOUNTS}", (operation,))
     _require_final_read(history, _acknowledged(history, "transfer"))
 
@@ -318,7 +330,7 @@ CHECKERS: Final[dict[Model, tuple[str, Checker]]] = {
     "set": ("every acknowledged element is in every later read", _check_set),
     "queue": ("every job is delivered to one client, in order", check_queue),
     "ids": ("ids are unique and monotonically increasing", _check_ids),
-    "bank": ("the total never changes", _check_bank),
+    "bank": ("the total never changes", _check_own_bank),
     "fenced": ("no write from a stale lock holder is accepted", _check_fenced),
     "block": ("transactions are atomic, and a single order explains every reply", _check_block),
     "txn": (LEVELS[DEFAULT_LEVEL].promise, check_transactions),
@@ -328,5 +340,7 @@ CHECKERS: Final[dict[Model, tuple[str, Checker]]] = {
     "eventual-ttl": ("no TTL is lost, shortened or restored, on any replica", check_ttl),
     "eventual-list": ("no element is lost, resurrected or reordered, on any replica", check_list),
     "eventual-hash": ("no field or increment is lost and no overwritten value reappears, on any replica", check_hash),
+    "jepsen-bank": (DEFAULT_RULES.promise, check_bank),
+    "jepsen-counter": ("every read lies between the bounds that the increments allow", check_bounds),
 }
 """The guaranteed property and the checker of each model."""

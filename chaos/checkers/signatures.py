@@ -86,6 +86,14 @@ FIELDS: Final = Shape(
 )
 
 
+def _is_balances(value: Any) -> bool:
+    balances = list(value.values()) if type(value) is dict else value
+    return type(balances) is list and all(item is None or type(item) is int for item in balances)
+
+
+BALANCES: Final = Shape("a map or list of integer balances", _is_balances)
+
+
 def _is_element(value: Any) -> bool:
     return isinstance(value, str) or type(value) is int or (type(value) is float and not math.isnan(value))
 
@@ -182,6 +190,8 @@ SIGNATURES: Final[dict[str, dict[str, Signature]]] = {
         "remove": Signature(TEXT, optional(TEXT)),
         "add": Signature(row(TEXT, INTEGER), IGNORED),
     },
+    "jepsen-bank": {"read": _read(BALANCES), "transfer": Signature(row(VALUE, VALUE, INTEGER), IGNORED)},
+    "jepsen-counter": {"read": _read(optional(INTEGER)), "add": Signature(INTEGER, IGNORED)},
 }
 
 

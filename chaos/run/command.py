@@ -168,7 +168,48 @@ def run(
 
 @app.command("check")
 def check(
-    file: Annotated[Path, typer.Argument(help="A history in the format of history.jsonl, or a Jepsen history.edn.")],
+    file: Annotated[Path, typer.Argument(help="The history.jsonl of a run, or a Jepsen history in EDN or JSON.")],
+    model: Annotated[
+        str | None,
+        typer.Option(
+            "--model",
+            "-m",
+            metavar="NAME",
+            help="The model of a Jepsen history: list-append, bank, counter, register, set or queue. Required if several fit.",
+        ),
+    ] = None,
+    consistency: Annotated[
+        str | None,
+        typer.Option(
+            "--consistency",
+            "-c",
+            metavar="LEVEL",
+            help="For transactions: strict-serializable (default), serializable, repeatable-read, strong-snapshot-isolation, snapshot-isolation or read-committed.",
+        ),
+    ] = None,
+    total: Annotated[
+        int | None,
+        typer.Option(
+            "--total",
+            metavar="AMOUNT",
+            help="For a Jepsen bank: the sum of the balances. Default: the most common sum.",
+        ),
+    ] = None,
+    accounts: Annotated[
+        str | None,
+        typer.Option(
+            "--accounts",
+            metavar="NAME,...",
+            help="For a Jepsen bank: its accounts. Default: those in transfers and in the first read with the right total.",
+        ),
+    ] = None,
+    negative_balances: Annotated[
+        bool, typer.Option("--allow-negative-balances", help="For a Jepsen bank: accounts may be overdrawn.")
+    ] = False,
+    report: Annotated[
+        Path | None,
+        typer.Option("--report", metavar="FILE", help="Also write the verdict and the anomalies to this HTML file."),
+    ] = None,
     within: Annotated[
         float,
         typer.Option(
@@ -178,15 +219,20 @@ def check(
 ) -> None:
     """Check a saved history.
 
-    Exit code 0: it is valid; 1: it is invalid; 2: the file is unreadable; 3: unknown, because some of it could not be checked.
+    Exit code 0: it is valid; 1: it is invalid; 2: the file is unreadable, its model is ambiguous or unsupported, or an
+    option does not apply; 3: unknown, because some of it could not be checked.
     """
-    from chaos.run.verdict import check_file
+    from chaos.run.check import CheckOptions, check_file
 
     try:
-        validity = check_file(file, within)
-    except (OSError, ValueError) as error:
-        problem = error.strerror if isinstance(error, OSError) and error.strerror else error
-        print(f"raftkv chaos check: {file}: {problem}", file=sys.stderr)
+        validity = check_file(
+            file, CheckOptions(within, model, consistency, total, accounts, negative_balances, report)
+        )
+    except OSError as error:
+        print(f"raftkv chaos check: {error.filename or file}: {error.strerror or error}", file=sys.stderr)
+        raise typer.Exit(2) from None
+    except ValueError as error:
+        print(f"raftkv chaos check: {file}: {error}", file=sys.stderr)
         raise typer.Exit(2) from None
     raise typer.Exit(EXIT_CODES[validity])
 

@@ -3,24 +3,18 @@
 from __future__ import annotations
 
 import json
-import re
-from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from chaos import jepsen
-from chaos.checkers.models import VERDICT_LABELS, CheckResult, Validity, check_history, overall_validity
-from chaos.history import parse, read_text
+from chaos.checkers.linearizability import Dependency, Violation
+from chaos.checkers.models import VERDICT_LABELS, CheckResult
+from chaos.history import NEVER, Operation
+from chaos.run.results import checks_of, examples_of
 
 SHOWN_MAX = 5
 _LINE_MAX = 1000
-_EDN_START = re.compile(r"[\s\[(]*+(?:;|#|\{\s*:)")
-"""Matches the start of an EDN file. No JSON text begins like this."""
-_MEANINGS = {
-    "ok": "the history is valid",
-    "refuted": "the history is invalid",
-    "unknown": "the history could not be checked completely",
-}
 
 
 def print_verdict(directory: Path) -> None:
@@ -32,41 +26,64 @@ def print_verdict(directory: Path) -> None:
     for item in found["checks"]:
         label = VERDICT_LABELS[item["verdict"]]
         print(f"  {label:8} {item['name']}: {item['about']}" + (f" ({item['note']})" if item["note"] else ""))
-    for item in found["violations"][:SHOWN_MAX]:
-        print(f"  {item['key']}: {item['reason']}")
+        _print_counts(item.get("anomalies", {}), indent=11)
+    for violation in _examples([_violation(item) for item in found["violations"]]):
+        _print_violation(violation, with_witnesses=False)
     print(f"{VERDICT_LABELS[found['verdict']]}  {directory / 'report.html'}")
     if found["verdict"] != "ok":
         print(f"reproduce with: {found['command']}")
 
 
-def check_file(path: Path, within_s: float) -> Validity:
-    """Check a saved history in raftkv's or Jepsen's format. Raise OSError or ValueError if the file is unreadable."""
-    text = read_text(path)
-    is_edn = path.suffix.lower() == ".edn" or _EDN_START.match(text)
-    operations = jepsen.operations(text) if is_edn else parse(text, strict=True)
-    if not operations:
-        raise ValueError("the file has no events")
-    check_results = check_history(operations, within_s)
-    for result in check_results:
-        print_result(result)
-    validity = overall_validity(check_results)
-    outcomes = Counter(operation.outcome for operation in operations)
-    print(
-        f"{VERDICT_LABELS[validity]}: {len(operations):,} operations ({outcomes['fail']:,} failed, "
-        f"{outcomes['info']:,} indeterminate); {_MEANINGS[validity]}"
+def _violation(item: dict[str, Any]) -> Violation:
+    """Convert a violation of ``results.json``."""
+    witnesses = tuple(
+        Operation(**one | {"completed": NEVER if one["completed"] is None else one["completed"]})
+        for one in item.get("witnesses", ())
     )
-    return validity
+    cycle = tuple(Dependency(**edge) for edge in item.get("cycle", ()))
+    return Violation(item["key"], item["reason"], witnesses, item.get("anomaly", ""), cycle)
 
 
 def print_result(one: CheckResult) -> None:
-    """Print the result for one model, its first violations, and the keys that could not be checked."""
+    """Print the result for one model, examples of its violations, and the keys that could not be checked."""
     print(f"{VERDICT_LABELS[one.answer]:8} {one.model}: {one.promise} ({one.judged:,} operations, {one.seconds:.1f} s)")
-    for violation in one.violations[:SHOWN_MAX]:
-        print(f"  {_printable(violation.key)}: {_printable(violation.reason)}")
-        for witness in violation.operations:
-            print(f"    {_printable(str(witness))}")
+    _print_counts(checks_of([one])[0]["anomalies"], indent=2)
+    for violation in _examples(one.violations):
+        _print_violation(violation, with_witnesses=True)
     if one.undecided:
         print(f"  {_printable(one.note)}")
+
+
+def _print_counts(anomalies: Mapping[str, int], indent: int) -> None:
+    if anomalies:
+        print(" " * indent + "anomalies: " + ", ".join(f"{count:,} {name}" for name, count in anomalies.items()))
+
+
+def _examples(violations: Sequence[Violation]) -> list[Violation]:
+    """Return one violation for each anomaly, with its shortest cycle, and the first few of those that have no name."""
+    named: dict[str, Violation] = {}
+    for violation in examples_of(violation for violation in violations if violation.anomaly):
+        named.setdefault(violation.anomaly, violation)
+    return [*named.values(), *[violation for violation in violations if not violation.anomaly][:SHOWN_MAX]]
+
+
+def _print_violation(violation: Violation, *, with_witnesses: bool) -> None:
+    """Print a violation. A cycle always comes with its transactions, because its explanation refers to them."""
+    name = f"{violation.anomaly} in " if violation.anomaly else ""
+    print(f"  {name}{_printable(violation.key)}: {_printable(violation.reason)}")
+    if violation.cycle:
+        for number, transaction in enumerate(violation.operations, 1):
+            print(f"    T{number} = {_printable(_witness(transaction))}")
+        for edge in violation.cycle:
+            print(f"    {edge.kind}: {_printable(edge.explanation)}")
+    elif with_witnesses:
+        for witness in violation.operations:
+            print(f"    {_printable(_witness(witness))}")
+
+
+def _witness(one: Operation) -> str:
+    """Return an operation as text. The reply of a transaction repeats its request, so that is left out."""
+    return str(replace(one, argument=None) if one.model == "txn" and one.outcome == "ok" else one)
 
 
 def _printable(text: str) -> str:

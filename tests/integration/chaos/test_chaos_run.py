@@ -12,14 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from chaos.checkers.models import CHECKERS
 from chaos.clients import IndeterminateResult
 from chaos.run import failover
 from chaos.run.nemeses import NEMESES, select_nemeses
 from chaos.run.results import Fault
 from chaos.run.runner import Plan
 from chaos.run.start import select_workloads
-from chaos.workloads import WORKLOADS
+from chaos.workloads import FINAL_READS, WORKLOADS
 from raftkv.cli.main import main
 from raftkv.errors import ConfigError
 from tests.repetition import in_soak, scaled
@@ -76,7 +75,7 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(light_chaos, tmp_p
     assert found["seed"] == 7
     assert set(found["workloads"]) == set(WORKLOADS) - {"mixed"}
     assert {item["verdict"] for item in found["checks"]} == {"ok"}
-    assert {item["name"] for item in found["checks"] if item["judged"]} == CHECKERS.keys()
+    assert {item["name"] for item in found["checks"] if item["judged"]} == FINAL_READS.keys()
     assert found["counts"]["ok"] >= 20 * (1 + len(found["faults"])), "writes are awaited before and after each fault"
     assert found["faults"]
     assert any(role == "leader" for _, role, _ in found["roles"]["n1"] + found["roles"]["n2"] + found["roles"]["n3"])

@@ -10,8 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from chaos import edn
+from chaos.run.check import CheckOptions, check_file
 from chaos.run.command import app
-from chaos.run.verdict import check_file
 
 VALID, INVALID, UNREADABLE, UNKNOWN = range(4)
 
@@ -117,6 +117,10 @@ def test_a_damaged_file_gets_a_verdict_or_a_message_with_its_line(tmp_path):
         as_edn("write [1,2] ok [1,2]", "cas [1,[2,3]] ok [1,[2,3]]", "read [1,nil] ok [1,3]"),
         as_edn(*JOBS, "dequeue nil ok 1", "drain nil ok [2]"),
         as_edn("txn [[:append,1,2]] ok [[:append,1,2]]", "txn [[:r,1,nil]] ok [[:r,1,[2]]]"),
+        as_edn("txn [[:append,1,2],[:r,1,nil]] ok [[:append,1,2],[:r,1,[2]]]"),
+        as_edn("transfer {:from,0,:to,1,:amount,2} ok nil", "read nil ok {0,3,1,2}"),
+        as_edn("add 1 ok 1", "read nil ok 1"),
+        '[{"type":"ok","value":[["append",1,2],["r",1,[2]]]},\n{"type":"ok","value":[["r",1,null]]}]',
     ]
     junk = ["", "null", "nil", "[]", "{}", "[[1]]", "true", "1e999", "9" * 5000, '"x"', '"', "\\", "#_", "#{1}", ":a"]
     rng, path, messages = Random(1), tmp_path / "history", []
@@ -127,7 +131,7 @@ def test_a_damaged_file_gets_a_verdict_or_a_message_with_its_line(tmp_path):
             words[place] = rng.choice(rng.choice([junk, words]))
         path.write_text("".join(words), encoding="utf-8")
         try:
-            check_file(path, 60)
+            check_file(path, CheckOptions())
         except ValueError as error:
             messages.append(str(error))
     assert 1000 < len(messages) < 3000

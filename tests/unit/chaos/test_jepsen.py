@@ -24,8 +24,12 @@ def history(*lines):
     return text
 
 
+def operations(text):
+    return jepsen.operations(edn.entries(text))
+
+
 def verdict(text):
-    return overall_validity(check_history(jepsen.operations(text)))
+    return overall_validity(check_history(operations(text)))
 
 
 @pytest.mark.parametrize(
@@ -65,7 +69,7 @@ def test_all_layouts_of_a_history_file_are_read():
     nemesis = '{:type :info, :f :start, :process :nemesis, :value #{"n1" \\"}}\n'.replace('\\"', "")
     tagged = lines.replace("{:type", "#jepsen.history.Op{:type")
     for text in (lines, f"[{lines}]", f"({lines})", f"; from a test\n{nemesis}{lines}", tagged):
-        assert len(jepsen.operations(text)) == 2
+        assert len(operations(text)) == 2
         assert verdict(text) == "ok"
 
 
@@ -78,15 +82,15 @@ def test_all_layouts_of_a_history_file_are_read():
         ("{:type}", "line 1: a map has a key"),
         ("\n]", "line 2: unmatched ']'"),
         ('"abc', "unterminated string"),
-        (history(("transfer", "1", "ok", "1")), "line 1: field f is :transfer"),
-        (history(("add", "1", "ok", "1"), ("read", "nil", "ok", "1")), "counter"),
-        (history(("txn", "[[:r 1 nil] [:r 2 nil]]", "ok", "nil")), "Elle"),
+        (history(("insert", "1", "ok", "1")), "line 1: field f is :insert"),
+        (history(("add", "1", "ok", "1"), ("write", "1", "ok", "1")), "line 3: field f is :write"),
+        (history(("txn", "[[:r 1 nil] [:r 2 nil]]", "ok", "nil")), "line 2: field value is None"),
         ("{:type :ok, :f :read, :process 1, :value 1}", "has not invoked"),
     ],
 )
 def test_unsupported_history_is_rejected_with_a_reason(text, message):
     with pytest.raises(ValueError, match=message):
-        jepsen.operations(text)
+        operations(text)
 
 
 def written(value):
@@ -141,5 +145,5 @@ def test_the_fast_path_for_lines_reads_what_the_parser_reads():
 def test_repeated_fields_are_not_parsed_again():
     text = history(*[("write", "1", "ok", "1"), ("cas", "[1 2]", "ok", "[1 2]")] * 200)
     with mock.patch.object(edn, "_TOKEN", wraps=edn._TOKEN) as tokens:
-        assert len(jepsen.operations(text)) == 400
+        assert len(operations(text)) == 400
     assert tokens.findall.call_count < 20
