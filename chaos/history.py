@@ -42,6 +42,7 @@ Model: TypeAlias = Literal[
     "fenced",
     "ids",
     "block",
+    "record",
     "txn",
     "tally",
     "cart",
@@ -69,6 +70,8 @@ Action: TypeAlias = Literal[
 - ids: take -> number.
 - fenced (a list of fencing tokens): read, enter(token) -> whether the write was accepted, leave.
 - block (many keys written in one transaction): read -> the value, or a list if the keys differ; write(value).
+- record (a register with hooks, history or an index): read, write(value), remove(a unique value), and
+  observe([command, parameter]), which :mod:`chaos.checkers.records` explains.
 - txn (a group of lists): txn(micro-operations) -> the same with the reads filled in, and read for a transaction without
   appends. As in Elle, a micro-operation is ["append", key, element] or ["r", key, elements].
 

@@ -32,6 +32,7 @@ from chaos.clients import (
 )
 from chaos.history import Model, Operation, Recorder
 from chaos.workloads import EVENTUAL_DATABASE, FINAL_READS, Mixed, Session, Workload
+from chaos.workloads.records import Records, enable, final_observations, observe
 from chaos.workloads.tiering import BALLAST_INTERVAL_S, TURN_S, Ballast, PaddingClient
 
 PAUSE_S: Final = 0.004
@@ -44,6 +45,9 @@ RETRY_S: Final = 0.1
 PEEK_BATCH: Final = 200
 BALLAST_PROCESS: Final = 50
 """Added to the number of clients, this numbers the first ballast client, after the processes of the final reads."""
+RECORDS_PROCESS: Final = 60
+"""Likewise for the first client of the records."""
+RECORDS_CLIENTS: Final = 6
 
 
 @dataclass(slots=True)
@@ -78,6 +82,8 @@ class Load:
     """The number of additional clients that write ballast. With any, the load follows :mod:`chaos.workloads.tiering`."""
     only_client: Callable[..., RedisPyClient] | None = None
     """Creates every client, with the arguments of :class:`RedisPyClient`, if the server is not raftkv."""
+    features: frozenset[str] = frozenset()
+    """The enabled features. With any but ``tier``, additional clients run :mod:`chaos.workloads.records`."""
     recorder: Recorder = field(init=False)
     indeterminate: list[tuple[float, IndeterminateResult]] = field(init=False, default_factory=list)
     """The indeterminate results of the redis-py clients, with their times."""
@@ -99,7 +105,7 @@ class Load:
         for kind in self.workloads:
             session = self._session(self.clients, kind, plain=True)
             with closing(session.client):
-                _retry(partial(_prepare, kind, session), f"preparing the workload {kind.name}")
+                _retry(partial(_prepare, kind.prepare, session), f"preparing the workload {kind.name}")
         for number in range(self.clients):
             cycle, index = divmod(number, len(self.workloads))
             kind = self.workloads[index]
@@ -113,9 +119,25 @@ class Load:
             session = self._session(self.clients + BALLAST_PROCESS + index, Ballast, plain=False)
             session.on_acknowledged = lambda: None  # only the workloads' writes show that the cluster serves them
             self._threads.append(threading.Thread(target=self._fill, args=(Ballast(session),), name=f"ballast {index}"))
+        if self.features - {"tier"}:
+            self._add_records_clients()
         for thread in self._threads:
             thread.start()
         return self
+
+    def _add_records_clients(self) -> None:
+        session = self._session(self.clients, Records, plain=True)
+        with closing(session.client):
+            _retry(partial(_prepare, partial(enable, features=self.features), session), "enabling the features")
+        for index in range(RECORDS_CLIENTS):
+            number = self.clients + RECORDS_PROCESS + index
+            # A writer blocks while its node is partitioned, so only the last client could see a stale read.
+            writes = index < RECORDS_CLIENTS - 1
+            plain = self.plain or not writes or not index % 2
+            session = self._session(number, Records, plain=plain)
+            searches = plain or not self.proxies  # in a sharded cluster, only the proxy ports accept queries
+            workload = Records(session, self.features, writes=writes, searches=searches)
+            self._threads.append(threading.Thread(target=self._work, args=(workload,), name=f"client {number}"))
 
     def _session(self, number: int, kind: type[Workload], *, plain: bool, routes: bool = False) -> Session:
         database = EVENTUAL_DATABASE if kind.eventual else 0
@@ -252,6 +274,16 @@ class Load:
                     _retry(partial(reading.read, last, model, key), f"reading {key} from {address}")
         return self.recorder.operations()
 
+    def observe_all(self, address: str, process: int) -> None:
+        """Read the records once more through each enabled feature of one node. Raise TimeoutError like
+        :meth:`read_all`.
+        """
+        rng = Random(self.seed + process)  # noqa: S311 -- reproducible, no secret
+        with closing(self._reader(address, 0)) as reader:
+            last = Session(process, self.clients, reader, rng, self.recorder, self.unexpected_errors, self._count)
+            for item in final_observations(self.recorder.operations(), self.features):
+                _retry(partial(observe, last, item), f"{item.command} for {item.key} on {address}")
+
     def peek(self, address: str, keys: Sequence[tuple[Model, str]]) -> list[Any]:
         """Read keys of the eventual database on one node without recording the reads.
 
@@ -276,9 +308,9 @@ class Load:
         return self._padding(reader, database)
 
 
-def _prepare(kind: type[Workload], session: Session) -> bool:
+def _prepare(prepare: Callable[[Session], None], session: Session) -> bool:
     with suppress(RefusedError, IndeterminateError):
-        kind.prepare(session)
+        prepare(session)
         return True
     return False
 

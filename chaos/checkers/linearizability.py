@@ -259,17 +259,21 @@ def _violations(key: str, unexplained: Operation | None) -> list[Violation]:
 def _register_tasks(history: Sequence[Operation]) -> list[_Task]:
     read = {frozen(operation.result) for operation in history if operation.action == "read"}
     read |= {frozen(operation.argument[0]) for operation in history if operation.action == "change"}
+    # An ``observe`` says that the register does not hold its argument. Even a write that was never read can explain it.
+    keeps_unread = any(operation.action == "observe" for operation in history)
     tasks = []
     for operation in history:
         if operation.action == "read":
             tasks.append(_Task(operation, _expect(frozen(operation.result)), reads=True))
+        elif operation.action == "observe":
+            tasks.append(_Task(operation, _expect_other(frozen(operation.argument)), reads=True))
         elif operation.action == "change":
             old, new = map(frozen, operation.argument)
             if operation.outcome == "ok" and not operation.result:
                 continue  # WATCH also aborts when the value is the expected one, so this says nothing about the state
             if operation.outcome == "ok" or new in read:
                 tasks.append(_Task(operation, _transition(old, new)))
-        elif operation.outcome == "ok" or frozen(operation.argument) in read:
+        elif operation.outcome == "ok" or keeps_unread or frozen(operation.argument) in read:
             tasks.append(_Task(operation, _set_state(frozen(operation.argument))))
     return tasks
 
@@ -426,6 +430,10 @@ def _unexpected_values(
 
 def _expect(value: Any) -> Step:
     return lambda state: state if state == value else _IMPOSSIBLE
+
+
+def _expect_other(value: Hashable) -> Step:
+    return lambda state: _IMPOSSIBLE if state == value else state
 
 
 def _set_state(value: Any) -> Step:

@@ -32,6 +32,7 @@ from chaos.checkers.linearizability import (
     require_well_formed,
 )
 from chaos.checkers.queues import check_queue
+from chaos.checkers.records import check_record
 from chaos.checkers.signatures import frozen
 from chaos.checkers.transactions import DEFAULT_LEVEL, LEVELS, check_transactions
 from chaos.history import NEVER, Model, Operation
@@ -319,7 +320,7 @@ def _check_block(key: str, history: Sequence[Operation], until: float = NEVER) -
     yield from check_key(key, [replace(operation, model="register") for operation in history], until)
 
 
-_SEARCHES: Final = (check_key, check_queue, _check_fenced, _check_block)
+_SEARCHES: Final = (check_key, check_queue, _check_fenced, _check_block, check_record)
 """The checkers that may take long on one key, and so are given the deadline."""
 LINEARIZABLE: Final = "a single order of all operations explains every reply"
 CHECKERS: Final[dict[Model, tuple[str, Checker]]] = {
@@ -334,6 +335,7 @@ CHECKERS: Final[dict[Model, tuple[str, Checker]]] = {
     "fenced": ("no write from a stale lock holder is accepted", _check_fenced),
     "block": ("transactions are atomic, and a single order explains every reply", _check_block),
     "txn": (LEVELS[DEFAULT_LEVEL].promise, check_transactions),
+    "record": (f"{LINEARIZABLE}, also those from hooks, history and indexes", check_record),
     "tally": ("all nodes converge to the sum of all acknowledged increments", check_counter),
     "cart": ("all nodes converge to the elements that were added and not removed", check_or_set),
     "latest": ("all nodes converge to the same value", check_lww_register),

@@ -160,6 +160,12 @@ SIGNATURES: Final[dict[str, dict[str, Signature]]] = {
         "read": Signature(optional(TRANSACTION), TRANSACTION, observes=True),
         "txn": Signature(TRANSACTION, TRANSACTION, observes=True),
     },
+    "record": {
+        "read": _read(optional(INTEGER)),
+        "write": Signature(INTEGER, IGNORED),
+        "remove": Signature(INTEGER, IGNORED),
+        "observe": Signature(row(TEXT, optional(INTEGER)), VALUE),
+    },
     "tally": {"read": _read(optional(INTEGER)), "add": Signature(INTEGER, IGNORED)},
     "cart": {
         "read": _read(ELEMENTS),

@@ -37,6 +37,7 @@ from chaos.workloads.linearizable import (
     Set,
     distinct,
 )
+from chaos.workloads.records import value_of
 from chaos.workloads.transactions import FINAL_READ, Transactions
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
@@ -77,6 +78,7 @@ FINAL_READS: Final[dict[Model, FinalRead]] = {
     "ids": FinalRead(lambda key: ("GET", key), number),
     "block": FinalRead(lambda key: ("MGET", *(f"{key}:{place}" for place in range(BLOCK_KEYS))), distinct),
     "txn": FINAL_READ,
+    "record": FinalRead(lambda key: ("HGET", key, "value"), value_of),
     "tally": FinalRead(lambda key: ("GET", key), number, eventual=True),
     "cart": FinalRead(lambda key: ("SMEMBERS", key), members, eventual=True),
     "latest": FinalRead(lambda key: ("GET", key), text_of, eventual=True),

@@ -75,7 +75,7 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(light_chaos, tmp_p
     assert found["seed"] == 7
     assert set(found["workloads"]) == set(WORKLOADS) - {"mixed"}
     assert {item["verdict"] for item in found["checks"]} == {"ok"}
-    assert {item["name"] for item in found["checks"] if item["judged"]} == FINAL_READS.keys()
+    assert {item["name"] for item in found["checks"] if item["judged"]} == FINAL_READS.keys() - {"record"}
     assert found["counts"]["ok"] >= 20 * (1 + len(found["faults"])), "writes are awaited before and after each fault"
     assert found["faults"]
     assert any(role == "leader" for _, role, _ in found["roles"]["n1"] + found["roles"]["n2"] + found["roles"]["n3"])
