@@ -211,7 +211,7 @@ class RedisPyClient:
             return RefusedError(repr(error))
         if isinstance(error, redis.exceptions.TryAgainError | redis.exceptions.MovedError):
             return RefusedError(repr(error))
-        code = _code_of(str(error))
+        code = error_code(str(error))
         if code == "MISCONF":  # the node has halted and replies only with this error
             self.close()
         if code in _INDETERMINATE_CODES:
@@ -309,7 +309,7 @@ def _classify(error: RaftKVError) -> Exception:
     return RefusedError(repr(error)) if error.code in {*_DEFINITE_CODES, "CONNECTION"} else error
 
 
-def _code_of(text: str) -> str:
+def error_code(text: str) -> str:
     """Return the code of an error message, skipping the prefix that redis-py adds for a command in a pipeline."""
     return text.rpartition(") of pipeline caused error: ")[2].partition(" ")[0]
 

@@ -77,7 +77,7 @@ def _header(results: Results, series: Series) -> Element:
     about = [results.id, results.started.replace("T", " ").replace("Z", " UTC")]
     return element(
         "header",
-        element("p", " · ".join(filter(None, ["Chaos run", *about]))),
+        element("p", " · ".join(filter(None, ["Chaos run", results.cluster.server, *about]))),
         element("h1", sentence(results, series.outcomes), class_=results.verdict),
         violations.summary(results),
         element(
@@ -131,9 +131,7 @@ def _timelines(axis: Axis, results: Results, series: Series) -> Element:
             ),
             class_="slices",
         ),
-        section("Roles and terms", plots.role_legend(), plots.roles(axis, results), _leaders(results))
-        if results.roles
-        else None,
+        _roles(axis, results) if results.roles else None,
         element("div", id="cursor", hidden="hidden"),
         element("p", "Hover over a plot to see the values at that time.", id="reading", aria_hidden="true"),
         class_="time",
@@ -185,7 +183,8 @@ def _moves(results: Results) -> Element:
     )
 
 
-def _leaders(results: Results) -> Element:
+def _roles(axis: Axis, results: Results) -> Element:
+    raft = not results.cluster.server
     led = [
         (begin, node, term)
         for node, changes in results.roles.items()
@@ -194,7 +193,14 @@ def _leaders(results: Results) -> Element:
     ]
     led.sort(key=lambda item: item[0])
     rows = [[f"{begin:.1f} s", node, "" if term is None else str(term)] for begin, node, term in led]
-    return collapsible("Leaders as a table", table(["from", "leader", "term"], rows, "f f"))
+    columns = 3 if raft else 2
+    leaders = table(["from", "leader", "term"][:columns], [row[:columns] for row in rows], "f f"[:columns])
+    return section(
+        "Roles and terms" if raft else "Roles",
+        plots.role_legend(raft=raft),
+        plots.roles(axis, results),
+        collapsible("Leaders as a table", leaders),
+    )
 
 
 # --------------------------------------------------------------- evidence

@@ -274,9 +274,11 @@ def _rate(axis: Axis, series: Series, name: str, outcome: str, counts: Sequence[
 
 
 # ------------------------------------------------------------------ roles
-def role_legend() -> Element:
-    """Build the legend of the roles plot."""
+def role_legend(*, raft: bool) -> Element:
+    """Build the legend of the roles plot, for Raft or for a primary with replicas."""
     named = {"leader": "leader, with its term", "follower": "follower", "candidate": "candidate", "down": "down"}
+    if not raft:
+        named = {"leader": "leader (primary)", "follower": "follower (replica)", "down": "down"}
     bar = {role: element("b", class_=f"role {role}", style="left:0;width:100%") for role in named}
     return _legend({named[role]: element("span", bar[role], class_="plot") for role in named})
 

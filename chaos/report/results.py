@@ -121,6 +121,8 @@ class Cluster(msgspec.Struct, frozen=True):
     """The cluster under test."""
 
     kind: str = ""
+    server: str = ""
+    """The product and its version, unless it is raftkv."""
     nodes: tuple[str, ...] = ()
     settings: dict[str, Any] = {}
 

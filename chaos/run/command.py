@@ -56,11 +56,16 @@ def run(
         str,
         typer.Option(
             "--cluster",
-            metavar="dev|compose|HOST:PORT,...",
-            help="dev: start a temporary cluster. compose or compose:PROJECT: use local containers. Or the addresses of your cluster.",
+            metavar="dev|redis|valkey|compose|HOST:PORT,...",
+            help="dev: start a temporary cluster. redis or valkey: start that server instead, with replicas and Sentinel. compose or compose:PROJECT: use local containers. Or the addresses of your cluster.",
         ),
     ] = "dev",
-    nodes: Annotated[int, typer.Option("--nodes", min=1, max=9, help="Nodes of a dev cluster, or of each shard.")] = 3,
+    nodes: Annotated[
+        int,
+        typer.Option(
+            "--nodes", min=1, max=9, help="Nodes of a new cluster, or of each shard. A single Redis has no Sentinel."
+        ),
+    ] = 3,
     shards: Annotated[
         int,
         typer.Option(
@@ -81,9 +86,32 @@ def run(
             metavar="MS",
             min=0,
             max=300,
-            help="Round-trip time between the nodes of a dev cluster, during the whole run and in addition to the faults.",
+            help="Round-trip time between the nodes of a new cluster, during the whole run and in addition to the faults.",
         ),
     ] = 0,
+    redis_server: Annotated[
+        str,
+        typer.Option(
+            "--redis-server",
+            metavar="PATH",
+            help="The program for --cluster redis or valkey, 7.0 or later. Default: redis-server or valkey-server.",
+        ),
+    ] = "",
+    redis_config: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--redis-config",
+            metavar="NAME=VALUE",
+            help="Change a setting of Redis, or Sentinel's quorum, down-after-milliseconds, failover-timeout or parallel-syncs. Repeatable.",
+        ),
+    ] = None,
+    redis_wait: Annotated[
+        bool,
+        typer.Option(
+            "--redis-wait",
+            help="Follow each operation on Redis with WAIT for a majority. If WAIT falls short, the outcome is unknown.",
+        ),
+    ] = False,
     user: Annotated[str, typer.Option("--user", envvar="RAFTKV_USER", help="An admin user of your cluster.")] = "",
     password: Annotated[
         str, typer.Option("--password", "-a", envvar="RAFTKV_PASSWORD", help="The password for your cluster.")
@@ -157,6 +185,9 @@ def run(
         shards,
         tier,
         round_trip,
+        redis_server,
+        redis_config or (),
+        redis_wait,
     )
     try:
         validity = start(options)

@@ -126,8 +126,9 @@ class Run:
                 self._inject_faults(load.now() + self.plan.seconds, observer)
             except KeyboardInterrupt:
                 self.progress("interrupted: checking the history so far")
-            ended = load.now()
-            load.stop()
+            finally:  # after any other error, the clients would keep the process alive
+                ended = load.now()
+                load.stop()
             self._tier_counts = total_counts(self.target.tiers)  # the final reads would load cold values in any run
             self.progress("healing")
             self._attempt("serve again after the last fault", self.target.heal)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import secrets
 import shutil
+import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,6 +24,9 @@ from chaos.run.sharded_run import new_run
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import LocalCluster, Target, hook
 from chaos.run.verdict import print_verdict
+from chaos.sentinel.config import KINDS, Deployment, plan_deployment
+from chaos.sentinel.run import RedisRun, redis_nemeses, redis_workloads
+from chaos.sentinel.target import RedisTarget
 from chaos.workloads import WORKLOADS, Workload
 from persistence import tier
 from raftkv.admin import tls
@@ -57,34 +61,41 @@ class RunOptions(NamedTuple):
     shards: int = 1
     tier: bool = False
     round_trip_ms: int = 0
+    redis_server: str = ""
+    redis_config: Sequence[str] = ()
+    redis_wait: bool = False
 
 
 def start(options: RunOptions) -> Validity:
     """Execute a run and write its report. Raise ConfigError, before anything starts, if the options are invalid."""
-    sharded = options.shards > 1
+    sharded, is_new = options.shards > 1, options.cluster in {"dev", *KINDS}
     if sharded and options.cluster != "dev":
         raise ConfigError("--shards starts a cluster of its own, so it cannot be combined with --cluster")
     if options.tier and options.cluster != "dev":
         raise ConfigError("--tier starts a cluster of its own, so it cannot be combined with --cluster")
-    if options.round_trip_ms and options.cluster != "dev":
+    if options.round_trip_ms and not is_new:
         raise ConfigError("--round-trip starts a cluster of its own, so it cannot be combined with --cluster")
     if options.tier and not (tier.is_available() and shutil.which("cc")):
         raise ConfigError("--tier needs the package rocksdict and a C compiler named cc; install them")
     workloads = select_workloads(options.workload, sharded=sharded)
-    nodes = options.nodes if options.cluster == "dev" else USUAL_NODES
+    nodes = options.nodes if is_new else USUAL_NODES
     nemeses = select_nemeses(options.nemesis, sharded=sharded, tier=options.tier, nodes=nodes)
+    if deployment := _redis_deployment(options):
+        workloads = redis_workloads(options.workload, workloads)
+        nemeses = redis_nemeses(options.nemesis, nemeses, deployment)
     seed = secrets.randbelow(SEED_MAX) if options.seed is None else options.seed
     command = options.command if options.seed is not None else f"{options.command} --seed {seed}"
     check_other(options.other, [nemesis.name for nemesis in nemeses], sharded=sharded, tier=options.tier)
-    attached, nemeses = _attached(options, nemeses)
+    attached, nemeses = (None, nemeses) if is_new else _attached(options, nemeses)
     directory = _new_directory(options)
     needs_certificates = attached is None and tls.arguments()
     with (
+        _interrupted_by_signals(),
         _progress_printer() as progress,
         tls.local_authority(directory / "nodes" / "tls") if needs_certificates else nullcontext(),
     ):
         progress(f"seed {seed}: starting")
-        target = attached or _processes(options, nemeses, seed, directory / "nodes")
+        target = attached or _processes(options, nemeses, seed, directory / "nodes", deployment)
         try:
             plan = Plan(
                 workloads,
@@ -97,7 +108,10 @@ def start(options: RunOptions) -> Validity:
                 on_fault=hook(options.on_fault) if options.on_fault else None,
                 plain=options.plain,
             )
-            validity = new_run(plan, target, progress).execute()
+            run = (
+                RedisRun(plan, target, progress) if isinstance(target, RedisTarget) else new_run(plan, target, progress)
+            )
+            validity = run.execute()
         finally:
             target.close()
     if validity == "ok":
@@ -121,12 +135,29 @@ def select_workloads(names: str, *, sharded: bool = False) -> list[type[Workload
     return [WORKLOADS[name] for name in names.split(",")]
 
 
-def _processes(options: RunOptions, nemeses: list[Nemesis], seed: int, directory: Path) -> Target:
+def _redis_deployment(options: RunOptions) -> Deployment | None:
+    """Return what to start for ``--cluster redis`` or ``valkey``, and None for any other cluster."""
+    if options.cluster not in KINDS:
+        if options.redis_server or options.redis_config or options.redis_wait:
+            raise ConfigError("--redis-server, --redis-config and --redis-wait need --cluster redis or valkey")
+        return None
+    if tls.arguments():
+        raise ConfigError(f"--cluster {options.cluster} runs without TLS; leave out --tls and the certificates")
+    return plan_deployment(
+        options.cluster, options.redis_server, options.nodes, options.redis_config, wait=options.redis_wait
+    )
+
+
+def _processes(
+    options: RunOptions, nemeses: list[Nemesis], seed: int, directory: Path, deployment: Deployment | None
+) -> Target:
     needs = frozenset(nemesis.needs for nemesis in nemeses)
     if options.tier:
         needs |= {"tier"}
     if options.round_trip_ms:
         needs |= {"links"}
+    if deployment:
+        return RedisTarget(directory, deployment, needs, options.toxiproxy, options.round_trip_ms)
     rng = Random(seed)  # noqa: S311 -- reproducible, no secret
     if options.shards > 1:
         return ShardedTarget(
@@ -150,14 +181,11 @@ def _processes(options: RunOptions, nemeses: list[Nemesis], seed: int, directory
     )
 
 
-def _attached(options: RunOptions, nemeses: list[Nemesis]) -> tuple[Target | None, list[Nemesis]]:
+def _attached(options: RunOptions, nemeses: list[Nemesis]) -> tuple[Target, list[Nemesis]]:
     """Return (cluster, nemeses): the existing cluster named in ``options``, and those of ``nemeses`` that it supports.
 
-    If the run is to start its own dev cluster, return None and all the nemeses. Raise ConfigError if nemeses were
-    requested and the existing cluster supports none of them.
+    Raise ConfigError if nemeses were requested and the cluster supports none of them.
     """
-    if options.cluster == "dev":
-        return None, nemeses
     kind, _, project = options.cluster.partition(":")
     target = (
         ComposeCluster(project, options.password, options.user)
@@ -184,6 +212,19 @@ def _new_directory(options: RunOptions) -> Path:
     except OSError as error:
         raise ConfigError(f"--runs {options.runs}: {error}") from error
     return directory
+
+
+@contextmanager
+def _interrupted_by_signals() -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that they leave no server behind. Under nohup, SIGHUP stays ignored."""
+    fatal = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
+    for number in fatal:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        for number in fatal:
+            signal.signal(number, signal.SIG_DFL)
 
 
 @contextmanager
