@@ -120,6 +120,7 @@ def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: Patch = NO
             "raftkv chaos plants",
             converged_within_s=timeout_s,
             writes_between=WRITES,
+            features=bug.features,
         )
         new_run(plan, target, _discard_progress).execute()
     finally:

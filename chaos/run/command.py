@@ -79,6 +79,14 @@ def run(
             help="Run a dev cluster with maxmemory-policy tier and so little memory that the workloads' values are read from disk. The result is unknown if none was.",
         ),
     ] = False,
+    features: Annotated[
+        str,
+        typer.Option(
+            "--features",
+            metavar="NAME,...",
+            help="Enable tier (as --tier does), hooks, history or indexes in a dev cluster, or all; shards keep no history. Six more clients use and check the last three. The result is unknown if a feature was not exercised.",
+        ),
+    ] = "",
     round_trip: Annotated[
         int,
         typer.Option(
@@ -188,6 +196,7 @@ def run(
         redis_server,
         redis_config or (),
         redis_wait,
+        features,
     )
     try:
         validity = start(options)

@@ -16,7 +16,7 @@ def highest_version(tree: str) -> int | None:
     return int(runpy.run_path(str(declaration))["LATEST"]) if declaration.exists() else None
 
 
-def check_other(tree: str, nemeses: Collection[str], *, sharded: bool, tier: bool) -> None:
+def check_other(tree: str, nemeses: Collection[str], *, sharded: bool, tier: bool, features: bool = False) -> None:
     """Raise ConfigError if one of ``nemeses`` needs another release, and ``tree`` cannot take part in the run."""
     chosen = [name for name in ("upgrade", "rolling-upgrade") if name in nemeses]
     if not chosen:
@@ -30,6 +30,7 @@ def check_other(tree: str, nemeses: Collection[str], *, sharded: bool, tier: boo
     version = highest_version(tree) or 0
     for wanted, option, needed in (
         (tier, "--tier", V9),  # the first release whose nodes can load the tier's probe
+        (features, "--features", V9),
         (sharded, "--shards", V7),
         ("rolling-upgrade" in chosen, "--nemesis rolling-upgrade", V4),
     ):

@@ -22,6 +22,7 @@ from chaos.cluster import wait_until
 from chaos.history import Operation
 from chaos.load import PAUSE_S, Load
 from chaos.run import failover, results
+from chaos.run.features import feature_checks
 from chaos.run.nemeses import Nemesis
 from chaos.run.observer import Observer
 from chaos.run.results import Fault
@@ -71,6 +72,8 @@ class Plan:
     """Use only redis-py clients. If all faults kill a single node, the run also checks that failovers are invisible to
     them.
     """
+    features: frozenset[str] = frozenset()
+    """The names from :data:`chaos.run.features.FEATURES`. For ``tier``, the target must have tiers."""
 
 
 @dataclass(slots=True)
@@ -105,6 +108,7 @@ class Run:
             password=self.target.password,
             prefix="" if self.target.kind == "dev" else f"chaos:{plan.directory.name}:",
             plain=plan.plain,
+            features=plan.features,
             ballast=1 if self.target.tiers else 0,
         )
 
@@ -251,6 +255,11 @@ class Run:
                         self.target.addresses[node], eventual=kind, process=process
                     ),
                 )
+            self._final_observations(self.target.addresses[node], node)
+
+    def _final_observations(self, address: str, node: int) -> None:
+        if self.plan.features - {"tier"}:
+            self._attempt("answer a final read", lambda: self.load.observe_all(address, self.plan.clients + 1 + node))
 
     def _await_convergence(self) -> None:
         keys = sorted(
@@ -299,6 +308,7 @@ class Run:
             checks.append(named_check("upgrade", about, []) | self._upgrade.check())
         more = self._more_results(operations, load[1])
         checks += more.pop("checks", ())
+        checks += feature_checks(plan.features, operations, load[1])
         if target.tiers:
             checks.append(tier_check(self._tier_counts))
             more["tier"] = self._tier_counts
@@ -316,6 +326,7 @@ class Run:
             "clients": plan.clients,
             "workloads": [workload.name for workload in plan.workloads],
             "nemeses": [nemesis.name for nemesis in plan.nemeses],
+            "features": sorted(plan.features),
             "load": load,
             "healed": healed,
             "verdict": verdict,

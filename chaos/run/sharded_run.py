@@ -18,6 +18,7 @@ from chaos.run.runner import CLUSTER_ERRORS, Plan, ProgressCallback, Run, named_
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import CONVERGED_WITHIN_S, LocalCluster, Target
 from chaos.shards import slot_of
+from raftkv.admin.topology import LOOPBACK
 
 
 class ShardedRun(Run):
@@ -96,6 +97,8 @@ class ShardedRun(Run):
                     only=partial(_is_in_shard, owners, number),
                 )
                 self._attempt("answer a final read", read)
+                if number in owners:  # only the proxy ports accept queries, and a removed shard has none
+                    self._final_observations(f"{LOOPBACK}:{cluster.proxy_ports[number][node]}", node)
 
     def _more_results(self, operations: Sequence[Operation], ended: float) -> dict[str, Any]:
         about = "every slot has exactly one owner, which alone stores its keys"

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from chaos.checkers.models import Validity
 from chaos.report import write as write_report
 from chaos.run.attached import AttachedCluster, ComposeCluster
+from chaos.run.features import select_features
 from chaos.run.nemeses import Nemesis, select_nemeses
 from chaos.run.other_release import check_other
 from chaos.run.runner import Plan, ProgressCallback
@@ -64,6 +65,7 @@ class RunOptions(NamedTuple):
     redis_server: str = ""
     redis_config: Sequence[str] = ()
     redis_wait: bool = False
+    features: str = ""
 
 
 def start(options: RunOptions) -> Validity:
@@ -73,10 +75,14 @@ def start(options: RunOptions) -> Validity:
         raise ConfigError("--shards starts a cluster of its own, so it cannot be combined with --cluster")
     if options.tier and options.cluster != "dev":
         raise ConfigError("--tier starts a cluster of its own, so it cannot be combined with --cluster")
+    if options.features and options.cluster != "dev":
+        raise ConfigError("--features starts a cluster of its own, so it cannot be combined with --cluster")
+    features = select_features(options.features, sharded=sharded) | ({"tier"} if options.tier else set())
+    options = options._replace(tier="tier" in features)
     if options.round_trip_ms and not is_new:
         raise ConfigError("--round-trip starts a cluster of its own, so it cannot be combined with --cluster")
     if options.tier and not (tier.is_available() and shutil.which("cc")):
-        raise ConfigError("--tier needs the package rocksdict and a C compiler named cc; install them")
+        raise ConfigError("tiering needs the package rocksdict and a C compiler named cc; install them")
     workloads = select_workloads(options.workload, sharded=sharded)
     nodes = options.nodes if is_new else USUAL_NODES
     nemeses = select_nemeses(options.nemesis, sharded=sharded, tier=options.tier, nodes=nodes)
@@ -85,7 +91,8 @@ def start(options: RunOptions) -> Validity:
         nemeses = redis_nemeses(options.nemesis, nemeses, deployment)
     seed = secrets.randbelow(SEED_MAX) if options.seed is None else options.seed
     command = options.command if options.seed is not None else f"{options.command} --seed {seed}"
-    check_other(options.other, [nemesis.name for nemesis in nemeses], sharded=sharded, tier=options.tier)
+    names = [nemesis.name for nemesis in nemeses]
+    check_other(options.other, names, sharded=sharded, tier=options.tier, features=bool(features))
     attached, nemeses = (None, nemeses) if is_new else _attached(options, nemeses)
     directory = _new_directory(options)
     needs_certificates = attached is None and tls.arguments()
@@ -107,6 +114,7 @@ def start(options: RunOptions) -> Validity:
                 command,
                 on_fault=hook(options.on_fault) if options.on_fault else None,
                 plain=options.plain,
+                features=features,
             )
             run = (
                 RedisRun(plan, target, progress) if isinstance(target, RedisTarget) else new_run(plan, target, progress)

@@ -21,12 +21,12 @@ from __future__ import annotations
 from typing import Final
 
 from chaos.patches import inject
-from chaos.run.injected_bugs import eventual, keyspace, replication, transactions
+from chaos.run.injected_bugs import eventual, features, keyspace, replication, transactions
 from chaos.run.injected_bugs.bug import InjectedBug
 
 __all__ = ["INJECTED_BUGS", "InjectedBug", "inject_bug"]
 
-INJECTED_BUGS: Final = replication.BUGS | transactions.BUGS | keyspace.BUGS | eventual.BUGS
+INJECTED_BUGS: Final = replication.BUGS | transactions.BUGS | keyspace.BUGS | eventual.BUGS | features.BUGS
 
 
 def inject_bug(name: str) -> None:

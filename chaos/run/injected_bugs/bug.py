@@ -30,5 +30,6 @@ class InjectedBug:
     """Node settings under which the faulty code runs, however few operations a slow machine completes."""
     shards: int = 1
     tier: bool = False
+    features: frozenset[str] = frozenset()
     anomalies: Sequence[str] = ()
     """The anomalies that the checker must name, all in one run. It may find others too."""
