@@ -48,9 +48,10 @@ def check_transactions(key: str, history: Sequence[Operation], level: str = DEFA
     Raises UndecidedError if an element is appended twice, or if nothing was read.
     """
     rules, lists = LEVELS[level], lists_of(key, history)
+    last_write = max((one.completed for one in history if one.outcome == "ok" and one.action == "txn"), default=0.0)
     for one in lists:
         if rules.realtime:
-            yield from one.lost_appends()
+            yield from one.lost_appends(last_write)
         if "G-single" in rules.cycles:
             yield from one.lost_updates()
         yield from one.inspect_reads()

@@ -52,14 +52,19 @@ class AppendList:
         self.reads.append(_Read(reader, elements, len(self._appended.get(reader, ()))))
 
     # ------------------------------------------------------------ anomalies
-    def lost_appends(self) -> Iterator[Violation]:
-        """Yield each append that was acknowledged before the last read began, and that no read contains from then on."""
+    def lost_appends(self, last_write: float) -> Iterator[Violation]:
+        """Yield each append that was acknowledged before the last read began, and that no read contains from then on.
+
+        If an earlier read contains it, the last read may only be stale. It then counts only if it is a final read, which
+        began after ``last_write``, the completion of the last acknowledged write to any list.
+        """
         if not self.reads:
             return
         history = self._history
         last = max((read.reader for read in self.reads), key=lambda reader: history[reader].invoked)
         since = history[last].invoked
-        present = set().union(*(read.elements for read in self.reads if history[read.reader].completed >= since))
+        reads = [read for read in self.reads if since <= last_write or history[read.reader].completed >= since]
+        present = set().union(*(read.elements for read in reads))
         for element, writer in self._writers.items():
             if element not in present and history[writer].outcome == "ok" and history[writer].completed < since:
                 self._lost.add(element)

@@ -29,7 +29,8 @@ def history_of(text):
             request = [[function, key, None if function == "r" else value] for function, key, value in result]
             end = NEVER if outcome == "info" else time + 0.5
             reply = result if outcome == "ok" else "error"
-            history.append(Operation(len(history), "txn", "txn", "lists", request, outcome, reply, time, end))
+            action = "txn" if any(word[1] == "+" for word in words) else "read"
+            history.append(Operation(len(history), "txn", action, "lists", request, outcome, reply, time, end))
     return history
 
 
@@ -61,6 +62,7 @@ ANOMALIES = [
     ("G1c-realtime", STRONG, "x=1; info x+1"),
     ("G-single-realtime", STRONG, "x+1; x=; x=1"),
     ("G-single-realtime", STRONG, "info x+1; x=1; x="),
+    ("G-single-realtime", STRONG, "x+1; x=1; x=; y+1"),
     ("duplicate-elements", ALL, "x+1; x=1,1"),
     ("incompatible-order", ALL, "x+1 | x+2 | x=1 | x=2"),
     ("incompatible-order", ALL, "x+1 x+2 | x+3 | x=2,1,3"),
@@ -98,6 +100,10 @@ def test_every_lost_append_is_reported_with_the_read_that_lacks_it():
         ("G-single-realtime", ()),
     ]
     assert [operation.process for operation in found[0].operations] == [1, 4]
+
+
+def test_an_element_that_was_read_is_lost_if_a_final_read_lacks_it():
+    assert names("x+1; x=1; y+1; x=") == ["G-single-realtime", "lost-append"]
 
 
 def test_a_lost_append_is_not_taken_for_a_reordered_one():
