@@ -262,6 +262,17 @@ class Cluster:
             max(0.0, deadline - time.monotonic()),
         )
 
+    def wait_founded(self) -> None:
+        """Wait until a new cluster serves and has raised its cluster version, which a killed member would prevent."""
+
+        def is_raised(node: int) -> bool:
+            status = self.status(node)
+            return status is not None and status["cluster_version"] == status["supported_version"]
+
+        self.wait_ready()
+        if not any("VERSION" in name for name in self.env):
+            wait_until(lambda: all(map(is_raised, self.running)), "the cluster version is raised")
+
     def applied(self, node: int) -> int:
         """Return a node's applied index, or -1 if the node does not reply."""
         return int((self.status(node) or {}).get("applied_index", "-1"))

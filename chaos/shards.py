@@ -64,7 +64,7 @@ class ShardedCluster:
         for shard in self.shards:
             shard.start_all()
         for shard in self.shards:
-            _wait_serving(shard)
+            shard.wait_founded()
         for index in range(1, shards):
             self.add(index)
 
@@ -199,17 +199,3 @@ def slot_of(key: str | bytes) -> int:
 
 def _owned(status: Json, number: int) -> set[int]:
     return slots_of(next(shard["ranges"] for shard in status["shards"] if shard["number"] == number))
-
-
-def _wait_serving(shard: Cluster) -> None:
-    """Wait until a new shard serves and has raised its cluster version, which a killed member would prevent."""
-    shard.wait_ready()
-    if not any("VERSION" in name for name in shard.env):
-        wait_until(
-            lambda: all(_has_highest_version(shard, node) for node in shard.running), "the cluster version is raised"
-        )
-
-
-def _has_highest_version(shard: Cluster, node: int) -> bool:
-    status = shard.status(node)
-    return status is not None and status["cluster_version"] == status["supported_version"]

@@ -257,9 +257,9 @@ def _clock_leader(target: LocalCluster, rng: Random) -> Iterator[str]:
 
 def _shift_clock(target: LocalCluster, node: int, rng: Random) -> Iterator[str]:
     seconds = rng.choice((-60.0, -5.0, -0.3, 0.3, 5.0, 60.0))
-    target.clocks[node].set_offset(seconds)
+    target.shift_clock(node, seconds)
     yield f"{target.names[node]} {seconds:+g} s"
-    target.clocks[node].set_offset(0)
+    target.shift_clock(node, 0)
 
 
 @nemesis("disk-slow", "adds 300 ms to each fsync on the leader, and 20 ms to each read and write of its tier", "disk")

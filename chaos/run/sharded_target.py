@@ -119,7 +119,10 @@ class ShardedTarget:
         return LocalCluster.execute(*self._nodes[node], *args)
 
     def heal(self) -> None:
+        # A shard's time follows a large jump and never goes back. No slot would move until the others catch up.
+        ahead_s = max(shard.furthest_jump_s for shard in self.shards)
         for shard in self.shards:
+            shard.clock_offset_s = ahead_s
             shard.heal()
 
     def settle(self) -> None:

@@ -29,6 +29,7 @@ from raftkv.admin.topology import LOOPBACK, free_layout, free_ports
 from raftkv.client.conversion import report, reports
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
+from raftkv.server.writes import JUMP_MS
 from raftkv.versions import LATEST
 
 Ability: TypeAlias = Literal[
@@ -184,6 +185,10 @@ class LocalCluster:
         self._powers: list[Power] = []
         self.disks = [FailingDisk(directory / f"disk{node}") for node in range(nodes + spares)]
         self.clocks = [JumpingClock(directory / f"clock{node}") for node in range(nodes + spares)]
+        self.clock_offset_s = 0.0
+        """How far all clocks are ahead when no fault is active."""
+        self.furthest_jump_s = 0.0
+        """The highest offset that the cluster's time may have jumped to."""
         for node, (disk, clock) in enumerate(zip(self.disks, self.clocks, strict=True)):
             layers = {"disk": disk.patch, "clock": clock.patch, "tier": tier_probe.PATCH}
             self.cluster.patches[node] = sum((layer for name, layer in layers.items() if name in wanted), patch)
@@ -205,6 +210,8 @@ class LocalCluster:
                 )
             self.cluster.start_all()
             self.cluster.wait_ready()
+            if "upgrade" in wanted:
+                self.cluster.wait_founded()
         except BaseException:
             self.close()
             raise
@@ -345,7 +352,7 @@ class LocalCluster:
 
         wait_until(done, " ".join(args), self.timeout_s)
 
-    # ------------------------------------------------------------ versions and power
+    # ------------------------------------------------------------ versions, clocks and power
     def restart(self, node: int, *, other: bool) -> None:
         """Stop a node gracefully and restart it. With ``other``, it runs the second raftkv version given for this run;
         otherwise it runs the version under test.
@@ -370,6 +377,12 @@ class LocalCluster:
         found = (self.cluster.status(node, "cluster_version") or {} for node in self.present)
         return min((int(status.get("cluster_version", 0)) for status in found), default=0)
 
+    def shift_clock(self, node: int, seconds: float) -> None:
+        """Set a node's wall clock ``seconds`` ahead of the others."""
+        self.clocks[node].set_offset(self.clock_offset_s + seconds)
+        if 1000 * seconds > JUMP_MS:
+            self.furthest_jump_s = self.clock_offset_s + seconds
+
     def cut_power(self) -> None:
         """Simulate a power failure of all nodes at once, discarding unsynced writes."""
         running = self.cluster.running
@@ -387,7 +400,7 @@ class LocalCluster:
             self.mesh.heal()
         for disk, clock in zip(self.disks, self.clocks, strict=True):
             disk.heal()
-            clock.set_offset(0)
+            clock.set_offset(self.clock_offset_s)
         for tier in self.tiers:
             tier.delay(0, 0)
         for node in sorted(self.cluster.paused):

@@ -25,6 +25,7 @@ from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
 from raftkv.server.shards.sizes import SLOT_BYTES_MAX, slot_size, too_large, used_databases
 from raftkv.server.shards.tasks import Done, Operation
 from raftkv.server.shards.view import ClusterView
+from raftkv.server.writes import SLEW
 
 BATCH_BYTES: Final = 512 * 1024
 BATCH_KEYS: Final = 4096
@@ -86,7 +87,8 @@ def check_clocks(name: str, before_ms: int, theirs_ms: int, after_ms: int) -> No
         side = "ahead" if theirs_ms > after_ms else "behind"
         raise CommandError(
             f"the clock of {name} is {skew_ms / 1000:.1f} s {side}, above the limit of {SKEW_MS_MAX / 1000:g} s, so "
-            "keys would expire at the wrong time. Synchronize the clocks of all hosts"
+            "keys would expire at the wrong time. Synchronize the clocks of all hosts. If they agree, one was ahead "
+            f"earlier: a shard's time never goes back, and needs about {skew_ms / SLEW / 60_000:,.0f} min to return"
         )
 
 

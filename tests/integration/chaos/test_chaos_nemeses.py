@@ -15,6 +15,7 @@ from chaos.run.targets import LocalCluster
 from raftkv.server.disk import EXIT_DISK
 from tests.integration.chaos.test_chaos_run import chaos, results
 from tests.integration.consensus.test_upgrades import lead
+from tests.integration.releases import PREVIOUS
 from tests.repetition import scaled
 
 pytestmark = pytest.mark.integration
@@ -29,6 +30,8 @@ SHARDED_RUNS = (
     "wipe,power",
     "transfer,snapshots",
     "tier-flip",
+    "upgrade",
+    "rolling-upgrade,kill-leader,partition-leader",
 )
 SECONDS_PER_FAULT = 15
 
@@ -36,7 +39,7 @@ SECONDS_PER_FAULT = 15
 @pytest.fixture(scope="module")
 def target(tmp_path_factory):
     """Two shards of one node each. The second has not been added, so nothing writes to it."""
-    wanted = frozenset({"disk", "power", "clock", "shards"})
+    wanted = frozenset({"disk", "power", "shards"})
     with closing(ShardedTarget(tmp_path_factory.mktemp("shards"), 2, 1, wanted, Random(1))) as started:
         yield started
 
@@ -67,12 +70,20 @@ def test_a_power_cut_discards_what_any_shard_has_not_synced(target):
     assert target.execute(0, "GET", "synced") == b"1"
 
 
-def test_a_jump_of_the_leaders_clock_reaches_the_shard(target):
+def test_slots_move_again_after_a_leaders_clock_has_jumped_ahead(tmp_path):
     ahead = Random(1)
     ahead.choice = max
-    with NEMESES["clock-leader"].begin(target.shards[1], ahead) as what:
-        assert what == "s1-n1 +60 s"
-        wait_until(lambda: int(target.execute(1, "TIME")[0]) > time.time() + 50, "the shard's time jumps")
+    with closing(ShardedTarget(tmp_path, 2, 1, frozenset({"clock"}), Random(1))) as target:
+        key = target.cluster.key_in(1)
+        with NEMESES["clock-leader"].begin(target.shards[1], ahead) as what:
+            assert what == "s1-n1 +60 s"
+            wait_until(lambda: int(target.execute(1, "TIME")[0]) > time.time() + 50, "the node's clock jumps")
+            target.execute(1, "SET", key, "value")
+            target.cluster.move_key(key, 0, wait=False)
+            wait_until(lambda: "never goes back" in target.cluster.status()["last_error"], "the move is refused")
+        target.heal()
+        target.settle()
+        assert target.execute(0, "GET", key) == b"value"
 
 
 def test_a_wiped_member_is_kept_out_and_then_gets_its_data_back(tmp_path):
@@ -93,17 +104,18 @@ def test_a_wiped_member_is_kept_out_and_then_gets_its_data_back(tmp_path):
 
 def test_every_nemesis_has_a_sharded_run():
     selected = select_nemeses(",".join(("rebalance", *SHARDED_RUNS)), sharded=True, tier=True)
-    assert {nemesis.name for nemesis in selected} == NEMESES.keys() - {"upgrade", "rolling-upgrade"}
+    assert {nemesis.name for nemesis in selected} == NEMESES.keys()
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("names", SHARDED_RUNS)
-def test_a_sharded_cluster_survives_each_fault_while_slots_move(tmp_path, names):
+def test_a_sharded_cluster_survives_each_fault_while_slots_move(tmp_path, releases, names):
     tier = ["--tier"] if names == "tier-flip" else []
     wanted = {nemesis.name for nemesis in select_nemeses(f"rebalance,{names}", sharded=True, tier=bool(tier))}
     seconds = scaled(1) * SECONDS_PER_FAULT * len(wanted)
     options = ["--shards", "2", "-n", f"rebalance,{names}", "--time", str(seconds), "--concurrency", "10", *tier]
-    done = chaos("run", "-w", "register,append,queue,expiry,lock", *options, cwd=tmp_path)
+    options += ["--other", str(releases.tree(PREVIOUS))] if "upgrade" in names else []
+    done = chaos("run", "-w", "register,append,txn,queue,expiry,lock", *options, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     assert {fault["name"] for fault in results(tmp_path / "runs")[1]["faults"]} == wanted
 

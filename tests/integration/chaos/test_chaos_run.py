@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import socket
 import subprocess
 import sys
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,10 +14,8 @@ from chaos.clients import IndeterminateResult
 from chaos.run import failover
 from chaos.run.nemeses import NEMESES, select_nemeses
 from chaos.run.results import Fault
-from chaos.run.runner import Plan
 from chaos.run.start import select_workloads
 from chaos.workloads import FINAL_READS, WORKLOADS
-from raftkv.cli.main import main
 from raftkv.errors import ConfigError
 from tests.repetition import in_soak, scaled
 
@@ -27,22 +23,6 @@ from tests.repetition import in_soak, scaled
 def chaos(*args, cwd):
     command = [sys.executable, "-m", "raftkv", "chaos", *args]
     return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False, timeout=scaled(240) + 240)
-
-
-@pytest.fixture
-def light_chaos(monkeypatch, capsys):
-    """Like :func:`chaos`, but in this process, with slower clients and shorter faults."""
-    monkeypatch.setattr("chaos.run.start.Plan", partial(Plan, pause_s=0.15))
-    monkeypatch.setattr("chaos.run.runner.QUIET_S", (0.2, 0.4))
-    monkeypatch.setattr("chaos.run.runner.FAULT_S", (1.0, 1.5))
-
-    def run(*args, cwd):
-        monkeypatch.setattr(sys, "argv", ["raftkv", "chaos", *args])
-        with contextlib.chdir(cwd), pytest.raises(SystemExit) as ended:
-            main()
-        return subprocess.CompletedProcess(args, ended.value.code, *capsys.readouterr())
-
-    return run
 
 
 def results(runs):

@@ -252,6 +252,7 @@ class TestFailures:
         world.change(MoveSlots(0, 9, 1))
         world.wait(5)
         assert "the clock of shard 1 is 1.5 s ahead" in world.status()["last_error"]
+        assert "never goes back, and needs about 2 min to return" in world.status()["last_error"]
         assert not any(isinstance(order, orders.Freeze) for _, order in seen)
         assert world.slots() == [8192, 8192]
         world[0].skew_ms = 1500
