@@ -22,9 +22,9 @@ PREFIX: Final = "record:"
 INDEX: Final = "records"
 RECORD_S: Final = 1.0
 """How long the clients use one record, so that its audit list stays short."""
-HISTORY_BYTES: Final = 4 << 20
+HISTORY_BYTES: Final = 2 << 20
 TIERED_HISTORY_BYTES: Final = 512 << 10
-"""Versions stay in memory, of which a tiered node has little. Either limit is reached, so that versions are trimmed."""
+"""Versions stay in memory, of which a tiered node has little. Both limits are low, so that versions are trimmed."""
 RECENT_VALUES: Final = 3
 RECENT_TOKENS: Final = 50
 _VALUES_PER_CLIENT: Final = 10**8
