@@ -116,7 +116,7 @@ def _arrow(edges: Sequence[Dependency], start: tuple[int, int], end: tuple[int, 
         label_x = x0 + _PADDING
     if len(edges) == 1:
         kind, style = edges[0].kind, _style(edges[0])
-        detail = "" if kind == "realtime" else f" {format_key(edges[0].key)}"
+        detail = "" if kind == "realtime" else f" on key {format_key(edges[0].key)}"
     else:
         counts = ", ".join(f"{count:,} {name}" for name, count in Counter(edge.kind for edge in edges).most_common())
         kind, style, detail = "", "edge omitted", f"through {format_count(len(edges) - 1, 'transaction')} ({counts})"
@@ -155,17 +155,13 @@ def _style(edge: Dependency) -> str:
 
 def _explanation(cycle: Sequence[Dependency], index: int) -> Element:
     edge = cycle[index]
-    name = element("b", f"{_route(cycle, index)} ({edge.kind})", class_=_style(edge))
+    name = element("b", f"{edge.kind}:", class_=_style(edge))
     return element("li", name, " ", element("bdi", truncate(edge.explanation), class_="words"), value=index + 1)
 
 
 def _all_edges(cycle: Sequence[Dependency]) -> Element:
     rows: list[list[Node]] = [
-        [_route(cycle, index), edge.kind, element("bdi", truncate(edge.explanation), class_="words")]
-        for index, edge in enumerate(cycle)
+        [format_number(number), edge.kind, element("bdi", truncate(edge.explanation), class_="words")]
+        for number, edge in enumerate(cycle, 1)
     ]
     return collapsible(f"{format_number(len(cycle))} edges as a table", table(["edge", "kind", "reason"], rows, "f t"))
-
-
-def _route(cycle: Sequence[Dependency], index: int) -> str:
-    return f"T{index + 1} → T{(index + 1) % len(cycle) + 1}"

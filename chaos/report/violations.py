@@ -23,9 +23,9 @@ _TIMELINES: Final = (
     "bar is an indeterminate operation. The operations that show the anomaly are marked."
 )
 _CYCLES: Final = (
-    "In a cycle, each row is a transaction, which must precede the one that its arrow points to. So no order of them is "
-    "possible. The later one appended after it (ww), read its append (wr), appended what it had not seen (rw), or began "
-    "after it had completed (realtime)."
+    "In a cycle, each row is a transaction, which must precede the one that its arrow points to, so no order is possible. "
+    "An arrow from A to B means that B appended after A (ww), that B read A's append (wr), that A did not see B's append "
+    "(rw), or that A completed before B began (realtime). The elements that matter are underlined."
 )
 
 
@@ -53,7 +53,7 @@ def examples(results: Results) -> Element | None:
     for place, (name, count) in enumerate(results.anomalies.items()):
         some = [violation for violation in results.violations if violation.anomaly == name][:EXAMPLES_MAX]
         heading = element(
-            "h3", truncate(name), " ", element("small", f"{len(some)} of {count:,}"), id=f"anomaly-{place}"
+            "h3", truncate(name), " ", element("small", f"{len(some)} of {count:,} shown"), id=f"anomaly-{place}"
         )
         parts += [heading, element("p", MEANINGS.get(name, "")), *map(_violation, some)]
         drawn += some

@@ -17,12 +17,17 @@ import pytest
 
 from chaos.checkers.linearizability import check
 from chaos.history import NEVER
-from chaos.report import write
+from chaos.report import write, write_check
+from tests.unit.chaos.test_chaos_report_anomalies import append, read, results_of, txn
 
 BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 DEADLINE_S = 30.0
 BOXES = """[...document.querySelectorAll('.plot > svg, .fault, .role, .deed')].map((one) => {
   const box = one.getBoundingClientRect(); return [one.getAttribute('class') || 'svg', box.width, box.height]; })"""
+OVERFLOWING = """[...document.querySelectorAll('.cycle text')].map((text) => {
+  const inner = text.getBoundingClientRect();
+  const outer = (text.parentElement.querySelector(':scope > rect') || text.ownerSVGElement).getBoundingClientRect();
+  return inner.left < outer.left || inner.right > outer.right || inner.top < outer.top || inner.bottom > outer.bottom; })"""
 POINTS = "Math.max(...[...document.querySelectorAll('.tall .point')].map((one) => one.getBBox().width))"
 
 
@@ -50,7 +55,7 @@ def report(shared_cluster, load_on, tmp_path):
         if operation.model == "register" and operation.action == "read" and operation.result
     ]
     original = reads[-1]
-    stale = next(read.result for read in reads if read.key == original.key and read.result != original.result)
+    stale = next(one.result for one in reads if one.key == original.key and one.result != original.result)
     forged = replace(original, result=stale)
     verdict = check([forged if operation is original else operation for operation in operations])
     [violation] = verdict.violations
@@ -160,3 +165,22 @@ async def check_rendering(browser, report, directory):
 
 def test_the_report_opens_in_a_browser(browser, report, tmp_path):
     asyncio.run(check_rendering(browser, report, tmp_path / "browser"))
+
+
+def test_the_text_of_a_cycle_fits_its_boxes_and_a_phone(browser, tmp_path):
+    key = "a key that is long, ending in 鍵🔑"
+    history = [txn(append(key, "W" * 100), append(2, 11)), txn(read(key), read(2, 11))]
+    report = tmp_path / "cycle.html"
+    write_check(report, results_of(history), history)
+
+    async def look():
+        async with tab(browser, tmp_path / "browser") as page:
+            await page.open(report.as_uri())
+            assert await page.value(OVERFLOWING) == [False] * 10
+            await page.request(
+                "Emulation.setDeviceMetricsOverride", width=360, height=700, deviceScaleFactor=2, mobile=True
+            )
+            assert await page.value("document.documentElement.scrollWidth") == 360
+            assert page.errors == []
+
+    asyncio.run(look())

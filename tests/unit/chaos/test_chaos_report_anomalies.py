@@ -91,22 +91,22 @@ def ring(length):
         (
             [txn(append(1, 10), append(2, 11)), txn(read(1), read(2, 11))],
             "G-single",
-            [("append 2 11", "wr 2", "r 2 [11]"), ("r 1 []", "rw 1", "append 1 10")],
+            [("append 2 11", "wr on key 2", "r 2 [11]"), ("r 1 []", "rw on key 1", "append 1 10")],
         ),
         (
             [txn(append(1, 10)), txn(read(1), at=1), txn(read(1, 10), at=2)],
             "G-single-realtime",
-            [("T1", "realtime", "T2"), ("r 1 []", "rw 1", "append 1 10")],
+            [("T1", "realtime", "T2"), ("r 1 []", "rw on key 1", "append 1 10")],
         ),
         (
             [txn(append(1, 10), append(1, 12)), txn(append(1, 11)), txn(read(1, 10, 11, 12))],
             "G0",
-            [("append 1 10", "ww 1", "append 1 11"), ("append 1 11", "ww 1", "append 1 12")],
+            [("append 1 10", "ww on key 1", "append 1 11"), ("append 1 11", "ww on key 1", "append 1 12")],
         ),
         (
             [txn(append(1, 10)), txn(read(1), read(1, 10))],
             "G-single",
-            [("append 1 10", "wr 1", "r 1 [10]"), ("r 1 []", "rw 1", "append 1 10")],
+            [("append 1 10", "wr on key 1", "r 1 [10]"), ("r 1 []", "rw on key 1", "append 1 10")],
         ),
     ],
 )
@@ -129,7 +129,7 @@ def test_long_cycle_keeps_the_edge_that_names_it(page_of):
     page = page_of(results_of(ring(500)))
     labels = [label for _, label, _ in arrows_of(drawing_in(page))]
     assert len(labels) == 12
-    assert [label for label in labels if label.startswith("rw")] == ["rw 'missed'"]
+    assert [label for label in labels if label.startswith("rw")] == ["rw on key 'missed'"]
     assert sum(int(label.split()[1]) for label in labels if label.startswith("through")) == 500 - 12
     assert len(page) < 150_000
 
