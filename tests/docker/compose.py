@@ -170,12 +170,13 @@ def test_the_console_reaches_every_member(compose):
         assert reply == {"map": [["node-id", node]]}
 
 
-def test_the_console_of_the_chaos_cluster_cuts_a_link_of_another_member(compose, tmp_path):
+def test_the_chaos_cluster_serves_its_console_and_passes_a_run_of_transactions(compose, tmp_path):
     members = [f"n{number}" for number in range(1, 6)]
     first = free_fixed_layout(5, tmp_path)
     ports = [str(port) for port in free_ports(11) if not first <= port < first + 5]
     env = compose.env | {f"{node.upper()}_CONSOLE_PORT": port for node, port in zip(members, ports, strict=False)}
     env |= {"TOXIPROXY_PORT": ports[5], "CLIENT_PORTS": f"{first}-{first + 4}"}
+    env |= {"WORKLOAD": "txn", "NEMESIS": "partition-follower", "TIME": "1"}
     words = [*compose_command(), "-p", f"raftkv-test-chaos-{os.getpid()}", "-f", "docker/compose.chaos.yaml"]
     try:
         run(*words, "up", "-d", *members, env=env)
@@ -186,8 +187,10 @@ def test_the_console_of_the_chaos_cluster_cuts_a_link_of_another_member(compose,
         assert json.loads(console_request(ports[0], "/whoami"))["faults"]
         assert run_on_member(ports[0], "n5", "FAULT CUT n1") == {"status": "OK"}
         assert run_on_member(ports[0], "n5", "FAULT HEAL") == {"status": "OK"}
+        verdict = run(*words, "run", "--rm", "--no-deps", "-T", "chaos", env=env)
+        assert "VALID    txn: transactions are strictly serializable" in verdict
     finally:
-        run(*words, "down", "--volumes", "--timeout", "5", env=env)
+        run(*words, "down", "--volumes", "--timeout", "0", env=env)
 
 
 def test_single_container_serves_a_bolt_client(compose):
