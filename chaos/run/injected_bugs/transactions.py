@@ -86,7 +86,7 @@ def _in_exec(description: str, seen_in: str, run: Callable[..., Reply], *anomali
     """Return a bug that replaces the code of EXEC. It needs no fault to show."""
     replacements = [(machine, "run_transaction", run), (StateMachine, "_expire_state", _run_deferred)]
     return InjectedBug(
-        description, seen_in, replacements, "txn", "none", "txn", runs=3, seconds=3.0, anomalies=anomalies
+        description, seen_in, replacements, "txn", "none", "txn", runs=3, seconds=5.0, anomalies=anomalies
     )
 
 
@@ -121,7 +121,7 @@ BUGS.update(
     {
         "txn-ignores-watch": _under_transactions(BUGS["ignores-watch"], "lost-update", "G-single"),
         "txn-watches-writes": _in_exec(
-            "WATCH protects only the keys that the transaction writes, as snapshot isolation does",
+            "WATCH protects only the keys that the transaction writes, and not those that it only reads",
             "folklore",
             _watch_written_keys,
             "G2-item",

@@ -11,7 +11,7 @@ import pytest
 from chaos.checkers.models import check_history
 from chaos.history import Recorder
 from chaos.patches import check_replacement
-from chaos.run.bug_detection import detect, run_scenario
+from chaos.run.bug_detection import detect, evidence_of, run_scenario
 from chaos.run.injected_bugs import INJECTED_BUGS
 from tests.repetition import scaled
 
@@ -30,6 +30,22 @@ def test_injected_bug_is_detected(name, tmp_path, monkeypatch):
     """These bugs show within the first writes, so several short runs are cheaper than one of the usual length."""
     monkeypatch.setitem(INJECTED_BUGS, name, replace(INJECTED_BUGS[name], seconds=0.3, runs=20))
     assert detect(name, tmp_path).reason
+
+
+@pytest.mark.parametrize("name", ["txn-defers-write", "txn-applies-aborted"])
+def test_anomalies_of_an_injected_bug_are_named(name, tmp_path, monkeypatch):
+    monkeypatch.setitem(INJECTED_BUGS, name, replace(INJECTED_BUGS[name], seconds=2.0, runs=20))
+    reason = detect(name, tmp_path).reason
+    assert [anomaly for anomaly in INJECTED_BUGS[name].anomalies if f"{anomaly} (" not in reason] == []
+
+
+def test_bug_is_not_detected_unless_all_its_anomalies_are_named():
+    def evidence(**counts):
+        found = {"checks": [{"name": "txn", "verdict": "refuted", "anomalies": counts}]}
+        return evidence_of(INJECTED_BUGS["txn-defers-write"], found)
+
+    assert evidence(G1b=1, G0=2, G1c=3) == "G1b (1), G0 (2), G1c (3)"
+    assert evidence(G1a=1, G0=2, G1c=3) == ""
 
 
 def test_resurrected_set_element_is_a_violation():
