@@ -1,13 +1,13 @@
-"""Says what each anomaly of transactions means, and which come first in a report.
+"""Says what each anomaly means, and which come first in a report.
 
-The names are those of Adya's thesis (1999) and of Elle (Kingsbury and Alvaro 2020).
+The names are those of Adya's thesis (1999), of Elle (Kingsbury and Alvaro 2020) and of Jepsen's bank test.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-MEANINGS: Final = {
+OF_TRANSACTIONS: Final = {
     "lost-append": "An append was acknowledged, but a later read does not contain it.",
     "incompatible-order": "No single order of the appends to a list explains its reads.",
     "duplicate-elements": "An element was appended once, but a read contains it more than once.",
@@ -28,7 +28,15 @@ MEANINGS: Final = {
     "G-nonadjacent-realtime": "Transactions missed writes in a way that no snapshots in real-time order explain.",
     "G2-item-realtime": "Transactions missed one another's writes in a way that contradicts real time.",
 }
-"""The meaning of each anomaly, beginning with those that lose or corrupt data."""
+"""The meaning of each anomaly of transactions, beginning with those that lose or corrupt data."""
+MEANINGS: Final = OF_TRANSACTIONS | {
+    "wrong-total": "The balances of a read do not add up to the bank's total.",
+    "unexpected-key": "A read contains an account that does not exist.",
+    "nil-balance": "A read has no balance for an account.",
+    "negative-value": "An account is overdrawn.",
+    "below-lower-bound": "A counter is lower than the acknowledged operations allow.",
+    "above-upper-bound": "A counter is higher than the attempted operations allow.",
+}
 _RANKS: Final = {name: rank for rank, name in enumerate(MEANINGS)}
 
 

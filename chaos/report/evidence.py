@@ -22,7 +22,7 @@ def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]
     """
     missing: dict[tuple[str, str], Operation | None] = {}
     for violation in violations:
-        if violation.anomaly:
+        if violation.of_transactions:
             continue
         here = {value for record in (*violation.witnesses, *violation.context) for value in _written(record.argument)}
         missing |= dict.fromkeys((violation.key, value) for value in observed_values(violation.witnesses) - here)
@@ -45,7 +45,7 @@ def choose(violation: Violation) -> list[OperationRecord]:
     writes of the values that those returned, and the operations closest in time.
     """
     witnesses = violation.witnesses
-    if violation.anomaly:  # the checker of transactions names the writers itself
+    if violation.of_transactions:  # the checker of transactions names the writers itself
         return sorted(witnesses, key=lambda record: record.invoked)
     values = observed_values(witnesses)
     last_end = max(map(end, witnesses), default=math.inf)  # operations invoked later explain nothing

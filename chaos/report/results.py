@@ -52,7 +52,7 @@ class Violation(msgspec.Struct, frozen=True):
     context: tuple[OperationRecord, ...] = ()
     """Other operations on the key that are close to the witnesses in time."""
     anomaly: str = ""
-    """The name of an anomaly of transactions, such as G-single."""
+    """The anomaly's usual name, such as G-single, if it has one."""
     cycle: tuple[Dependency, ...] = ()
     """The dependency that leads from each witness to the next, and from the last to the first."""
     elements: tuple[tuple[Any, Any], ...] = ()
@@ -61,6 +61,11 @@ class Violation(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         if self.cycle and len(self.cycle) != len(self.witnesses):
             raise ValueError("a cycle needs one dependency for each witness")
+
+    @property
+    def of_transactions(self) -> bool:
+        """Whether the witnesses consist of micro-operations."""
+        return self.check == "txn"
 
 
 class Check(msgspec.Struct, frozen=True):

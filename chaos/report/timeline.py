@@ -37,7 +37,7 @@ def draw(violation: Violation) -> Element:
     times = sorted({moment for record in records for moment in (record.invoked, end(record))})
     column = {moment: index for index, moment in enumerate(times, 2)}  # column 1 holds the process names
     at, clock = first_difference(violation.witnesses), _TimeFormatter(times)
-    lines = lines_of(violation)
+    lines = lines_of(violation) if violation.of_transactions else []
     cells: list[Element] = []
     row = 1
     for process in sorted({record.process for record in records}, key=lambda name: (isinstance(name, str), name)):
@@ -52,7 +52,7 @@ def draw(violation: Violation) -> Element:
                 columns = f"{column[record.invoked]}/{max(column[end(record)], column[record.invoked] + 1)}"
                 where = f"grid-row:{index};grid-column:{columns}"
                 place = violation.witnesses.index(record) if record in violation.witnesses else None
-                if place is not None and violation.anomaly:
+                if place is not None and violation.of_transactions:
                     content = _transaction(record, f"T{place + 1}", lines[place])
                 else:
                     content = _operation(record, at, marked=place is not None)

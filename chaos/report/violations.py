@@ -81,7 +81,7 @@ def _violation(one: Violation) -> Element:
     content: list[Node] = []
     if records:
         content += cycle.draw(one) if one.cycle else [timeline.draw(one)]
-        content.append(_transactions(one) if one.anomaly else _operations(one, records))
+        content.append(_transactions(one) if one.of_transactions else _operations(one, records))
     return element("article", title, element("p", group, _words(one.reason)), content, class_="violation")
 
 

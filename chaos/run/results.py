@@ -26,7 +26,7 @@ FORMAT: Final = 1
 CONTEXT_MAX: Final = 40
 """The maximum number of operations that are saved as the context of a violation."""
 VIOLATIONS_MAX: Final = 20
-"""The maximum number of violations that are saved for a model. It exceeds the number of named anomalies."""
+"""The maximum number of violations that are saved for a model. It exceeds the number of any model's anomalies."""
 
 
 class Fault(NamedTuple):
@@ -94,9 +94,9 @@ def examples_of(violations: Iterable[Violation]) -> list[Violation]:
 
 def context_of(violation: Violation, operations: Sequence[Operation]) -> list[Operation]:
     """Return the operations that demonstrate a violation, and the operations on the same key that overlap
-    them in time. A named anomaly has no context.
+    them in time. Transactions need no context: their checker names all that take part.
     """
-    if violation.anomaly:  # the checker of transactions names all that take part
+    if any(operation.model == "txn" for operation in violation.operations):
         return []
     same = [operation for operation in operations if operation.key == violation.key]
     if not violation.operations:

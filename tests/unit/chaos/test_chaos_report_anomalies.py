@@ -13,7 +13,7 @@ from chaos.checkers.models import check_history, overall_validity
 from chaos.checkers.transactions.levels import CYCLES
 from chaos.history import Operation
 from chaos.report import write, write_check
-from chaos.report.anomalies import MEANINGS
+from chaos.report.anomalies import MEANINGS, OF_TRANSACTIONS
 from chaos.run.results import VIOLATIONS_MAX, checks_of, violations_of
 from tests.unit.chaos.test_chaos_report import HOSTILE, Reader
 
@@ -184,11 +184,19 @@ def test_every_anomaly_is_counted_and_keeps_an_example(page_of):
     counts = {"lost-append": 50, "garbage-read": 30, "G-single-realtime": 1}
     assert list(results["checks"][0]["anomalies"].items()) == list(counts.items())
     assert [one["anomaly"] for one in results["violations"][:4]] == [*counts, "lost-append"]
-    assert len(results["violations"]) == VIOLATIONS_MAX > len(MEANINGS)
+    assert len(results["violations"]) == VIOLATIONS_MAX > len(OF_TRANSACTIONS)
     text = Reader(page_of(results)).text
     assert "INVALID: 81 anomalies (lost-append, garbage-read and G-single-realtime)" in text
     assert "lost-append 3 of 50" in text
     assert "74 more violations not shown" in text
+
+
+def test_named_anomaly_of_another_model_shows_its_operations_and_their_context(page_of):
+    transfer = Operation(0, "bank", "transfer", "b", [0, 1, 5], "ok", None, 0.0, 2.0)
+    text = Reader(page_of(results_of([transfer, Operation(1, "bank", "read", "b", None, "ok", [1, 2], 0.5, 1.0)]))).text
+    assert MEANINGS["wrong-total"] in text
+    assert "anomalyread→ [1, 2]" in text
+    assert "transfer [0, 1, 5]" in text
 
 
 def test_every_class_of_cycle_has_a_meaning():
