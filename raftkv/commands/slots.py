@@ -84,6 +84,18 @@ def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: 
     )
 
 
+def check_sees_all_documents(keyspace: Keyspace, name: bytes) -> None:
+    """Refuse a search query that this shard cannot answer alone.
+
+    A read may have passed the proxy port just before the cluster became sharded, so it runs while no slot has left.
+    """
+    states = keyspace.slot_states
+    if states is not None and (FOREIGN in states or not keyspace.local):
+        raise CommandError(
+            f"{name.upper().decode()} needs every shard, so send it to the proxy port, outside transactions and scripts"
+        )
+
+
 def _matched_prefix(command: Command, argv: Argv) -> bytes:
     """Return the literal start of the pattern of KEYS or SCAN, if there is one."""
     pattern = b""

@@ -25,8 +25,8 @@ from raftkv.commands.search.pipeline.steps import Apply, Filter, Group, Page, St
 from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX
 from raftkv.commands.search.query_tree import Query
 from raftkv.commands.search.request import ARGUMENTS_MAX, QueryOptions
+from raftkv.commands.slots import check_sees_all_documents
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
@@ -193,10 +193,8 @@ def execute(ctx: Context, argv: Argv, parse: Parser) -> Reply:
     is_shard = len(argv) > 3 and argv[-1] == SHARD_ROWS
     run = Run(None if ctx.in_script else ctx.node, ctx.user)
     request = parse(argv[:-1] if is_shard else argv, run.work)
-    if ctx.keyspace.slot_states is not None and not is_shard:
-        raise CommandError(
-            f"{argv[0].upper().decode()} needs every shard, so send it to the proxy port, outside transactions and scripts"
-        )
+    if not is_shard:
+        check_sees_all_documents(ctx.keyspace, argv[0])
     plan, run.timeout_ms = request.plan, request.options.timeout_ms
     with open_index(ctx, request.index_name) as index:
         batch, distances, decorate = request.find(ctx, index, is_shard=is_shard)

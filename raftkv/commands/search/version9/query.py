@@ -16,6 +16,7 @@ from raftkv.commands.search.version9.query_tree import Query
 from raftkv.commands.search.version9.request import ARGUMENTS_MAX, PARTIAL, Options, parse_request
 from raftkv.commands.search.version9.results import Hit, SortValue, ordered, reply_of
 from raftkv.commands.search.version9.scoring import bm25
+from raftkv.commands.slots import check_sees_all_documents
 from raftkv.documents.budget import BYTES_PER_STEP
 from raftkv.errors import CommandError
 from raftkv.indexes.search_index import SearchIndex
@@ -116,10 +117,8 @@ def ft_search(ctx: Context, argv: Argv) -> Reply:
     query, options = parse_request(argv)
     work.spend(query.parameter_bytes // _PARAMETER_BYTES_PER_STEP)
     is_partial, stop = PARTIAL in options.flags, options.offset + options.count
-    if ctx.keyspace.slot_states is not None and not is_partial:
-        raise CommandError(
-            "FT.SEARCH needs every shard, so send it to the proxy port, outside transactions and scripts"
-        )
+    if not is_partial:
+        check_sees_all_documents(ctx.keyspace, b"FT.SEARCH")
     if is_partial and options.count and stop > RESULTS_MAX:
         raise CommandError(
             f"across shards, the offset and count of LIMIT add up to at most {RESULTS_MAX}; use a filter"
