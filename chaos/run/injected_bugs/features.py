@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from chaos.run.injected_bugs.bug import InjectedBug, Replacement
@@ -90,11 +91,14 @@ BUGS: Final = {
         (SearchIndex, "update_key", _index_only_new_keys),
         "indexes",
     ),
-    "load-skips-index": _bug(
-        "the documents of a snapshot are not indexed",
-        (_FrameLoader, "_index_documents", _do_nothing),
-        "indexes",
-        "snapshots,kill-all",
+    "load-skips-index": replace(
+        _bug(
+            "the documents of a snapshot are not indexed",
+            (_FrameLoader, "_index_documents", _do_nothing),
+            "indexes",
+            "kill-all",
+        ),
+        tier=True,  # its ballast fills the log, so that there is a snapshot to load
     ),
     "take-skips-index": _bug(
         "a shard does not index the documents of slots that it takes over",
