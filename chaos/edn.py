@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from chaos.checkers.signatures import excerpt
+from chaos.json_stream import shared_int
 
 DEPTH_MAX: Final = 200
 
@@ -22,8 +23,10 @@ DEPTH_MAX: Final = 200
 _STRING: Final = r'"(?>(?:[^"\\]++|\\.)*)"'
 _LINE: Final = re.compile(rf'(?>(?:[^"\\;\n]++|{_STRING}|\\[^\n]?|;[^\n]*+)*)(?:\n|(?P<unterminated>")|\Z)', re.DOTALL)
 """A line, and as many more as a string in it spans."""
+_INTEGERS: Final = r"\[(?>(?:[0-9]{1,18}+[ ])+)[0-9]{1,18}+\]"
+"""A vector of integers is one token, because such vectors are most of a list-append history."""
 _TOKEN: Final = re.compile(
-    rf"""[\[\](){{}}] | \#[{{_] | {_STRING} | ;[^\n]*+ | (?:\\\S|[^\s"\[\](){{}},;])[^\s"\[\](){{}},;\\]*+""",
+    rf"""{_INTEGERS} | [\[\](){{}}] | \#[{{_] | {_STRING} | ;[^\n]*+ | (?:\\\S|[^\s"\[\](){{}},;])[^\s"\[\](){{}},;\\]*+""",
     re.VERBOSE | re.DOTALL,
 )
 _CLOSING: Final = {"[": "]", "(": ")", "{": "}", "#{": "}"}
@@ -144,6 +147,11 @@ def _parse(text: str, atoms: dict[str, Any], fields: _Fields | None, *, unwrap: 
                 value, items = items if word != "}" else _collect(opened, items, line), before
                 if len(stack) < outer:
                     outer = 0
+                    continue
+            elif word[0] == "[":
+                value = list(map(shared_int, word[1:-1].split()))
+                if unwrap and not stack and not discards:
+                    yield from ((line, item) for item in value)
                     continue
             elif word.isdigit() and word.isascii() and len(word) < 20:
                 value = int(word)

@@ -9,12 +9,15 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any, Final
 
 from chaos.checkers.signatures import excerpt
 
 _SPACE: Final = re.compile(r"[\s\ufeff]*+")
 """Concatenated files have several byte order marks."""
+shared_int: Final = lru_cache(maxsize=2**14)(int)
+"""Parses an integer. Every read of a list repeats its elements, which take a fifth of the memory as shared objects."""
 
 
 def entries(text: str, *, unwrap: bool = True) -> Iterator[tuple[int, Any]]:
@@ -22,7 +25,7 @@ def entries(text: str, *, unwrap: bool = True) -> Iterator[tuple[int, Any]]:
 
     Raises ValueError, with the line, if the text is not JSON.
     """
-    decode = json.JSONDecoder(object_pairs_hook=_object).raw_decode
+    decode = json.JSONDecoder(object_pairs_hook=_object, parse_int=shared_int).raw_decode
     line, counted, in_array = 1, 0, False
     position = _skip(text, 0)
     while position < len(text) or in_array:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chaos import edn, jepsen
+from chaos import edn, jepsen, json_stream
 from chaos.checkers.models import check_history, overall_validity
 
 
@@ -140,6 +140,21 @@ def test_the_fast_path_for_lines_reads_what_the_parser_reads():
             assert read(text) == found, text
         accepted += not found.startswith("line")
     assert 300 < accepted < 1200
+
+
+@pytest.mark.parametrize(
+    "text", ["[1 2]", "[[1 2] 3]", "#_ [1 2] [3 4]", "[1 2 :a]", f"{{:a [0 {10**30}], :b [007 8]}}"]
+)
+def test_a_vector_of_integers_is_read_as_with_any_other_spacing(text):
+    assert list(edn.entries(text)) == list(edn.entries(text.replace("[", "[ ")))
+
+
+@pytest.mark.parametrize(
+    ("entries", "text"), [(edn.entries, "[[1 1000] [2 1000]]"), (json_stream.entries, "[[1,1000],[2,1000]]")]
+)
+def test_reads_share_their_elements(entries, text):
+    (_, first), (_, second) = entries(text)
+    assert first[1] is second[1]
 
 
 def test_repeated_fields_are_not_parsed_again():
