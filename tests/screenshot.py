@@ -1,11 +1,12 @@
-"""``python -m tests.screenshot [console] [chaos]``: takes the README's pictures, by default both.
+"""``python -m tests.screenshot [console] [chaos] [comparison]``: takes the pictures of the docs, by default all.
 
-One shows the web console after a failover under load. The other shows the report of a chaos run, whose output is printed
-for the README to quote.
+One shows the web console after a failover under load. The others show the reports of chaos runs, whose output is printed
+for the docs to quote. The comparison runs one test against Redis and against raftkv.
 """
 
 from __future__ import annotations
 
+import io
 import math
 import shutil
 import subprocess
@@ -17,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+from PIL import Image
 from playwright.sync_api import expect, sync_playwright
 
 from raftkv.client import RaftKV
@@ -32,6 +34,8 @@ BEFORE_S, AFTER_S = 45, 20
 CHAOS = ("chaos", "run", "--workload", "append,bank", "--nemesis", "partition,kill", "--time", "60")
 REPORT_VIEWPORT = {"width": 1280, "height": 2000}
 """Tall enough to keep the report's sticky footer out of the picture."""
+COMPARISON = ("chaos", "run", "--workload", "txn", "--nemesis", "partition-leader", "--time", "60", "--seed", "1")
+HALF_VIEWPORT = {"width": 720, "height": 2400}
 
 
 @contextmanager
@@ -80,19 +84,30 @@ def console():
     (DOCS / "console.png").write_bytes(png)
 
 
-def chaos():
+def photograph_report(arguments, exit_code, viewport, name):
     """Run a chaos test, and photograph its report from the verdict to the latency plot."""
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([sys.executable, "-m", "raftkv", *CHAOS], cwd=folder, check=True)
+        done = subprocess.run([sys.executable, "-m", "raftkv", *arguments], cwd=folder, check=False)
+        assert done.returncode == exit_code, f"the run ended with exit code {done.returncode}"
         report = next(Path(folder).glob("runs/*/report.html"))
-        with new_page(REPORT_VIEWPORT) as page:
+        with new_page(viewport) as page:
             page.goto(report.as_uri())
             bottom = page.get_by_role("heading", name="Throughput").bounding_box()["y"]
-            page.screenshot(path=DOCS / "chaos-report.png", clip={"x": 0, "y": 0, **REPORT_VIEWPORT, "height": bottom})
+            png = page.screenshot(clip={"x": 0, "y": 0, **viewport, "height": bottom})
+    Image.open(io.BytesIO(png)).quantize(method=Image.Quantize.FASTOCTREE).save(DOCS / name, optimize=True)
+
+
+def chaos():
+    photograph_report(CHAOS, 0, REPORT_VIEWPORT, "chaos-report.png")
+
+
+def comparison():
+    photograph_report((*COMPARISON, "--cluster", "redis"), 1, HALF_VIEWPORT, "chaos-redis.png")
+    photograph_report((*COMPARISON, "--cluster", "dev"), 0, HALF_VIEWPORT, "chaos-raftkv.png")
 
 
 def main():
-    pictures = {"console": console, "chaos": chaos}
+    pictures = {"console": console, "chaos": chaos, "comparison": comparison}
     for name in sys.argv[1:] or pictures:
         pictures[name]()
 

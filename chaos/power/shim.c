@@ -20,7 +20,7 @@
  * succeeds without writing it. Only data that is written again and synced, by this or a later process, becomes durable.
  *
  * The model is the harshest that POSIX allows. A file's content and size are durable once fdatasync or fsync returns.
- * An RWF_DSYNC write makes only its own bytes durable. A directory's entries are durable once its fsync returns. The
+ * An RWF_DSYNC write makes only its own bytes durable. A directory's entries are durable once its sync returns. The
  * data is copied from the live files at that moment. The shadow copy is on disk, so forked children share it and it
  * outlives a killed process. A kill in the middle of a sync leaves part of the new data durable; directories are
  * updated atomically.
@@ -407,6 +407,7 @@ int fdatasync(int fd) {
     if (watched && meets("sync", path) != NONE) return sync_failed(fd);
     int result = REAL(fdatasync)(fd);
     if (watched && !result) keep(fd, 0, -1);
+    if (watched && !result) keep_names(fd, path); /* Redis syncs directories this way */
     return result;
 }
 

@@ -25,6 +25,7 @@ from raftkv.admin.topology import LOOPBACK, free_ports
 from raftkv.errors import ConfigError
 
 ABILITIES: Final[frozenset[Ability]] = frozenset({"processes", "links", "power", "commands"})
+_TROUBLE_FLAGS: Final = frozenset({"s_down", "o_down", "disconnected", "failover_in_progress"})
 
 T = TypeVar("T")
 
@@ -109,6 +110,8 @@ class RedisTarget:
     def _prepare_power(self, directory: Path) -> None:
         library = build(directory.absolute())
         for server in self.servers:
+            # Redis does not sync the entry of this directory, which a real file system soon does by itself.
+            (server.data / "appendonlydir").mkdir()
             self._powers.append(Power(library, server.data))
             server.environment = self._powers[-1].environment()
 
@@ -224,8 +227,8 @@ class RedisTarget:
         """Return the node that all running Sentinels hold to be a healthy primary, if there is one."""
         if not self.sentinels:
             return self._hosts[0]
-        views = {(view.get("port"), view.get("flags")) for view in map(self._view, self.present)}
-        return next((host for host in self._hosts if views == {(str(host.port), "master")}), None)
+        views = {view["port"] if _is_healthy(view) else None for view in map(self._view, self.present)}
+        return next((host for host in self._hosts if views == {str(host.port)}), None)
 
     def _replicates(self, primary: Host) -> bool:
         """Return whether all servers have loaded and rewritten their files, and all others replicate ``primary``."""
@@ -240,11 +243,8 @@ class RedisTarget:
 
     def _is_watching(self, sentinel: Process) -> bool:
         """Return whether a Sentinel reaches all replicas and all other Sentinels, so that it could fail over."""
-        for group, healthy in (("REPLICAS", "slave"), ("SENTINELS", "sentinel")):
-            flags = [as_fields(item)["flags"] for item in sentinel.probe("SENTINEL", group, SERVICE) or []]
-            if flags != [healthy] * (len(self.names) - 1):
-                return False
-        return True
+        groups = (sentinel.probe("SENTINEL", group, SERVICE) or [] for group in ("REPLICAS", "SENTINELS"))
+        return all(sum(_is_healthy(as_fields(item)) for item in group) == len(self.names) - 1 for group in groups)
 
     def _await(self, condition: Callable[[], T | None], what: str) -> T:
         def holds() -> T | None:
@@ -284,6 +284,11 @@ class RedisTarget:
 
     def close(self) -> None:
         self._cleanup.close()
+
+
+def _is_healthy(view: dict[str, str]) -> bool:
+    """Return whether a Sentinel's description of a server or of another Sentinel shows no trouble."""
+    return bool(view) and _TROUBLE_FLAGS.isdisjoint(view["flags"].split(","))
 
 
 def _terminate(process: subprocess.Popen[bytes]) -> None:
