@@ -380,7 +380,8 @@ class LocalCluster:
     def shift_clock(self, node: int, seconds: float) -> None:
         """Set a node's wall clock ``seconds`` ahead of the others."""
         self.clocks[node].set_offset(self.clock_offset_s + seconds)
-        if 1000 * seconds > JUMP_MS:
+        # Peers outvote a wrong clock, but a single node has none, and those of older releases do not report theirs.
+        if 1000 * seconds > JUMP_MS and (len(self.present) == 1 or self._other):
             self.furthest_jump_s = self.clock_offset_s + seconds
 
     def cut_power(self) -> None:

@@ -63,6 +63,9 @@ class ReadPath:
     def __init__(self, member: Node, prefetcher: Prefetcher | None = None) -> None:
         self._member = member
         self.time = LeaderTime(member, lambda: member.machine.stamp_ms)
+        self.time.peer_clocks_ms = lambda: [
+            other.wall_ms() for name, other in member.others.items() if other.up and name in member.replica.core.peers
+        ]
         self._deferred: list[Callable[[], None]] = []
         self.readers = Readers(
             cast("Replicator", member),

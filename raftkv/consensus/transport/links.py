@@ -41,6 +41,7 @@ from raftkv.consensus.transport.handshake import (
 from raftkv.consensus.transport.lanes import Outbound
 from raftkv.consensus.transport.latency import RoundTrips
 from raftkv.consensus.transport.messages import Application, FrameReader, Message, Ping, Pong
+from raftkv.consensus.transport.peer_clocks import PeerClocks
 from raftkv.consensus.transport.tunnels import TUNNEL_MAGIC, Tunnels, TunnelTarget
 from raftkv.errors import ProtocolError
 from raftkv.replicator import Report
@@ -132,7 +133,7 @@ class _InboundProtocol(asyncio.Protocol):
                     links.on_bytes(peer)
                     links.on_application(peer, message.data)
                 elif type(message) is Ping:  # pings are no sign of life, because a halted node sends them too
-                    links.send(peer, Pong(message.sent_us))
+                    links.send(peer, Pong(message.sent_us, links.wall_ms()))
                 elif type(message) is Pong:
                     links.on_pong(peer, message)
                 else:
@@ -183,6 +184,9 @@ class Links:
         self.report = report
         self.info: dict[str, PeerInfo] = {}
         self.round_trips = RoundTrips(monotonic)
+        self.clocks = PeerClocks(monotonic)
+        self.wall_ms: Callable[[], int] = lambda: 0
+        """Reads the wall clock that this node reports to its peers. Set before :meth:`start`."""
         self._out: dict[str, Outbound] = {}
         self._inbound: dict[str, tuple[str, _InboundProtocol, asyncio.StreamWriter]] = {}
         self._refusals: dict[str, int] = {}
@@ -397,7 +401,8 @@ class Links:
         await link.closed
 
     def on_pong(self, peer: str, pong: Pong) -> None:
-        """Record a round trip, unless the connection that carried the ping has closed meanwhile."""
+        """Record the peer's clock, and the round trip unless the connection of the ping has closed meanwhile."""
+        self.clocks.on_report(peer, pong.wall_ms)
         if peer in self._out:
             self.round_trips.on_pong(peer, pong)
 

@@ -281,6 +281,8 @@ class Pong(Struct, frozen=True):
     """The reply to the :class:`Ping` with the same ``sent_us``."""
 
     sent_us: int
+    wall_ms: int
+    """The replying node's wall clock."""
 
 
 class PlacementReport(Struct, frozen=True):
@@ -369,7 +371,7 @@ _FIXED_KINDS: Final[dict[int, tuple[Callable[..., Message], str]]] = {
     26: (DigestReport, "QQQQ?"),
     27: (ApplyStatus, "Q??QQqq?"),
     28: (Ping, "Q"),
-    29: (Pong, "Q"),
+    29: (Pong, "QQ"),
     30: (FollowerReadRequest, "QQ"),
     31: (FollowerReadReply, "QQQQ"),
     32: (PlacementReport, "64sHB?QQ"),

@@ -97,6 +97,8 @@ class RaftGroup(Component):
         self.raft = raft = make_replica(
             settings, directory, self._time, disk, process.run_id, process.tls.peer_connector()
         )
+        raft.links.wall_ms = clock.wall_ms
+        self._time.peer_clocks_ms = lambda: raft.links.clocks.estimates_ms(raft.replica.core.peers)
         self.replica_service = ReplicaService(raft, log)
         self.faults = FaultInjector(raft.links.sever, process.history, log)
         self._replay = ReplayTracker(recovery, raft, machine, log)

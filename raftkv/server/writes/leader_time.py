@@ -6,6 +6,9 @@ stand still until the other clocks caught up, and nothing would expire.
 
 A follower therefore samples the leader's time periodically while any key has a TTL. When it becomes leader, it
 continues from that sample using its monotonic clock, and slews gradually towards its own wall clock.
+
+Time jumps only forwards, and can never take a jump back: keys have expired, and no slot moves between shards whose times
+differ. So the leader ignores its own clock while that is far ahead of the majority's.
 """
 
 from __future__ import annotations
@@ -35,7 +38,9 @@ class LeaderTime:
         self._clock = clock
         self.monotonic = clock.monotonic
         self._newest_stamp_ms = newest_stamp_ms
-        self._now_ms = float(clock.wall_ms())
+        self.peer_clocks_ms: Callable[[], list[float]] = list
+        """Returns the other members' wall clocks, as far as they are known."""
+        self._now_ms = 0.0  # without a sample, the first reading jumps to the wall clock
         self._since = clock.monotonic()
         """The monotonic time that corresponds to ``_now_ms``."""
         self._sampled_at = self._next_sample_at = self._since
@@ -58,6 +63,8 @@ class LeaderTime:
         self._since = self._led_at = now
         now_ms = self._now_ms + passed_ms
         missing_ms, slew_ms = self._clock.wall_ms() - now_ms, SLEW * passed_ms
+        if missing_ms > JUMP_MS:
+            missing_ms = self._credible_ms(now_ms + missing_ms) - now_ms
         if missing_ms < -slew_ms:
             now_ms -= slew_ms
         else:
@@ -65,6 +72,12 @@ class LeaderTime:
         newest_ms = self._newest_stamp_ms()
         self._now_ms = now_ms if now_ms >= newest_ms else newest_ms  # noqa: FURB136 -- see above
         return int(self._now_ms)
+
+    def _credible_ms(self, own_ms: float) -> float:
+        """Return the time that a majority of the known clocks have reached, if ``own_ms`` is far ahead of it."""
+        clocks = sorted([own_ms, *self.peer_clocks_ms()], reverse=True)
+        majority_ms = clocks[len(clocks) // 2]
+        return majority_ms if own_ms - majority_ms > JUMP_MS else own_ms
 
     def follow(self, read_barrier: Callable[[ReadReady], None]) -> None:
         """Sample the leader's time if a sample is due. Call this frequently while another node leads."""

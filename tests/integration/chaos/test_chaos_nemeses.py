@@ -70,7 +70,27 @@ def test_a_power_cut_discards_what_any_shard_has_not_synced(target):
     assert target.execute(0, "GET", "synced") == b"1"
 
 
-def test_slots_move_again_after_a_leaders_clock_has_jumped_ahead(tmp_path):
+def test_a_leaders_clock_that_jumps_ahead_alone_expires_no_key(tmp_path):
+    def shift(node):
+        local.shift_clock(node, 3600)
+        wait_until(lambda: int(local.execute(node, "TIME")[0]) > time.time() + 3000, "the node's clock jumps")
+
+    def has_pinged():
+        return int(local.cluster.status(leader)["quorum_round_trip_us"]) > 0
+
+    with closing(LocalCluster(tmp_path, 3, frozenset({"clock"}), Random(1))) as local:
+        leader = local.leader()
+        local.execute(leader, "SET", "key", "value", "EX", "1800")
+        wait_until(has_pinged, "a peer has answered a ping")
+        shift(leader)
+        local.execute(leader, "SET", "other", "value")
+        assert 1500 < local.execute(leader, "TTL", "key") <= 1800
+        for node in local.others(leader):
+            shift(node)
+        wait_until(lambda: local.execute(leader, "GET", "key") is None, "time follows the majority")
+
+
+def test_slots_move_again_after_a_single_nodes_clock_has_jumped_ahead(tmp_path):
     ahead = Random(1)
     ahead.choice = max
     with closing(ShardedTarget(tmp_path, 2, 1, frozenset({"clock"}), Random(1))) as target:

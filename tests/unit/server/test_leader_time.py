@@ -73,11 +73,36 @@ def test_time_continues_from_the_log_when_the_clock_is_behind_it():
 
 def test_time_jumps_forward_after_a_suspend():
     node = Node()
+    assert node.offset_ms == 0
     node.skew_ms = JUMP_MS + 1
     assert node.offset_ms == JUMP_MS + 1
     node.skew_ms += JUMP_MS - 1
     node.now += 1
     assert node.offset_ms == pytest.approx(JUMP_MS + 1 + 1000 * SLEW, abs=2)
+
+
+@pytest.mark.parametrize("has_sample", [True, False])
+@pytest.mark.parametrize(
+    ("peers_s", "expected_s"),
+    [
+        ((0, 0), 0),
+        ((0,), 0),
+        ((60, 0), 60),
+        ((0, 30), 30),
+        ((0, 55), 60),
+        ((60, 0, 0, 0), 0),
+        ((60, 60, 0, -(10**9)), 60),
+        ((), 60),
+    ],
+)
+def test_time_follows_a_clock_that_is_a_minute_ahead_only_as_far_as_a_majority(peers_s, expected_s, has_sample):
+    node = Node(60_000)
+    node.time.peer_clocks_ms = lambda: [START_MS + 1000 * (node.now + skew_s) for skew_s in peers_s]
+    if has_sample:
+        node.sample_leader(0)
+    assert node.offset_ms == pytest.approx(1000 * expected_s, abs=2)
+    node.now += 1000
+    assert node.offset_ms == pytest.approx(1000 * expected_s, abs=2)
 
 
 def test_a_slow_sample_does_not_replace_a_precise_one():
