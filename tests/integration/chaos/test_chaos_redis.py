@@ -167,7 +167,9 @@ def test_a_setting_that_redis_rejects_is_reported_with_its_words(run):
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.soak)])
 def test_no_process_outlives_an_interrupted_run(tmp_path, number):
     options = ["--cluster", "redis", "-n", "clients-cut", "--time", "600", "--on-fault", "touch struck"]
-    with subprocess.Popen([sys.executable, "-m", "raftkv", "chaos", "run", *options], cwd=tmp_path) as process:
+    command = [sys.executable, "-m", "raftkv", "chaos", "run", *options]
+    unignore = partial(signal.signal, number, signal.SIG_DFL)  # a shell's background jobs ignore SIGINT
+    with subprocess.Popen(command, cwd=tmp_path, preexec_fn=unignore) as process:  # noqa: PLW1509 -- it takes no lock
         try:
             wait_until((tmp_path / "struck").exists, "a fault is injected", 120)
             assert len(processes_in(tmp_path)) >= 7, "three servers, three Sentinels and the proxy"
