@@ -18,6 +18,8 @@ from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 
 _pass_time = StateMachine._expire_state
 SLICE: Final = 50
+RUNS: Final = 6
+"""A run on a slow machine may show a bug without its rarer anomalies, such as G2-item."""
 _deferred: list[tuple[int, Sequence[Argv]]] = []
 
 
@@ -86,13 +88,13 @@ def _in_exec(description: str, seen_in: str, run: Callable[..., Reply], *anomali
     """Return a bug that replaces the code of EXEC. It needs no fault to show."""
     replacements = [(machine, "run_transaction", run), (StateMachine, "_expire_state", _run_deferred)]
     return InjectedBug(
-        description, seen_in, replacements, "txn", "none", "txn", runs=3, seconds=5.0, anomalies=anomalies
+        description, seen_in, replacements, "txn", "none", "txn", runs=RUNS, seconds=5.0, anomalies=anomalies
     )
 
 
 def _under_transactions(bug: InjectedBug, *anomalies: str) -> InjectedBug:
     """Return a bug of another workload, with the same faults."""
-    return replace(bug, workload="txn", model="txn", anomalies=anomalies)
+    return replace(bug, workload="txn", model="txn", runs=RUNS, anomalies=anomalies)
 
 
 BUGS: Final[dict[str, InjectedBug]] = {
@@ -119,7 +121,9 @@ BUGS: Final[dict[str, InjectedBug]] = {
 }
 BUGS.update(
     {
-        "txn-ignores-watch": _under_transactions(BUGS["ignores-watch"], "lost-update", "G-single"),
+        "txn-ignores-watch": _under_transactions(
+            replace(BUGS["ignores-watch"], seconds=8.0), "lost-update", "G-single"
+        ),
         "txn-watches-writes": _in_exec(
             "WATCH protects only the keys that the transaction writes, and not those that it only reads",
             "folklore",
