@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from chaos.checkers.linearizability import Violation
+from chaos.checkers.linearizability import UndecidedError, Violation
 from chaos.checkers.signatures import excerpt
 from chaos.history import Operation
 
@@ -36,7 +36,7 @@ DEFAULT_RULES: Final = BankRules()
 
 
 def check_bank(key: str, history: Sequence[Operation], rules: BankRules = DEFAULT_RULES) -> Iterator[Violation]:
-    """Yield one violation for each read that breaks ``rules``."""
+    """Yield one violation for each read that breaks ``rules``. Raise UndecidedError if the total cannot be checked."""
     reads = [(one, _balances(one.result)) for one in history if one.action == "read" and one.outcome == "ok"]
     complete = [(sum(balances.values()), read, balances) for read, balances in reads if None not in balances.values()]
     total = rules.total
@@ -59,6 +59,8 @@ def check_bank(key: str, history: Sequence[Operation], rules: BankRules = DEFAUL
         elif not rules.negative_balances and (negative := [name for name in balances if balances[name] < 0]):
             reason = f"account {excerpt(negative[0])} has the balance {balances[negative[0]]}"
             yield Violation(key, reason, (read,), "negative-value")
+    if rules.total is None and len(reads) == 1:
+        raise UndecidedError("a single read cannot show that the total has changed; give --total")
 
 
 def _balances(result: Any) -> dict[str, Any]:
