@@ -57,7 +57,7 @@ class Session:
             call.info(error)
         except Exception as error:  # noqa: BLE001 -- any error must reach the report and must not kill the thread
             call.info(error)
-            self.unexpected_errors.append(f"client {self.number}, {action} {key}: {error!r}")
+            self.unexpected_errors.append(f"client {self.number}, {action} {key}: {type(error).__name__}: {error}")
         else:
             call.ok(result)
             if action not in {"read", "observe"}:
