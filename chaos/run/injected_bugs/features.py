@@ -19,6 +19,7 @@ _react = HookGate._react
 _check_command = HookGate._check_command
 _version_at = Rule.version_at
 _update_key = SearchIndex.update_key
+_defer_key = Collection.defer_key
 
 
 def _sometimes_react_twice(self: HookGate, ctx: Context, reactions: Sequence[Any]) -> None:
@@ -41,6 +42,11 @@ def _version_before(self: Rule, key: bytes, point: Point) -> Version | None:
 def _index_only_new_keys(self: SearchIndex, key: bytes, value: Any) -> None:
     if value is None or key not in self:
         _update_key(self, key, value)
+
+
+def _defer_only_removals(self: Collection, key: bytes, *, exists: bool) -> None:
+    if not exists:
+        _defer_key(self, key, exists=exists)
 
 
 def _do_nothing(*_args: Any, **_kwargs: Any) -> None:
@@ -102,7 +108,7 @@ BUGS: Final = {
     ),
     "take-skips-index": _bug(
         "a shard does not index the documents of slots that it takes over",
-        (Collection, "defer_key", _do_nothing),
+        (Collection, "defer_key", _defer_only_removals),
         "indexes",
         "rebalance",
         shards=2,

@@ -15,7 +15,9 @@ from chaos.run.bug_detection import detect, evidence_of, run_scenario
 from chaos.run.injected_bugs import INJECTED_BUGS
 from tests.repetition import scaled
 
-SCENARIOS = {(bug.workload, bug.nemesis, bug.tier, *bug.settings): name for name, bug in INJECTED_BUGS.items()}
+SCENARIOS = {
+    (bug.workload, bug.nemesis, bug.tier, bug.features, *bug.settings): name for name, bug in INJECTED_BUGS.items()
+}
 """The name of one bug for each distinct scenario."""
 
 

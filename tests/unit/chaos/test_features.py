@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from itertools import count
+from random import Random
 
 import pytest
 
 from chaos.checkers.models import check_history
-from chaos.checkers.records import AUDIT, PAST, SEARCH, TOKEN
-from chaos.history import Recorder
+from chaos.checkers.records import AUDIT, PAST, SEARCH, TOKEN, check_record
+from chaos.history import NEVER, Operation, Recorder
 from chaos.run.features import FEATURES, feature_checks, select_features
 from chaos.workloads.records import final_observations
 from raftkv.errors import ConfigError
@@ -99,6 +100,40 @@ def test_invalid_histories(steps, reason):
 @pytest.mark.parametrize("step", [seen("GET", None, 1), seen(AUDIT, None, 1), seen(TOKEN, None, [1])])
 def test_a_malformed_observation_is_unknown(step):
     assert check(write(1), step, read(1)).answer == "unknown"
+
+
+def has_valid_order(left, value=None):
+    """Try every order of writes and searches that respects real time. An unknown write may be left out."""
+    if all(operation.outcome == "info" for operation in left):
+        return True
+    for first in left:
+        rest = [operation for operation in left if operation is not first]
+        if any(operation.completed < first.invoked for operation in rest):
+            continue
+        if first.action == "write":
+            if has_valid_order(rest, first.argument):
+                return True
+        elif bool(first.result) == (value == first.argument[1]) and has_valid_order(rest, value):
+            return True
+    return False
+
+
+def test_searches_agree_with_brute_force():
+    rng, answers = Random(1), []
+    for _ in range(1500):
+        operations = []
+        for number in range(7):
+            start, value = number + 2 * rng.random(), rng.randrange(max(1, min(number, 3)))
+            end = start + 2 * rng.random()
+            if number < 2 or rng.random() < 0.2:
+                outcome, end = ("info", NEVER) if rng.random() < 0.4 else ("ok", end)
+                operations.append(Operation(number, "record", "write", "k", number, outcome, None, start, end))
+            else:
+                found = rng.choice([[], [], [value]])
+                operations.append(Operation(number, "record", "observe", "k", [SEARCH, value], "ok", found, start, end))
+        answers.append(has_valid_order(operations))
+        assert (not list(check_record("k", operations))) == answers[-1], operations
+    assert 300 < sum(answers) < 1200
 
 
 def test_every_node_is_asked_through_every_feature():
