@@ -45,7 +45,7 @@ class _Row(NamedTuple):
 def draw(violation: Violation) -> list[Node]:
     """Return the drawing of a violation's cycle, followed by the explanations of its edges."""
     cycle, lines = violation.cycle, lines_of(violation)
-    drawn = _choose(cycle)
+    drawn = choose([edge.kind for edge in cycle])
     rows = [
         _row(f"T{index + 1}", violation.witnesses[index], lines[index], _TOP + place * (_ROW + _GAP))
         for place, index in enumerate(drawn)
@@ -72,13 +72,13 @@ def draw(violation: Violation) -> list[Node]:
     ]
 
 
-def _choose(cycle: Sequence[Dependency]) -> list[int]:
-    """Return the indexes of the transactions to draw: the first, the last, and the ends of the edges of the rarest
-    kinds, which decide the name of the anomaly.
+def choose(cycle: Sequence[str]) -> list[int]:
+    """Return the indexes of the transactions to show, given the kind of each edge: the first, the last, and the ends of
+    the edges of the rarest kinds, which decide the name of the anomaly.
     """
-    kinds = Counter(edge.kind for edge in cycle)
+    kinds = Counter(cycle)
     chosen = {0, len(cycle) - 1}
-    for index in sorted(range(len(cycle)), key=lambda index: kinds[cycle[index].kind]):
+    for index in sorted(range(len(cycle)), key=lambda index: kinds[cycle[index]]):
         if len(more := chosen | {index, (index + 1) % len(cycle)}) <= DRAWN_MAX:
             chosen = more
     return sorted(chosen)

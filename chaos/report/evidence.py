@@ -34,7 +34,8 @@ def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]
                     missing[operation.key, value] = operation
     completed = []
     for violation in violations:
-        writers = (missing.get((violation.key, value)) for value in sorted(observed_values(violation.witnesses)))
+        values = () if violation.of_transactions else sorted(observed_values(violation.witnesses))
+        writers = (missing.get((violation.key, value)) for value in values)
         records = [_to_record(writer) for writer in writers if writer is not None]
         completed.append(msgspec.structs.replace(violation, context=(*records, *violation.context)))
     return tuple(completed)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from chaos.checkers.linearizability import Dependency, Violation
 from chaos.checkers.models import VERDICT_LABELS, CheckResult
 from chaos.history import NEVER, Operation
+from chaos.report.cycle import choose
 from chaos.run.results import checks_of, examples_of
 
 SHOWN_MAX = 5
@@ -72,10 +74,15 @@ def _print_violation(violation: Violation, *, with_witnesses: bool) -> None:
     name = f"{violation.anomaly} in " if violation.anomaly else ""
     print(f"  {name}{_printable(violation.key)}: {_printable(violation.reason)}")
     if violation.cycle:
-        for number, transaction in enumerate(violation.operations, 1):
-            print(f"    T{number} = {_printable(_witness(transaction))}")
-        for edge in violation.cycle:
-            print(f"    {edge.kind}: {_printable(edge.explanation)}")
+        cycle = violation.cycle
+        shown = choose([edge.kind for edge in cycle])
+        for index in shown:
+            print(f"    T{index + 1} = {_printable(_witness(violation.operations[index]))}")
+        for index, following in pairwise([*shown, len(cycle)]):
+            if following == index + 1:
+                print(f"    {cycle[index].kind}: {_printable(cycle[index].explanation)}")
+            else:
+                print(f"    ... {following - index:,} edges lead from T{index + 1} to T{following + 1}.")
     elif with_witnesses:
         for witness in violation.operations:
             print(f"    {_printable(_witness(witness))}")
