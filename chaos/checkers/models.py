@@ -105,7 +105,7 @@ def _checker_of(model: Model, until: float, level: str, bank: BankRules) -> tupl
     """Return the entry of CHECKERS for ``model``, with the options that apply to it."""
     promise, checker = CHECKERS.get(model, ("no checker knows this model", check_key))
     if checker is check_transactions:
-        return LEVELS[level].promise, partial(checker, level=level)
+        return LEVELS[level].promise, partial(checker, level=level, until=until)
     if checker is check_bank:
         return bank.promise, partial(checker, rules=bank)
     return promise, partial(checker, until=until) if checker in _SEARCHES else checker

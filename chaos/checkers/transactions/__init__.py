@@ -26,11 +26,11 @@ from typing import Final
 
 from chaos.checkers.linearizability import Dependency, UndecidedError, Violation
 from chaos.checkers.signatures import excerpt
-from chaos.checkers.transactions.cycles import find_cycles, name_of
+from chaos.checkers.transactions.cycles import find_cycles, in_time, name_of
 from chaos.checkers.transactions.graph import Edge, Graph
 from chaos.checkers.transactions.levels import DEFAULT_LEVEL, LEVELS
 from chaos.checkers.transactions.lists import lists_of
-from chaos.history import Operation
+from chaos.history import NEVER, Operation
 
 __all__ = ["DEFAULT_LEVEL", "LEVELS", "check_transactions"]
 
@@ -42,14 +42,17 @@ _BECAUSE: Final = {
 }
 
 
-def check_transactions(key: str, history: Sequence[Operation], level: str = DEFAULT_LEVEL) -> Iterator[Violation]:
+def check_transactions(
+    key: str, history: Sequence[Operation], level: str = DEFAULT_LEVEL, until: float = NEVER
+) -> Iterator[Violation]:
     """Yield the anomalies that ``level`` prohibits among the transactions on the group of lists named ``key``.
 
-    Raises UndecidedError if an element is appended twice, or if nothing was read.
+    Raises UndecidedError if an element is appended twice, if nothing was read, or when ``time.monotonic()`` passes
+    ``until``.
     """
     rules, lists = LEVELS[level], lists_of(key, history)
     last_write = max((one.completed for one in history if one.outcome == "ok" and one.action == "txn"), default=0.0)
-    for one in lists:
+    for one in in_time(lists, until):
         if rules.realtime:
             yield from one.lost_appends(last_write)
         if "G-single" in rules.cycles:
@@ -60,11 +63,11 @@ def check_transactions(key: str, history: Sequence[Operation], level: str = DEFA
         raise UndecidedError("no read was acknowledged, so there is nothing to check")
     committed.update(*(one.observed_writers for one in lists))
     graph = Graph()
-    for one in lists:
+    for one in in_time(lists, until):
         one.add_dependencies(graph, committed)
     if rules.realtime:
         graph.add_realtime_order(history, committed)
-    for cycle in find_cycles(graph.edges, rules):
+    for cycle in find_cycles(graph.edges, rules, until):
         yield _violation(key, history, cycle)
 
 

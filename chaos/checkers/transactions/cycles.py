@@ -11,12 +11,15 @@ own edges.
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
+from chaos.checkers.linearizability import OUT_OF_TIME, UndecidedError
 from chaos.checkers.transactions.graph import Edge
 from chaos.checkers.transactions.levels import Level
+from chaos.history import NEVER
 
 if TYPE_CHECKING:
     from rustworkx import PyDiGraph
@@ -25,13 +28,22 @@ Cycle: TypeAlias = list[Edge]
 """Edges between transactions, without dummy nodes. Each begins where the one before it ends."""
 STEPS_PER_EDGE: Final = 10
 STEPS_MIN: Final = 200_000
+_Item = TypeVar("_Item")
 
 
-def find_cycles(edges: Sequence[Edge], level: Level) -> Iterator[Cycle]:
+def in_time(items: Iterable[_Item], until: float) -> Iterator[_Item]:
+    """Yield ``items``, but raise UndecidedError once ``time.monotonic()`` has passed ``until``."""
+    for item in items:
+        if time.monotonic() > until:
+            raise UndecidedError(OUT_OF_TIME)
+        yield item
+
+
+def find_cycles(edges: Sequence[Edge], level: Level, until: float = NEVER) -> Iterator[Cycle]:
     """Yield one cycle for each strongly connected component that has a cycle which ``level`` prohibits."""
-    for component in _components(edges):
+    for component in in_time(_components(edges), until):
         parts = _components([edge for edge in component if edge.kind != "realtime"]) if level.realtime else [component]
-        cycles = [cycle for part in parts if (cycle := _most_severe(part, level))]
+        cycles = [cycle for part in in_time(parts, until) if (cycle := _most_severe(part, level))]
         if not cycles and level.realtime and (cycle := _most_severe(component, level)):
             cycles.append(cycle)
         yield from cycles

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import count
 
 import pytest
 
@@ -156,6 +157,15 @@ def test_unknown(text, reason):
     assert reason in result.note
 
 
+@pytest.mark.parametrize(("pattern", "steps"), [("{0}+1 {0}=1", 5), ("{0}= {1}+1 | {1}= {0}+1", 45)])
+def test_the_time_limit_ends_the_check_of_one_group(pattern, steps, monkeypatch):
+    history = history_of(";".join(pattern.format(key, key.upper()) for key in "abcdefghij"))
+    monkeypatch.setattr("time.monotonic", count().__next__)
+    # The first history runs out of time among its lists, and the second among its components.
+    (result,) = check_history(history, steps, "snapshot-isolation")
+    assert (result.answer, "time limit" in result.note) == ("unknown", True)
+
+
 def test_a_reply_to_another_transaction_is_unknown():
     first, second = history_of("x+1; x=1")
     (result,) = check_history([replace(first, result=second.result), second])
@@ -164,7 +174,7 @@ def test_a_reply_to_another_transaction_is_unknown():
 
 def test_the_graph_stays_linear_when_many_reads_lack_many_appends(monkeypatch):
     sizes = []
-    monkeypatch.setattr("chaos.checkers.transactions.find_cycles", lambda edges, _: sizes.append(len(edges)) or ())
+    monkeypatch.setattr("chaos.checkers.transactions.find_cycles", lambda edges, *_: sizes.append(len(edges)) or ())
     names("|".join(f"x+{element}" for element in range(500)) + ";" + "|".join(["x="] * 500))
     assert sizes == [2000]
 
