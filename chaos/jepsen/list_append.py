@@ -67,8 +67,10 @@ def _needs_search(pairs: Sequence[Pair]) -> bool:
     """
     if any(len(invoked.value) != 1 for invoked, _ in pairs):
         return False
-    appends = [invoked.value[0] for invoked, _ in pairs if invoked.value[0][0] == "append"]
-    return has_duplicates(appends) or any(mismatch("txn", "txn", [part], is_reply=False) for part in appends)
+    appends = [(invoked.value, end) for invoked, end in pairs if invoked.value[0][0] == "append"]
+    if has_duplicates(value for value, end in appends if end is None or end.type != "fail"):
+        return True
+    return any(mismatch("txn", "txn", value, is_reply=False) for value, _ in appends)
 
 
 def _unwrapped(invoked: Event, end: Event | None) -> Pair:

@@ -104,6 +104,12 @@ CASES = {
     "aborted read": (steps(txn(("append", 1, 1), outcome="fail"), txn(("r", 1, [1]))), "", INVALID, "1 G1a"),
     "unknown outcome": (steps(txn(("append", 1, 1), outcome="info"), txn(("r", 1, [1]))), "", VALID, "1 indeterminate"),
     "repeated element": (steps(*TWICE, txn(("r", 1, [7, 7]))), "", VALID, "list:"),
+    "retried element": (
+        steps(txn(("append", 1, 7), outcome="fail"), TWICE[0], txn(("r", 1, [7]))),
+        "--consistency serializable",
+        VALID,
+        "are serializable",
+    ),
     "repeated element is lost": (steps(*TWICE, txn(("r", 1, [7]))), "", INVALID, "list:"),
     "bank": (steps(*BANK, read({0: 7, 1: 3})), "", VALID, "the total never changes"),
     "bank of vectors": (steps(transfer(0, 1, 3), read([7, 3]), read([7, 4])), "", INVALID, "1 wrong-total"),
@@ -114,6 +120,10 @@ CASES = {
     "nil read": (steps(*BANK, read(None)), "", INVALID, "sum to 0, not 10"),
     "nil balance": (steps(*BANK, read({0: 10, 1: None})), "", INVALID, "1 nil-balance"),
     "new account": (steps(*BANK, read({0: 7, 2: 3})), "", INVALID, "1 unexpected-key"),
+    "empty account is listed later": (steps(*BANK, read({0: 7, 1: 3, 2: 0})), "", VALID, ""),
+    "empty account is not given": (steps(*BANK, read({0: 10, 2: 0})), "--accounts 0,1", INVALID, "unexpected-key"),
+    "only empty reads": (steps(read(None), BANK[1], read({})), "", UNKNOWN, "give --total"),
+    "mostly empty reads": (steps(*BANK, read(None), read({})), "", INVALID, "sum to 0, not 10"),
     "given accounts": (steps(*BANK, read({0: 7, 2: 3})), "--accounts 0,1,2", VALID, ""),
     "too few accounts": (steps(*BANK), "--accounts 0", INVALID, "unknown account '1'"),
     "overdraft": (steps(*BANK, read({0: 11, 1: -1})), "", INVALID, "add --allow-negative-balances"),
@@ -194,6 +204,17 @@ def test_a_cycle_is_printed_with_its_transactions_and_edges(tmp_path):
     assert [line.split()[0] for line in lines[3:7]] == ["T1", "T2", "realtime:", "rw:"]
     assert lines[3].endswith("process 0: txn -> ok [[:append, 1, 1]]")
     assert "T2 precedes T1" in lines[6]
+
+
+def test_a_long_cycle_is_shortened_in_the_terminal_and_reported_in_linear_time(tmp_path, monkeypatch):
+    monkeypatch.delattr("chaos.report.evidence.first_difference")  # it compares every two witnesses
+    ring = [txn(("r", key, [1]), ("append", (key + 1) % 100, 1)) for key in range(100)]
+    ring[49:51] = txn(("r", 49, [1]), ("r", 50, [])), txn(("append", 50, 1), ("append", 51, 1))
+    code, output = run(tmp_path, written(steps(*ring)[1::2], "edn"), "--report", str(tmp_path / "report.html"))
+    assert (code, "100 transactions form a cycle" in output) == (INVALID, True)
+    assert len(output.splitlines()) < 30
+    assert "rw: T" in output
+    assert set(re.findall(r"T\d+", output)) == set(re.findall(r"(T\d+) = ", output))
 
 
 @pytest.mark.parametrize(
