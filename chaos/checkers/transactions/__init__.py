@@ -40,6 +40,7 @@ _BECAUSE: Final = {
     "rw": "{first} read key {key} without {second}'s append of {later}",
     "realtime": "{first} completed before {second} began",
 }
+_BECAUSE_UNREAD: Final = "a read of key {key} has {first}'s append of {earlier}, but lacks {second}'s append of {later}"
 
 
 def check_transactions(
@@ -78,7 +79,7 @@ def _violation(key: str, history: Sequence[Operation], cycle: list[Edge]) -> Vio
     for place, edge in enumerate(cycle):
         first, second = f"T{place + 1}", f"T{(place + 1) % len(cycle) + 1}"
         name = "" if edge.kind == "realtime" else excerpt(edge.key)
-        because = _BECAUSE[edge.kind].format(
+        because = (_BECAUSE_UNREAD if edge.unread else _BECAUSE[edge.kind]).format(
             first=first, second=second, key=name, earlier=excerpt(edge.earlier), later=excerpt(edge.later)
         )
         explanation = f"{first} precedes {second}, because {because}."

@@ -25,6 +25,8 @@ class Edge(NamedTuple):
     """The element that the source appended."""
     later: Any = None
     """The element that the target appended."""
+    unread: bool = False
+    """For ``ww``, whether no read contains ``later``, so that only its absence shows the order."""
 
 
 class Graph:

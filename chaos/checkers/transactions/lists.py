@@ -218,7 +218,7 @@ class AppendList:
         for writer, element in unread.items():
             graph.add(Edge(dummy, writer, "", key, None, element))
             if order and element not in self._lost:  # a lost append has no place in the order, and would look like G0
-                graph.add(Edge(self._writers[order[-1]], writer, "ww", key, order[-1], element))
+                graph.add(Edge(self._writers[order[-1]], writer, "ww", key, order[-1], element, unread=True))
             if updater is not None:
                 graph.add(Edge(updater, writer, "rw", key, None, element))
 

@@ -166,6 +166,13 @@ def test_the_time_limit_ends_the_check_of_one_group(pattern, steps, monkeypatch)
     assert (result.answer, "time limit" in result.note) == ("unknown", True)
 
 
+def test_an_append_that_nobody_read_is_not_said_to_come_later():
+    (violation,) = check_transactions("lists", history_of("x+1 y=1 | x+2 y+1; x=1"), "serializable")
+    assert violation.cycle[0].explanation == (
+        "T1 precedes T2, because a read of key 'x' has T1's append of 1, but lacks T2's append of 2."
+    )
+
+
 def test_a_reply_to_another_transaction_is_unknown():
     first, second = history_of("x+1; x=1")
     (result,) = check_history([replace(first, result=second.result), second])
