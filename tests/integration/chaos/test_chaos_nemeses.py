@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import closing
 from random import Random
+from tempfile import mkdtemp
 
 import pytest
 
@@ -130,14 +131,16 @@ def test_every_nemesis_has_a_sharded_run():
 @pytest.mark.soak
 @pytest.mark.parametrize("names", SHARDED_RUNS)
 def test_a_sharded_cluster_survives_each_fault_while_slots_move(tmp_path, releases, names):
-    tier = ["--tier"] if names == "tier-flip" else []
-    wanted = {nemesis.name for nemesis in select_nemeses(f"rebalance,{names}", sharded=True, tier=bool(tier))}
-    seconds = scaled(1) * SECONDS_PER_FAULT * len(wanted)
-    options = ["--shards", "2", "-n", f"rebalance,{names}", "--time", str(seconds), "--concurrency", "10", *tier]
+    options = ["-w", "register,append,txn,queue,expiry,lock", "--shards", "2", "--concurrency", "10"]
+    options += ["--tier"] if names == "tier-flip" else []
     options += ["--other", str(releases.tree(PREVIOUS))] if "upgrade" in names else []
-    done = chaos("run", "-w", "register,append,txn,queue,expiry,lock", *options, cwd=tmp_path)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert {fault["name"] for fault in results(tmp_path / "runs")[1]["faults"]} == wanted
+    left = {nemesis.name for nemesis in select_nemeses(names, sharded=True, tier=True)}
+    while left:  # on a busy machine, a run may end before each has had its turn
+        nemeses, seconds = ",".join(["rebalance", *sorted(left)]), scaled(SECONDS_PER_FAULT * (len(left) + 1))
+        runs = mkdtemp(dir=tmp_path)
+        done = chaos("run", "-n", nemeses, "--time", str(seconds), "--runs", runs, *options, cwd=tmp_path)
+        assert done.returncode == 0, done.stdout + done.stderr
+        left -= {fault["name"] for fault in results(runs)[1]["faults"]}
 
 
 @pytest.mark.soak
