@@ -36,7 +36,8 @@ _REPLICATION: Final = {
     "repl-diskless-sync-delay": "0",
 }
 _SENTINEL: Final = {
-    "down-after-milliseconds": "800",  # raftkv's followers wait for 400 to 800 ms
+    # A Sentinel reconnects at most once a second. With less time, it may depose a new primary before it has connected.
+    "down-after-milliseconds": "1500",
     "failover-timeout": "3000",
     "parallel-syncs": "1",
 }
