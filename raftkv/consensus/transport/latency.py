@@ -29,9 +29,9 @@ class RoundTrips:
         self.seconds: dict[str, float] = {}
         """The round-trip time of each connected peer that has answered a ping."""
 
-    def ping(self) -> Ping:
+    def ping(self, wall_ms: int) -> Ping:
         """Return a ping to send now."""
-        return Ping(self._now_us())
+        return Ping(self._now_us(), wall_ms)
 
     @staticmethod
     def interval_s(pings_sent: int) -> float:

@@ -133,7 +133,8 @@ class _InboundProtocol(asyncio.Protocol):
                     links.on_bytes(peer)
                     links.on_application(peer, message.data)
                 elif type(message) is Ping:  # pings are no sign of life, because a halted node sends them too
-                    links.send(peer, Pong(message.sent_us, links.wall_ms()))
+                    links.clocks.on_report(peer, message.wall_ms)
+                    links.send(peer, Pong(message.sent_us))
                 elif type(message) is Pong:
                     links.on_pong(peer, message)
                 else:
@@ -395,14 +396,13 @@ class Links:
     async def _ping_until_closed(self, peer: str, link: Outbound) -> None:
         sent = 0
         while self.info[peer].version >= V10 and not link.closed.done():
-            link.send(self.round_trips.ping())
+            link.send(self.round_trips.ping(self.wall_ms()))
             sent += 1
             await asyncio.wait([link.closed], timeout=self.round_trips.interval_s(sent))
         await link.closed
 
     def on_pong(self, peer: str, pong: Pong) -> None:
-        """Record the peer's clock, and the round trip unless the connection of the ping has closed meanwhile."""
-        self.clocks.on_report(peer, pong.wall_ms)
+        """Record a round trip, unless the connection that carried the ping has closed meanwhile."""
         if peer in self._out:
             self.round_trips.on_pong(peer, pong)
 

@@ -275,14 +275,14 @@ class Ping(Struct, frozen=True):
 
     sent_us: int
     """The sender's monotonic time."""
+    wall_ms: int
+    """The sender's wall clock. A link opens with a ping, so a new leader knows the clocks of those who voted for it."""
 
 
 class Pong(Struct, frozen=True):
     """The reply to the :class:`Ping` with the same ``sent_us``."""
 
     sent_us: int
-    wall_ms: int
-    """The replying node's wall clock."""
 
 
 class PlacementReport(Struct, frozen=True):
@@ -370,8 +370,8 @@ _FIXED_KINDS: Final[dict[int, tuple[Callable[..., Message], str]]] = {
     25: (DigestRequest, "QQQ"),
     26: (DigestReport, "QQQQ?"),
     27: (ApplyStatus, "Q??QQqq?"),
-    28: (Ping, "Q"),
-    29: (Pong, "QQ"),
+    28: (Ping, "QQ"),
+    29: (Pong, "Q"),
     30: (FollowerReadRequest, "QQ"),
     31: (FollowerReadReply, "QQQQ"),
     32: (PlacementReport, "64sHB?QQ"),

@@ -1,4 +1,4 @@
-"""Tracks the peers' wall clocks, which they report in reply to pings."""
+"""Tracks the peers' wall clocks, which they report in their pings."""
 
 from __future__ import annotations
 

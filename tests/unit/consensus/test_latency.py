@@ -16,16 +16,16 @@ def test_a_busy_moment_is_ignored_and_a_lasting_change_is_followed():
     trips = RoundTrips(lambda: clock.now)
 
     def measure(seconds):
-        ping = trips.ping()
+        ping = trips.ping(0)
         clock.now += seconds
-        trips.on_pong("n2", Pong(ping.sent_us, 0))
+        trips.on_pong("n2", Pong(ping.sent_us))
         return round(trips.seconds["n2"], 4)
 
     assert [measure(seconds) for seconds in (0.003, 0.002)] == [0.003, 0.002]
     assert [measure(0.04) for _ in range(SAMPLES)] == [0.002] * (SAMPLES - 1) + [0.04]
     assert measure(0.001) == 0.001
     trips.forget("n2")
-    trips.on_pong("n2", Pong(1 << 62, 0))
+    trips.on_pong("n2", Pong(1 << 62))
     assert trips.seconds == {}
 
 

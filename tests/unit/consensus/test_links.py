@@ -64,6 +64,17 @@ async def test_only_peers_that_know_pings_get_them_and_a_ping_is_no_sign_of_life
 
 
 @on_loop
+async def test_a_peers_clock_is_known_before_its_first_vote():
+    async with pair() as (one, other, _):
+        loop = asyncio.get_running_loop()
+        clocks = loop.create_future()
+        other.links.wall_ms = lambda: 10**12
+        other.links.on_link = lambda peer, _up: loop.call_soon(other.links.send, peer, Vote(1))
+        one.links.on_message = lambda peer, _vote: clocks.set_result(one.links.clocks.estimates_ms([peer]))
+        assert await asyncio.wait_for(clocks, WAIT_S) == [pytest.approx(10**12, abs=1000 * WAIT_S)]
+
+
+@on_loop
 async def test_part_of_a_frame_and_packets_out_of_order_are_reported(monkeypatch):
     async with pair() as (one, other, _):
         await asyncio.gather(one.linked("n2"), other.changes.until(lambda: other.links.both_ways("n1")))
