@@ -48,7 +48,10 @@ class AttachedCluster:
         self._mesh = Mesh.found(toxiproxy) if toxiproxy else None
         self.addresses: Sequence[str] = list(addresses)
         self.user, self.password = user, password
-        self._endpoints = [split_address(address) for address in self.addresses]
+        try:
+            self._endpoints = [split_address(address) for address in self.addresses]
+        except ValueError as error:
+            raise ConfigError(f"--cluster {error}; use dev, redis, valkey, compose or HOST:PORT,...") from error
         found = [
             probe.status(endpoint, "node", password=password, user=user, timeout_s=FIRST_CONTACT_S)
             for endpoint in self._endpoints

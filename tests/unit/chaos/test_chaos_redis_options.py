@@ -42,6 +42,7 @@ def test_all_leaves_out_what_redis_lacks():
     ("options", "message"),
     [
         ("--cluster valkey", "cannot find the program valkey-server; install it"),
+        ("--cluster Redis", "'Redis' is not host:port or [IPv6 address]:port; use dev, redis, valkey, compose or"),
         ("--redis-server old", "has version 6.2.1"),
         ("--redis-server x", "is not a Redis or Valkey server"),
         ("--redis-config appendonly", "needs NAME=VALUE"),
