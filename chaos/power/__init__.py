@@ -10,12 +10,16 @@ The shim always loses all unsynced data. :mod:`chaos.disk` covers the cases in w
 
 from __future__ import annotations
 
+import atexit
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import Final
+
+from raftkv.errors import ConfigError
 
 SOURCE: Final = Path(__file__).with_name("shim.c")
 _FLAGS: Final = ("-shared", "-fPIC", "-O2", "-Wall", "-Wextra", "-Werror", "-pthread")
@@ -38,10 +42,22 @@ sync(os.path.dirname(sys.argv[1]))
 def build(directory: Path, source: Path = SOURCE, name: str = "power") -> Path:
     """Compile the shim, or another preloaded library, into ``directory`` and return the library's path.
 
-    Raises FileNotFoundError if ``cc`` is missing, or CalledProcessError if compilation fails.
+    ``LD_PRELOAD`` cannot name a path with a space or a colon, so a temporary directory is used in place of such a one.
+    Raises ConfigError if ``cc`` is missing or the library does not load, or CalledProcessError if compilation fails.
     """
+    if not shutil.which("cc"):
+        raise ConfigError(f"simulating {name} faults needs a C compiler named cc; install one")
+    directory = directory.absolute()
+    if {" ", ":"} & set(str(directory)):
+        directory = Path(tempfile.mkdtemp(prefix="raftkv-chaos-"))
+        atexit.register(shutil.rmtree, directory, ignore_errors=True)
     library = directory / f"{name}.so"
     subprocess.run(["cc", *_FLAGS, "-o", library, source, "-ldl"], check=True)
+    # The loader only warns, and a process without the shim would seem to have synced nothing.
+    probe = [sys.executable, "-I", "-S", "-c", ""]
+    loaded = subprocess.run(probe, env=os.environ | {"LD_PRELOAD": str(library)}, capture_output=True, check=False)
+    if b"LD_PRELOAD" in loaded.stderr:
+        raise ConfigError(f"{library} cannot be loaded; give --runs a path without spaces that allows executables")
     return library
 
 

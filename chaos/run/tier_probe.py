@@ -62,7 +62,7 @@ class TierProbe:
     def environment(self, library: Path, preloaded: str = "") -> dict[str, str]:
         """Return the variables that load the compiled shim, ahead of the libraries in ``preloaded``."""
         return {
-            "LD_PRELOAD": f"{library.resolve()} {preloaded}".strip(),
+            "LD_PRELOAD": f"{library} {preloaded}".strip(),
             "TIER_SHIM_ROOT": str(self._directory),
             "TIER_SHIM_COUNTERS": str(self._counters_file),
         }
