@@ -108,7 +108,7 @@ class RedisTarget:
         return Process(directory / f"{host.name}-sentinel", command, address, self.password, config)
 
     def _prepare_power(self, directory: Path) -> None:
-        library = build(directory.absolute())
+        library = build(directory)
         for server in self.servers:
             # Redis does not sync the entry of this directory, which a real file system soon does by itself.
             (server.data / "appendonlydir").mkdir()
@@ -156,17 +156,17 @@ class RedisTarget:
         return [group[node] for group in (self.servers, self.sentinels) if group for node in nodes]
 
     def kill(self, *indexes: int) -> None:
+        self._down |= set(indexes)
+        self._paused -= set(indexes)
         for process in self._processes(*indexes):
             process.send_signal(signal.SIGKILL)
         for process in self._processes(*indexes):
             process.kill()
-        self._down |= set(indexes)
-        self._paused -= set(indexes)
 
     def stop(self, node: int) -> None:
+        self._down.add(node)
         for process in self._processes(node):
             process.stop()
-        self._down.add(node)
 
     def start(self, node: int) -> None:
         for process in self._processes(node):
@@ -261,6 +261,7 @@ class RedisTarget:
         for node in sorted(self._paused):
             self.resume(node)
         for node in sorted(self._down):
+            self.kill(node)  # Ctrl-C may have left it half stopped or half started
             self.start(node)
 
         def ready() -> bool:

@@ -20,6 +20,7 @@ from chaos.run.nemeses import NEMESES
 from chaos.run.runner import Plan
 from chaos.sentinel.client import SentinelClient
 from chaos.sentinel.config import SERVICE, plan_deployment
+from chaos.sentinel.process import Process
 from chaos.sentinel.target import RedisTarget
 from raftkv.admin.connection import as_fields
 from raftkv.cli.main import main
@@ -177,6 +178,29 @@ def test_no_process_outlives_an_interrupted_run(tmp_path, number):
             process.send_signal(number)
     assert not processes_in(tmp_path)
     assert list(tmp_path.glob("runs/*/report.html"))
+
+
+@pytest.mark.parametrize("step", ["stop", "kill", "start"])
+def test_an_interrupt_in_the_middle_of_a_restart_is_not_blamed_on_redis(tmp_path, monkeypatch, step):
+    usual = getattr(Process, step)
+
+    def interrupted(process):
+        if step == "start":
+            usual(process)
+        else:
+            process.send_signal(signal.SIGKILL)
+            wait_until(lambda: not process.probe("PING"), "the server is down")
+        raise KeyboardInterrupt
+
+    with closing(RedisTarget(tmp_path, plan_deployment("redis", "", 1), frozenset())) as target:
+        target.execute(0, "SET", "key", "value")
+        if step == "start":
+            target.stop(0)
+        with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+            patch.setattr(Process, step, interrupted)
+            getattr(target, step)(0)
+        target.heal()
+        assert target.execute(0, "GET", "key") == b"value"
 
 
 def test_a_failing_hook_ends_the_run_and_its_clients(run, tmp_path):
