@@ -8,7 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -212,14 +212,20 @@ def _attached(options: RunOptions, nemeses: list[Nemesis]) -> tuple[Target, list
 
 
 def _new_directory(options: RunOptions) -> Path:
-    """Create the directory ``runs/<time>-<workload>-<nemesis>``."""
+    """Create the directory ``runs/<time>-<workload>-<nemesis>``, with a number if another run has that name."""
     names = "-".join(item.replace(",", "+")[:40] for item in (options.workload, options.nemesis))
-    directory = options.runs / f"{datetime.now(UTC):%Y%m%d-%H%M%S}-{names}"
+    name = f"{datetime.now(UTC):%Y%m%d-%H%M%S}-{names}"
+    directory, number = options.runs / name, 1
     try:
-        directory.mkdir(parents=True)
+        options.runs.mkdir(parents=True, exist_ok=True)
+        while True:
+            with suppress(FileExistsError):
+                directory.mkdir()
+                return directory
+            number += 1
+            directory = options.runs / f"{name}-{number}"
     except OSError as error:
         raise ConfigError(f"--runs {options.runs}: {error}") from error
-    return directory
 
 
 @contextmanager

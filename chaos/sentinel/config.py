@@ -44,7 +44,7 @@ _SENTINEL: Final = {
 _RESERVED: Final = frozenset(
     {"bind", "bind-source-addr", "port", "dir", "daemonize", "logfile", "include", "enable-debug-command", "sentinel"}
     | {"replicaof", "slaveof", "replica-announce-ip", "replica-announce-port", "requirepass", "masterauth"}
-    | {"appenddirname", "primaryauth"}
+    | {"appenddirname", "primaryauth", "cluster-enabled", "rename-command", "user", "aclfile"}
 )
 _OVERRIDE: Final = re.compile(r"([a-z][a-z0-9-]*)=([^\r\n]*)", re.IGNORECASE)
 _VERSION: Final = re.compile(r"(\w+) (?:server )?v=((\d+)\.\S+)")

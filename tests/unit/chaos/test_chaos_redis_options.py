@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sys
+from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 
 from chaos.run.nemeses import select_nemeses
-from chaos.run.start import select_workloads
+from chaos.run.start import _new_directory, select_workloads
 from chaos.sentinel.config import plan_deployment
 from chaos.sentinel.run import redis_nemeses, redis_workloads
 from raftkv.cli.main import main
@@ -38,6 +40,13 @@ def test_all_leaves_out_what_redis_lacks():
     assert not nemeses & {"members", "clock", "flip", "wipe-leader"}
 
 
+def test_runs_that_start_side_by_side_get_a_directory_each(monkeypatch, tmp_path):
+    monkeypatch.setattr("chaos.run.start.datetime", SimpleNamespace(now=lambda _: datetime(2030, 1, 2, tzinfo=UTC)))
+    options = SimpleNamespace(workload="txn", nemesis="kill", runs=tmp_path / "runs")
+    names = [_new_directory(options).name for _ in range(3)]
+    assert names == [f"20300102-000000-txn-kill{suffix}" for suffix in ("", "-2", "-3")]
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -47,6 +56,7 @@ def test_all_leaves_out_what_redis_lacks():
         ("--redis-server x", "is not a Redis or Valkey server"),
         ("--redis-config appendonly", "needs NAME=VALUE"),
         ("--redis-config port=1", "cannot change port"),
+        ("--redis-config cluster-enabled=yes", "cannot change cluster-enabled"),
         ("--redis-config quorum=1 --nodes 1", "is for Sentinel"),
         ("--redis-wait --nodes 1", "needs replicas"),
         ("--workload txn,retries,tally", "--workload retries,tally tests a feature of raftkv"),
