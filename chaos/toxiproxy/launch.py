@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import time
+from contextlib import ExitStack
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Final
@@ -38,15 +39,17 @@ def start_server(directory: Path) -> tuple[subprocess.Popen[bytes], str]:
             process_group=0,
             env=os.environ | search_path(),
         )
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while not _responds(port):
-        if process.poll() is not None or time.monotonic() > deadline:
-            process.kill()
-            process.wait()
-            output = path.read_text(encoding="utf-8", errors="replace").strip() or "no output"
-            msg = f"{args[0]} did not start listening on {LOOPBACK}:{port}: {output}"
-            raise ConfigError(msg)
-        time.sleep(POLL_S)
+    with ExitStack() as on_failure:  # also on Ctrl-C, since the caller does not have the process yet
+        on_failure.callback(process.wait)
+        on_failure.callback(process.kill)
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while not _responds(port):
+            if process.poll() is not None or time.monotonic() > deadline:
+                output = path.read_text(encoding="utf-8", errors="replace").strip() or "no output"
+                msg = f"{args[0]} did not start listening on {LOOPBACK}:{port}: {output}"
+                raise ConfigError(msg)
+            time.sleep(POLL_S)
+        on_failure.pop_all()
     return process, f"http://{LOOPBACK}:{port}"
 
 

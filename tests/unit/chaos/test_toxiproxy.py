@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from random import Random
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -439,3 +440,12 @@ def test_a_wrong_route_is_refused(value, says):
     with pytest.raises(ConfigError) as caught:
         load(None, {}, {"peer_routes": value})
     assert says in caught.value.message
+
+
+def test_ctrl_c_during_the_start_leaves_no_server_behind(tmp_path, monkeypatch):
+    subprocess = Mock()
+    monkeypatch.setattr("chaos.toxiproxy.launch.subprocess", subprocess)
+    monkeypatch.setattr("chaos.toxiproxy.launch._responds", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        start_server(tmp_path)
+    subprocess.Popen.return_value.kill.assert_called_once()
