@@ -176,6 +176,8 @@ class Context:
     """The unfinished index that such a read needs. Its replies must be discarded."""
     node: ReadingNode | None = None
     """The node that runs such a read."""
+    applied_index: Callable[[], int] = int
+    """For such a read, returns the last entry that the node has applied. Unlike ``index``, it counts Raft's own entries."""
     user: str = ""
     """The user who has sent such a read."""
     opened_cursors: tuple[int, ...] = ()

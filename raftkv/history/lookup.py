@@ -45,7 +45,8 @@ def parse_point(ctx: Context, kind: bytes, number: bytes) -> Point:
     kind = kind.upper()
     if kind == b"INDEX":
         index = parse_int(number, "INDEX requires a log index", low=0)
-        last = ctx.index if ctx.keyspace.local else ctx.index - 1  # the entry being applied has not ended
+        # Tokens and watches also name Raft's own entries. In the log, the entry being applied has not ended.
+        last = max(ctx.index, ctx.applied_index()) if ctx.keyspace.local else ctx.index - 1
         if index > last:
             raise CommandError(f"index {index} is in the future: the last applied entry is {last}")
         return Point(by_time=False, at=index)

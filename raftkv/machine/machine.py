@@ -118,6 +118,8 @@ class StateMachine:
         self.watches = Watches(self.keyspace)
         self.index = 0
         """The index of the last entry applied. The Raft engine's internal entries do not count."""
+        self.applied_index: Callable[[], int] = int
+        """Returns the index of the last entry applied, including the internal ones. Only reads may use it."""
         self.stamp_ms = 0
         """The newest entry timestamp applied, which is the state machine's current time."""
         self.cluster_version = V1
@@ -557,6 +559,7 @@ class StateMachine:
             keyspace.loads.reset()
         context = Context(keyspace, 0, self.index, rng, None if self.runner.refusal is None else self.runner)
         context.on_denied, context.monitor, context.on_caught_error = self.refused, self.monitor, self.on_caught_error
+        context.applied_index = self.applied_index
         return context
 
     def run(self, context: Context, database: int, commands: Sequence[Argv]) -> list[Reply]:

@@ -189,6 +189,7 @@ class RaftGroup(Component):
         )
         for component in (self.replica_service, self._components, self.tracking):
             component.attach(self.events)
+        machine.applied_index = lambda: raft.replica.core.applied
         machine.publish = self.pubsub.publish_from_entry
         self.pubsub.relay = ShardRelay(self.pubsub, machine.shards, self.shards, lambda: raft.is_leader, log).relay
         HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()

@@ -34,3 +34,18 @@ def test_history_on_a_running_node(make_cluster):
         client.request("SELECT", 15)
         for command in EVERY_COMMAND:
             assert client.call(*command.split()).startswith("ERR database 15 is eventual and keeps no history")
+
+
+def test_a_token_is_a_point_in_history_although_the_last_entry_has_no_commands(make_cluster):
+    cluster = make_cluster(1)
+    wait_for_version(cluster)
+    with cluster.connect(0) as client:
+        client.request("HISTORY.KEEP", "h:")
+        client.request("SET", "h:a", "value")
+    cluster.kill(0)  # a new leader appends an entry that the state machine never sees
+    cluster.start(0)
+    cluster.wait_ready()
+    with cluster.connect(0) as client:
+        token = client.request("RAFT.TOKEN")
+        assert client.request("HISTORY.AT", "INDEX", token, "GET", "h:a") == b"value"
+        assert "is in the future" in client.call("HISTORY.AT", "INDEX", int(token) + 1000, "GET", "h:a")
