@@ -1,0 +1,190 @@
+"""The control commands of transactions across slots. In the log, an order is the command ``transactions <msgpack>``.
+
+A transaction is ``Prepare`` on every shard but one, ``Decide`` on that one (the *decider*; the commit point), ``Commit``
+on the others, and ``Confirm`` on the decider. Before ``Decide`` it can end with ``Abort``, which only the coordinator or
+the answer to ``Resolve`` may cause. Orders name their transaction, so each may be repeated or arrive late.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from raftkv.errors import CommandError
+from raftkv.machine.batch import Group, SessionRequest, WatchedKey
+from raftkv.machine.components import control_group
+from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
+from raftkv.machine.shards.orders import Timestamp
+from raftkv.serialization import encode_msgpack
+
+TRANSACTIONS: Final = b"transactions"
+"""The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
+KEEP_MS: Final = 60_000
+"""A shard accepts a transaction for this long after its start, and remembers its outcome at least as long."""
+
+
+class TransactionId(Struct, frozen=True, array_like=True):
+    """Identifies one attempt at a transaction."""
+
+    origin: bytes
+    """Identifies the coordinator's process."""
+    sequence: Natural
+    started_ms: Timestamp
+
+    def __str__(self) -> str:
+        return f"{self.origin.hex()}-{self.sequence}"
+
+
+class Part(Struct, frozen=True, array_like=True):
+    """What one shard does for a transaction. It locks the keys of ``commands`` and ``watches``, and ``keys``."""
+
+    database: Natural
+    commands: list[list[bytes]] = []
+    """Data commands, SELECT, PUBLISH and SPUBLISH."""
+    keys: list[bytes] = []
+    """The keys of the commands that are known only in the second round."""
+    writes: bool = False
+    """Whether those may write."""
+    all_or_nothing: bool = False
+    """Whether the commands are the effects of one command, so that a hook's verdict on each must be known in advance."""
+    watches: tuple[WatchedKey, ...] = ()
+
+
+class Once(Struct, frozen=True, array_like=True):
+    """An idempotency key (:mod:`raftkv.machine.idempotency`). The owner of ``slot`` keeps the result."""
+
+    name: bytes
+    fingerprint: bytes
+    window_ms: Natural
+    capacity: Natural
+    slot: Slot
+
+
+class Decision(Struct, frozen=True, array_like=True):
+    """A committed transaction, with all that any node needs in order to finish it."""
+
+    id: TransactionId
+    others: tuple[ShardNumber, ...]
+    """The other participants."""
+    layout: bytes
+    """How to build the client's reply from those of the parts. Apply does not read it."""
+    session: SessionRequest | None
+    once: Once | None
+    slots: tuple[Slot, ...]
+    """The decider's slots in the transaction, which cannot move until ``Confirm``."""
+    index: Natural
+    replies: list[bytes]
+    """Those of the decider's part."""
+
+
+class _Order(Struct, frozen=True, tag=True, array_like=True):
+    pass
+
+
+class Prepare(_Order, frozen=True):
+    """Checks a part, stores it and locks its keys. In round 2, it replaces the part of round 1."""
+
+    id: TransactionId
+    finished_below: Natural
+    """The coordinator needs the outcomes of its lower sequence numbers no longer, and sends no more orders for them."""
+    part: Part
+    proto: Literal[2, 3]
+    decider: ShardNumber
+    patience_ms: Natural
+    """How long the leader lets the locks stand before it asks the decider."""
+    round: Literal[1, 2] = 1
+    at_ms: Timestamp = 0
+    """In round 2, the time at which the effects were computed, and at which they will run."""
+    revision: Natural = 0
+    """The revision of the coordinator's directory, which a command for whole databases needs on every shard."""
+
+
+class Decide(_Order, frozen=True):
+    """Commits a transaction whose other parts are prepared, and runs the decider's own. The fields are as in
+    :class:`Prepare` and :class:`Decision`.
+    """
+
+    id: TransactionId
+    finished_below: Natural
+    part: Part
+    proto: Literal[2, 3]
+    others: tuple[ShardNumber, ...]
+    layout: bytes
+    is_prepared: bool = False
+    """Whether this shard already holds locks for the transaction, and must still hold them."""
+    at_ms: Timestamp = 0
+    revision: Natural = 0
+    session: SessionRequest | None = None
+    once: Once | None = None
+
+
+class Commit(_Order, frozen=True):
+    """Runs a prepared part, and releases its locks."""
+
+    id: TransactionId
+
+
+class Abort(_Order, frozen=True):
+    """Releases the locks of a transaction that will never be decided."""
+
+    id: TransactionId
+
+
+class Resolve(_Order, frozen=True):
+    """Asks the decider for the outcome. If there is none yet, the transaction is aborted."""
+
+    id: TransactionId
+
+
+class Confirm(_Order, frozen=True):
+    """Drops decisions that all participants have committed. Each has the client's reply, if a retry may ask for it."""
+
+    finished: list[tuple[TransactionId, bytes]]
+
+
+TransactionOrder: TypeAlias = Prepare | Decide | Commit | Abort | Resolve | Confirm
+State: TypeAlias = Literal["prepared", "committed", "aborted", "forgotten", "repeated", "changed", "locked", "moved"]
+
+
+class Outcome(Struct, frozen=True, array_like=True):
+    """The result of an order that is not an error. An error means that nothing was done.
+
+    =========  ==========================================================================================
+    prepared   The locks are held since ``time_ms``.
+    committed  The part has run, with ``replies``. They are None once they have been dropped.
+    aborted    This attempt will never commit.
+    forgotten  The attempt is too old or finished, so its outcome is unknown here. ``time_ms`` is the shard's.
+    repeated   Another attempt at the same request has committed: that of ``decision``, or else with the
+               client's reply as the only one of ``replies``. ``index`` is the entry that decided it.
+    changed    A watched key has changed.
+    locked     Another transaction holds a lock, or ``slot`` is moving.
+    moved      ``slot`` belongs to ``shard``, as far as this shard knows.
+    =========  ==========================================================================================
+    """
+
+    state: State
+    replies: list[bytes] | None = None
+    time_ms: Natural = 0
+    index: Natural = 0
+    slot: Slot = 0
+    shard: ShardNumber = 0
+    decision: Decision | None = None
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(TransactionOrder)
+
+
+def transaction_group(order: TransactionOrder) -> Group:
+    """Build the log record of an order."""
+    return control_group(TRANSACTIONS, encode_msgpack(order))
+
+
+def decode_order(data: bytes) -> TransactionOrder:
+    """Decode the argument of a logged order. Raises CommandError."""
+    try:
+        order: TransactionOrder = _DECODER.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        raise CommandError("this order about a transaction cannot be read") from None
+    return order

@@ -1,0 +1,1 @@
+"""Transactions across slots and shards, by two-phase commit."""

@@ -1,0 +1,46 @@
+"""What a client asks a coordinator to do atomically."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from raftkv.commands.registry import Argv
+from raftkv.machine.batch import SessionRequest, WatchedKey
+from raftkv.machine.shards.transaction_orders import Once
+
+
+class Watch(NamedTuple):
+    """A key under WATCH, and the shard whose log holds the registration."""
+
+    shard: int
+    key: WatchedKey
+
+
+class Caller(NamedTuple):
+    """A user whose permissions the coordinator's node has checked while its own copy may have been out of date."""
+
+    user: str
+    digest: bytes
+    """A digest of the user's credentials and rules, which each shard compares with its own."""
+
+
+class Transaction(NamedTuple):
+    """One command, or the commands between MULTI and EXEC, with keys in any slots."""
+
+    database: int
+    commands: list[Argv]
+    """Data commands, SELECT, PUBLISH and SPUBLISH, in the form in which they may enter the log: the user's permissions
+    are checked, and attached to scripts. A blocking command does not wait.
+    """
+    proto: Literal[2, 3] = 2
+    is_multi: bool = False
+    """Whether the reply is that of EXEC. In it, PUBLISH and SPUBLISH have the reply 0 for the caller to replace."""
+    watches: tuple[Watch, ...] = ()
+    session: SessionRequest | None = None
+    """Makes a retry harmless. The session must be one of the coordinator's shard. If that shard has none of the keys,
+    the session stores the reply WRONGSHARD.
+    """
+    once: Once | None = None
+    """Makes a retry harmless, at any coordinator. The reply is then that of RAFT.ONCE."""
+    caller: Caller | None = None
+    timeout_s: float = 5.0
