@@ -13,6 +13,7 @@ from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import GENERIC, emits, no_events
 from raftkv.commands.held_values import charge_move
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Merge, all_shards, multi_shard
 from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_option
 from raftkv.errors import CommandError
 from raftkv.indexes.definitions import definitions_of
@@ -61,6 +62,7 @@ def _delete(ctx: Context, argv: Argv) -> Reply:
     script_cost=costs.no_cost,
     removes=Removes.KEYS,
     ignores_values=always,
+    routing=multi_shard(Merge.SUM),
 )
 def del_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -81,6 +83,7 @@ def del_(ctx: Context, argv: Argv) -> Reply:
     script_cost=costs.no_cost,
     removes=Removes.KEYS,
     ignores_values=always,
+    routing=multi_shard(Merge.SUM),
 )
 def unlink(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -102,6 +105,7 @@ def unlink(ctx: Context, argv: Argv) -> Reply:
     script_cost=costs.no_cost,
     removes=Removes.KEYS,
     ignores_values=always,
+    routing=multi_shard(Merge.SUM),
 )
 def mdel(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -123,6 +127,7 @@ def mdel(ctx: Context, argv: Argv) -> Reply:
     events=emits(b"del"),
     removes=Removes.KEYS,
     ignores_values=always,
+    routing=multi_shard(Merge.SUM),
 )
 def delete_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -141,6 +146,7 @@ def delete_(ctx: Context, argv: Argv) -> Reply:
     key_flags="RO",
     script_cost=costs.no_cost,
     ignores_values=always,
+    routing=multi_shard(Merge.SUM),
 )
 def exists(ctx: Context, argv: Argv) -> Reply:
     db = ctx.db
@@ -160,6 +166,7 @@ def exists(ctx: Context, argv: Argv) -> Reply:
     key_flags="RO",
     script_cost=costs.no_cost,
     ignores_values=always,
+    routing=multi_shard(Merge.SUM),
 )
 def touch(ctx: Context, argv: Argv) -> Reply:
     return sum(ctx.db.get_or_stub(key) is not None for key in argv[1:])
@@ -338,6 +345,7 @@ def move(ctx: Context, argv: Argv) -> Reply:
     events=no_events,
     script_cost=costs.fixed(300_000),
     cross_database=always,
+    routing=all_shards(Merge.ALL_SUCCEEDED),
 )
 def swapdb(ctx: Context, argv: Argv) -> Reply:
     first = parse_int(argv[1], "invalid first DB index", low=_INT32_MIN, high=_INT32_MAX)
@@ -395,6 +403,7 @@ def _check_flush(argv: Argv) -> None:
     events=no_events,
     script_cost=costs.fixed(300_000),
     removes=Removes.DATABASE,
+    routing=all_shards(Merge.ALL_SUCCEEDED),
 )
 def flushdb(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)
@@ -417,6 +426,7 @@ def flushdb(ctx: Context, argv: Argv) -> Reply:
     alias_of="FLUSHDB",
     events=no_events,
     removes=Removes.DATABASE,
+    routing=all_shards(Merge.ALL_SUCCEEDED),
 )
 def clear(ctx: Context, argv: Argv) -> Reply:
     return flushdb(ctx, argv)
@@ -435,6 +445,7 @@ def clear(ctx: Context, argv: Argv) -> Reply:
     events=no_events,
     script_cost=costs.fixed(300_000),
     removes=Removes.ALL_DATABASES,
+    routing=all_shards(Merge.ALL_SUCCEEDED),
 )
 def flushall(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)

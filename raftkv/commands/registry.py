@@ -14,6 +14,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
 from raftkv.commands.args import printable_arg
+from raftkv.commands.routing import Routing
 from raftkv.commands.traits import (
     Condition,
     Cost,
@@ -345,6 +346,9 @@ class Command:
     removes: Removes | None = None
     """What the command deletes, if it does nothing else."""
 
+    routing: Routing | None = None
+    """How a sharded cluster runs the command, or None if it runs where its keys are (:mod:`raftkv.commands.routing`)."""
+
     full_name: str = field(init=False)
     """The name including the parent command, such as ``CLUSTER INFO`` or ``GET``."""
 
@@ -460,6 +464,7 @@ def command(
     if_absent: Condition = never,
     cross_database: Condition = never,
     removes: Removes | None = None,
+    routing: Routing | None = None,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that registers a command handler. :class:`Command` describes the arguments.
 
@@ -509,6 +514,7 @@ def command(
             if_absent=if_absent,
             cross_database=cross_database,
             removes=removes,
+            routing=routing,
         )
         table = container.subcommands if container else TABLE
         for spelling in (last.upper().encode(), last.lower().encode()):

@@ -15,6 +15,7 @@ from raftkv.commands.args import STRING_BYTES_MAX, parse_expiry, parse_int, synt
 from raftkv.commands.comparisons import COMPARISON_SYNTAX, COMPARISONS, holds
 from raftkv.commands.events import GENERIC, STRING, emits
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Merge, multi_shard
 from raftkv.commands.traits import Condition, Event, Growth, NewOptions, Write, always
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import OK, Reply
@@ -326,6 +327,7 @@ def getex(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N)",
     summary="Get the strings at several keys, with nil for each key that is missing or holds another type.",
     script_cost=costs.fixed(300, per_arg=50),
+    routing=multi_shard(Merge.KEY_ORDER),
 )
 def mget(ctx: Context, argv: Argv) -> Reply:
     find = ctx.db.get
@@ -352,6 +354,7 @@ def _mset_events(write: Write) -> Iterator[Event]:
     events=_mset_events,
     script_cost=costs.fixed(300, per_arg=50),
     ignores_values=always,
+    routing=multi_shard(Merge.ALL_SUCCEEDED),
 )
 def mset(ctx: Context, argv: Argv) -> Reply:
     _check_pairs(argv, "mset")

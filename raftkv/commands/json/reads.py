@@ -17,6 +17,7 @@ from raftkv.commands.json.args import (
     wrong_type_error,
 )
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Merge, multi_shard
 from raftkv.documents import text
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
@@ -137,6 +138,7 @@ def json_get(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...] path",
     complexity="O(N) for N values",
     summary="Get the values at a path from several documents, with nil for each missing one.",
+    routing=multi_shard(Merge.KEY_ORDER),
 )
 def json_mget(ctx: Context, argv: Argv) -> Reply:
     path, work = parse_path(argv[-1], ctx.version), WorkBudget()

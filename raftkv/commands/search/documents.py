@@ -6,6 +6,7 @@ from raftkv.commands import costs
 from raftkv.commands.events import GENERIC, emits
 from raftkv.commands.hashes.access import fields_at
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Merge, multi_shard
 from raftkv.commands.search.lookup import find_index, open_index
 from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.traits import always
@@ -54,6 +55,7 @@ def ft_get(ctx: Context, argv: Argv) -> Reply:
     syntax="index key [key ...]",
     complexity="O(N) for N fields",
     summary="Get the fields and values of each hash that a search index holds. Prefer HGETALL.",
+    routing=multi_shard(Merge.KEY_ORDER),
 )
 def ft_mget(ctx: Context, argv: Argv) -> Reply:
     return _documents(ctx, argv[1], argv[2:])

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Merge, multi_shard
 from raftkv.commands.timeseries.args import (
     POLICIES,
     SETTINGS_SYNTAX,
@@ -222,6 +223,7 @@ def ts_add(ctx: Context, argv: Argv) -> Reply:
     events=_events(b"ts.add", slice(1, None, 3)),
     script_cost=_cost,
     growth=Growth.PROPORTIONAL,
+    routing=multi_shard(Merge.KEY_ORDER),
     **_COMMON,
 )
 def ts_madd(ctx: Context, argv: Argv) -> Reply:
