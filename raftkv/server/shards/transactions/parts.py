@@ -1,0 +1,46 @@
+"""Collects the commands that each shard runs for a transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftkv.commands.registry import Argv
+from raftkv.machine.shards.transaction_orders import Part
+from raftkv.server.shards.transactions.replies import Merged, Source
+from raftkv.server.shards.transactions.splitting import Split
+
+
+class PartsBuilder:
+    """The parts of a transaction, each of which starts in ``database``."""
+
+    __slots__ = ("_commands", "_database", "_indivisible", "_selected")
+
+    def __init__(self, database: int, shards: Iterable[int]) -> None:
+        self._database = database
+        self._commands: dict[int, list[Argv]] = {shard: [] for shard in shards}
+        self._selected: dict[int, int] = {}
+        self._indivisible: set[int] = set()
+
+    def add(self, shard: int, database: int, argv: Argv, *, all_or_nothing: bool = False) -> Source:
+        """Append a command to a shard's part, after a SELECT if it needs one."""
+        commands = self._commands[shard]
+        if database != self._selected.get(shard, self._database):
+            self._selected[shard] = database
+            commands.append([b"SELECT", b"%d" % database])
+        commands.append(argv)
+        if all_or_nothing:
+            self._indivisible.add(shard)
+        return shard, len(commands) - 1
+
+    def add_split(self, database: int, split: Split, *, writes: bool) -> Merged:
+        """Append the pieces of one command, and return how to merge their replies."""
+        all_or_nothing = writes and len(split.pieces) > 1
+        sources = [self.add(shard, database, argv, all_or_nothing=all_or_nothing) for shard, argv in split.pieces]
+        return Merged(sources, split.merge, writes, split.order)
+
+    def parts(self) -> dict[int, Part]:
+        """Return the parts by shard."""
+        return {
+            shard: Part(self._database, commands, all_or_nothing=shard in self._indivisible)
+            for shard, commands in self._commands.items()
+        }

@@ -1,0 +1,104 @@
+"""Builds the reply to a transaction from the encoded replies of its parts.
+
+The recipe is a *layout*. It is stored with the decision, so that any node can answer a retry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from enum import IntEnum
+from typing import Final, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from raftkv.errors import PartialError
+from raftkv.fast import split_replies
+from raftkv.protocol.encoder import encode
+
+Source: TypeAlias = tuple[int, int]
+"""A shard, and the position of a command in its part."""
+
+
+class Merge(IntEnum):
+    """How several replies become one. The numbers are stored in the log."""
+
+    FIRST = 0
+    SUM = 1
+    KEY_ORDER = 2
+    """Each reply is an array with an item for each key."""
+    STREAMS = 3
+    """Each reply is that of XREAD for one stream."""
+
+
+class Merged(Struct, array_like=True, omit_defaults=True, gc=False):
+    """The reply to a command that ran as one or more commands of the parts."""
+
+    sources: list[Source]
+    merge: Merge = Merge.FIRST
+    writes: bool = False
+    order: list[int] = []
+    """For KEY_ORDER, the position in ``sources`` of each key."""
+    computed: bytes = b""
+    """The reply, if the coordinator has computed it. The sources are then its effects, which must all succeed."""
+
+
+Step: TypeAlias = bytes | Merged
+"""The reply to one command: already encoded, or to be merged."""
+
+_ENCODER: Final = msgspec.msgpack.Encoder()
+_DECODER: Final = msgspec.msgpack.Decoder(tuple[bool, list[Step]])
+
+
+def encode_layout(steps: Sequence[Step], *, is_multi: bool) -> bytes:
+    """Return the layout of the replies ``steps``, which EXEC returns as an array."""
+    return _ENCODER.encode((is_multi, steps))
+
+
+def constant_layout(reply: bytes) -> bytes:
+    """Return the layout of an encoded reply that does not depend on the parts."""
+    return encode_layout([reply], is_multi=False)
+
+
+def assemble(layout: bytes, replies: Mapping[int, Sequence[bytes]]) -> bytes:
+    """Return the client's encoded reply. ``replies`` has, by shard, the encoded reply to each command of its part."""
+    is_multi, steps = _DECODER.decode(layout)
+    body = b"".join([step if isinstance(step, bytes) else _merge(step, replies) for step in steps])
+    return b"*%d\r\n%b" % (len(steps), body) if is_multi else body
+
+
+def _merge(step: Merged, replies: Mapping[int, Sequence[bytes]]) -> bytes:
+    found = [replies[shard][at] for shard, at in step.sources]
+    errors = [reply for reply in found if reply.startswith(b"-")]
+    if not errors:
+        return step.computed or _MERGES[step.merge](found, step.order)
+    if not step.writes or len(errors) == len(found):
+        return errors[0]
+    shard, _ = step.sources[found.index(errors[0])]
+    cause = errors[0][1:-2].decode(errors="replace")
+    return encode(PartialError(f"the command ran only in part, so check its keys; shard {shard} replied: {cause}"), 2)
+
+
+def _in_key_order(arrays: list[bytes], order: list[int]) -> bytes:
+    items = []
+    for array in arrays:
+        header, _, body = array.partition(b"\r\n")
+        split = split_replies(body, [1] * int(header[1:]))
+        assert split is not None
+        items.append(iter(split))
+    return b"*%d\r\n%b" % (len(order), b"".join([next(items[source]) for source in order]))
+
+
+def _streams(replies: list[bytes], _order: list[int]) -> bytes:
+    found = [reply for reply in replies if reply.startswith((b"*1\r\n", b"%1\r\n"))]
+    if not found:
+        return replies[0]
+    return b"%c%d\r\n%b" % (found[0][0], len(found), b"".join([reply[4:] for reply in found]))
+
+
+_MERGES: Final[dict[Merge, Callable[[list[bytes], list[int]], bytes]]] = {
+    Merge.FIRST: lambda replies, _: replies[0],
+    Merge.SUM: lambda replies, _: b":%d\r\n" % sum(int(reply[1:]) for reply in replies),
+    Merge.KEY_ORDER: _in_key_order,
+    Merge.STREAMS: _streams,
+}

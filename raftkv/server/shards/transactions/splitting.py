@@ -1,0 +1,75 @@
+"""Splits a command that repeats one operation for several keys into one command for each shard."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from raftkv.commands.registry import Argv, Command
+from raftkv.errors import CommandError
+from raftkv.server.shards.transactions.replies import Merge
+
+_MERGES: Final = {
+    **dict.fromkeys(("DEL", "DELETE", "MDEL", "UNLINK", "EXISTS", "TOUCH"), Merge.SUM),
+    **dict.fromkeys(("MGET", "JSON.MGET", "FT.MGET", "TS.MADD"), Merge.KEY_ORDER),
+    "MSET": Merge.FIRST,
+}
+
+
+class Split(NamedTuple):
+    """Commands that together do what one command does."""
+
+    pieces: list[tuple[int, Argv]]
+    """Each command with its shard."""
+    merge: Merge = Merge.FIRST
+    order: list[int] = []  # noqa: RUF012 -- never changed
+    """For KEY_ORDER, the position in ``pieces`` of each key."""
+
+
+def split(command: Command, argv: Argv, shards: list[int]) -> Split | None:
+    """Split a call whose keys are on ``shards``, or return None if what it does to one key depends on another.
+
+    Raises CommandError if the call is malformed in a way that only some of the pieces would be.
+    """
+    if (merge := _MERGES.get(command.name)) is not None:
+        return by_shard(command, argv, shards, merge)
+    if command.name == "XREAD":
+        return by_stream(argv, shards)
+    if command.name == "MSETEX" and {b"NX", b"XX"}.isdisjoint(map(bytes.upper, argv[2 + 2 * len(shards) :])):
+        return split_msetex(argv, shards)
+    return None
+
+
+def by_shard(command: Command, argv: Argv, shards: list[int], merge: Merge = Merge.FIRST) -> Split:
+    """Split a call with the same number of arguments for each key. Raises CommandError."""
+    first, _, step = command.keys
+    end = first + step * len(shards)
+    if end > len(argv):
+        raise CommandError(f"wrong number of arguments for '{command.wire_name}' command")
+    groups = _grouped(argv[first:end], step, shards)
+    pieces = [(shard, [*argv[:first], *words, *argv[end:]]) for shard, words in groups.items()]
+    if merge is not Merge.KEY_ORDER:
+        return Split(pieces, merge)
+    positions = {shard: at for at, shard in enumerate(groups)}
+    return Split(pieces, merge, [positions[shard] for shard in shards])
+
+
+def split_msetex(argv: Argv, shards: list[int]) -> Split:
+    """Split MSETEX. Each piece has all of its options."""
+    end = 2 + 2 * len(shards)
+    groups = _grouped(argv[2:end], 2, shards).items()
+    return Split([(shard, [argv[0], b"%d" % (len(words) // 2), *words, *argv[end:]]) for shard, words in groups])
+
+
+def by_stream(argv: Argv, shards: list[int]) -> Split:
+    """Split XREAD or XREADGROUP by stream rather than by shard, because their replies omit streams without entries."""
+    count = len(shards)
+    options, keys, ids = argv[: -2 * count], argv[-2 * count : -count], argv[-count:]
+    pieces = [(shard, [*options, key, after]) for shard, key, after in zip(shards, keys, ids, strict=True)]
+    return Split(pieces, Merge.STREAMS)
+
+
+def _grouped(words: Argv, step: int, shards: list[int]) -> dict[int, Argv]:
+    groups: dict[int, Argv] = {}
+    for at, shard in enumerate(shards):
+        groups.setdefault(shard, []).extend(words[at * step : (at + 1) * step])
+    return groups
