@@ -43,7 +43,7 @@ class TlsError(ConnectionLostError):
 
 
 class CrossSlotError(ResponseError):
-    """On a sharded cluster, the keys of a command or transaction are in different slots. Nothing has run.
+    """A sharded cluster cannot run this command on keys in different slots, or is too old to. Nothing has run.
 
     Give the keys a common hash tag, as in ``{user:1}:name`` and ``{user:1}:email``.
     """

@@ -1,36 +1,75 @@
-"""Finds the slot by which a request is routed. The server checks that all its keys share that slot."""
+"""Finds the keys of a command, and the slots by which it is routed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from typing import Final
 
 from raftkv.client.block_timeouts import stream_option_index
-from raftkv.client.command_table import FIRST_KEY_AT, NUMKEYS_AT
+from raftkv.client.command_table import FIRST_KEY_AT, LAST_KEY_AND_STEP, NUMKEYS_AT
 from raftkv.protocol.slots import SLOTS, key_slot
 
+_OPTIONS_AT: Final = {b"SORT": 2, b"GEORADIUS": 6, b"GEORADIUSBYMEMBER": 5}
+"""For each command that can store its result, the index of its first option."""
+_OPTION_WORDS: Final = {b"BY": 2, b"GET": 2, b"LIMIT": 3, b"STORE": 2, b"STOREDIST": 2}
+_IRREGULAR: Final = frozenset(
+    {*NUMKEYS_AT, *_OPTIONS_AT, b"HISTORY.AT", b"HISTORY.REVERT", b"MIGRATE", b"XREAD", b"XREADGROUP"}
+)
+_ONE_KEY_AT: Final = {
+    name: at for name, at in FIRST_KEY_AT.items() if name not in LAST_KEY_AND_STEP and name not in _IRREGULAR
+}
 
-def slot_of(commands: Iterable[Sequence[bytes]]) -> int | None:
-    """Return the slot of the first key in ``commands``, or None if they have no keys."""
+
+def slots_of(commands: Iterable[Sequence[bytes]]) -> set[int]:
+    """Return the slots that ``commands`` concern."""
+    slots: set[int] = set()
     for argv in commands:
         name = argv[0].upper()
-        at = FIRST_KEY_AT.get(name)
-        if at is not None and at < len(argv) and name != b"MIGRATE":
-            return key_slot(argv[at])
-        with suppress(IndexError, ValueError):  # the server reports the syntax error
-            if (slot := _irregular_slot(name, argv)) is not None:
-                return slot
-    return None
+        if 0 < (at := _ONE_KEY_AT.get(name, 0)) < len(argv):
+            slots.add(key_slot(argv[at]))
+        elif name != b"CLUSTER":
+            slots.update(map(key_slot, keys_of(argv)))
+        elif len(argv) > 2 and argv[1].upper() in {b"COUNTKEYSINSLOT", b"GETKEYSINSLOT"}:
+            with suppress(ValueError):
+                slots.add(int(argv[2]) % SLOTS)
+    return slots
 
 
-def _irregular_slot(name: bytes, argv: Sequence[bytes]) -> int | None:
+def keys_of(argv: Sequence[bytes]) -> Sequence[bytes]:
+    """Return the keys of a command. Some may be missing if it is malformed, which the server reports."""
+    name, keys = argv[0].upper(), argv[:0]
+    if (first := FIRST_KEY_AT.get(name)) is not None:
+        last, step = LAST_KEY_AND_STEP.get(name, (first, 1))
+        keys = argv[first : last + 1 or None : step]
+    if name in _IRREGULAR:
+        with suppress(IndexError, ValueError):
+            return _irregular_keys(name, argv, keys)
+    return keys
+
+
+def _irregular_keys(name: bytes, argv: Sequence[bytes], fixed: Sequence[bytes]) -> Sequence[bytes]:
     if name in NUMKEYS_AT:
-        at = NUMKEYS_AT[name]
-        return key_slot(argv[at + 1]) if int(argv[at]) > 0 else None
-    if name in {b"XREAD", b"XREADGROUP"}:
-        return key_slot(argv[stream_option_index(argv, b"STREAMS") + 1])
-    if name == b"MIGRATE":
-        return key_slot(argv[3] or argv[-1])
-    if name == b"CLUSTER" and argv[1].upper() in {b"COUNTKEYSINSLOT", b"GETKEYSINSLOT"}:
-        return int(argv[2]) % SLOTS
-    return None
+        at, step = NUMKEYS_AT[name], 2 if name == b"MSETEX" else 1
+        return [*fixed, *argv[at + 1 : at + 1 + step * max(0, int(argv[at])) : step]]
+    if name in _OPTIONS_AT:
+        return [*fixed, *_destination(argv, _OPTIONS_AT[name])]
+    if name == b"HISTORY.AT":
+        return [] if argv[3].upper() == name else keys_of(argv[3:])
+    if name == b"HISTORY.REVERT":
+        return argv[4:5] if argv[3].upper() == b"KEY" else []
+    if name == b"MIGRATE":  # its keys must share a slot, so one stands for all
+        return [argv[3] or argv[-1]]
+    first = stream_option_index(argv, b"STREAMS") + 1
+    return argv[first : (first + len(argv)) // 2]
+
+
+def _destination(argv: Sequence[bytes], at: int) -> Sequence[bytes]:
+    """Return the key of the last STORE option from ``at`` on, if any."""
+    found = argv[:0]
+    while at < len(argv):
+        word = argv[at].upper()
+        if word in {b"STORE", b"STOREDIST"}:
+            found = argv[at + 1 : at + 2]
+        at += _OPTION_WORDS.get(word, 1)
+    return found

@@ -34,7 +34,7 @@ from functools import partial
 from random import Random
 from typing import Any, Final
 
-from raftkv.client.block_timeouts import streams_read_from_end
+from raftkv.client.block_timeouts import TIMEOUT_S_MIN, streams_read_from_end
 from raftkv.client.conversion import to_bytes
 from raftkv.client.effects import Effect, Exchange, Flow, Outcome, Wait, WaitFor, nested
 from raftkv.client.errors import (
@@ -46,13 +46,12 @@ from raftkv.client.errors import (
     WatchError,
     typed_error,
 )
-from raftkv.client.key_slots import slot_of
 from raftkv.client.liveness import Liveness
 from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve, redirect_target
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
-from raftkv.client.router import Router, keep_slot_order
+from raftkv.client.router import Router, keep_key_order
 from raftkv.client.tls import Contexts, TlsOptions
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
@@ -345,7 +344,7 @@ class Policy:
             if request.block_s:
                 if blocking is None:  # only its timeout starts now: each later one starts after the previous reply
                     blocking, is_retried_pop = request, len(chunk) == 1 and request.in_doubt
-                    request.update_timeout(began, self.options.attempt_timeout_s if is_retried_pop else math.inf)
+                    request.update_timeout(began, self._block_s_max(request, is_retried_pop=is_retried_pop))
                 block_s += request.block_s
             parts.append(request.encode())
             count += request.replies
@@ -372,7 +371,11 @@ class Policy:
             try_other_node = outcome.error is not None or nodes.leader not in {None, address} or is_moved
             if not (try_other_node and budget.hop()):
                 yield Wait(budget.backoff_s())
-        elif is_retried_pop and chunk[0].reply is None and chunk[0].may_block_at(self.monotonic()):
+        elif (
+            (is_retried_pop or chunk[0].whole_keyspace)
+            and chunk[0].reply is None
+            and chunk[0].may_block_at(self.monotonic())
+        ):
             budget.renew()
             return [_start_over(chunk[0]), *later]
         elif later:
@@ -392,17 +395,17 @@ class Policy:
             elif not (request.spans_shards and self._missed_shards(request, address, replies[at:end])):
                 reply = replies[at] if end == at + 1 else request.reply_among(replies[at:end])
                 if isinstance(reply, ResponseError):
-                    is_queueing = request.atomic and reply is not replies[at + len(request.commands) + 1]
+                    is_queueing = request.atomic and reply is not replies[at + request.exec_at]
                     self._handle_error_reply(shard, request, reply, address, budget, is_queueing=is_queueing)
-                    if _is_redirect(reply) and not request.in_doubt:
+                    if reply.code in {"MOVED", "CROSSSLOT"} and not (request.in_doubt or request.done):
                         moved.append(request)
                 else:
                     request.finish(reply)
             if not request.done:
                 pending.append(request)
             at = end
-        if moved and len(chunk) > 1 and self.topology.sharded:
-            pending = keep_slot_order(chunk, moved)
+        if moved and len(chunk) > 1 and (self.topology.sharded or any(item.whole_keyspace for item in moved)):
+            pending = keep_key_order(chunk, moved)
         if outcome.error is None:
             return pending
         budget.last_error = outcome.error
@@ -444,8 +447,16 @@ class Policy:
         if code in _REFUSED:
             budget.last_error = reply
             self._redirected(shard, request, reply, address)
-            if self.topology.sharded and not is_queueing and is_stored_refusal(reply):
+            # A coordinator's TRYAGAIN may come from any shard, and so says nothing about the session.
+            is_from_session = not is_queueing and (code == "MOVED" or not request.whole_keyspace)
+            if self.topology.sharded and is_from_session and is_stored_refusal(reply):
                 request.leave_session()
+        elif code == "CROSSSLOT" and not request.whole_keyspace and len(request.slots) > 1:
+            budget.last_error = reply  # the cluster has become sharded, and any session has stored this refusal
+            shard.setbacks += 1
+            shard.nodes.check_soon()
+            request.leave_session()
+            request.whole_keyspace = True
         elif request.in_doubt and _FULL in str(reply):
             budget.last_error = reply
         elif code in _IN_DOUBT:
@@ -469,7 +480,8 @@ class Policy:
             if reply.code != "TRYAGAIN":
                 shard.nodes.forget_leader(address)
         elif self.topology.sharded:
-            request.slot = target[0]
+            if len(request.slots) <= 1:
+                request.known_slots = {target[0]}
             self.topology.redirected(shard, *target)
         elif target[1] == address:  # only a shard redirects to itself
             shard.nodes.check_soon()
@@ -512,6 +524,16 @@ class Policy:
             if isinstance(lookup.reply, list):  # XREAD itself reports any error that also affects it
                 argv[at] = lookup.reply[0][0] if lookup.reply else b"0-0"
         request.commands = [argv]
+
+    def _block_s_max(self, request: Request, *, is_retried_pop: bool) -> float:
+        """Return for how long the next attempt may block.
+
+        Across slots, a node first waits for an element and then pops once. That wait must not delay an error, or the
+        stored reply to an earlier attempt.
+        """
+        if request.whole_keyspace and request.kind is _WRITE and (request.block_until is None or is_retried_pop):
+            return TIMEOUT_S_MIN
+        return self.options.attempt_timeout_s if is_retried_pop else math.inf
 
     def _credit_blocked_time(
         self, budget: RetryBudget, outcome: Outcome, address: str, began: float, block_s: float
@@ -584,8 +606,9 @@ class Policy:
                 if (error := (yield from router.refresh())) is not None:
                     raise error
                 shard = router.owner(request)
-            address = shard.nodes.pick()
-            outcome = yield Exchange(address, request.encode(), 1, self.options.attempt_timeout_s, left_s, hold=True)
+                request.whole_keyspace = len(request.slots) > 1 and not self.topology.eventual
+            address, timeout_s = shard.nodes.pick(), self.options.attempt_timeout_s
+            outcome = yield Exchange(address, request.encode(), request.replies, timeout_s, left_s, hold=True)
             self._handle_outcome(shard, [request], outcome, 0, address, budget)
             if outcome.connection is not None:
                 return address, outcome.connection
@@ -602,14 +625,15 @@ class Policy:
         Failures are definite, except that a writing EXEC may have taken effect. Return whether EXEC completed, which
         leaves the connection without watches.
         """
-        if self.topology.sharded and watched:
-            is_foreign = request.spans_shards or slot_of(request.commands) not in {None, key_slot(watched[0])}
-            if is_foreign and request.atomic:
-                request.finish(CrossSlotError("CROSSSLOT a transaction's keys must share the watched keys' hash tag"))
+        if self.topology.sharded and watched and not self.topology.eventual:
+            slots = {*map(key_slot, watched)}
+            if request.atomic and request.spans_shards:
+                request.finish(CrossSlotError("CROSSSLOT send commands for all keys outside the transaction"))
                 return False
-            if is_foreign:  # a read of a key that is not watched
-                yield from nested(self.run([request]))
+            if not request.atomic and (request.spans_shards or (request.slots and slots.isdisjoint(request.slots))):
+                yield from nested(self.run([request]))  # a read of keys that are not watched
                 return False
+            request.whole_keyspace |= len(slots | request.slots) > 1
         shard = self.topology.shard_at(address) or self.topology.first
         timeout_s, wait_s = self.options.attempt_timeout_s, self.options.deadline_s
         outcome = yield Exchange(
@@ -632,6 +656,9 @@ class Policy:
             elif isinstance(reply, ResponseError) and reply.code in _REFUSED:
                 self._redirected(shard, request, reply, address)
                 reply = NoLeaderError(f"the transaction did not happen: {reply}")
+            elif isinstance(reply, ResponseError) and reply.code == "CROSSSLOT" and not self.topology.sharded:
+                shard.nodes.check_soon()
+                reply = NoLeaderError(f"the transaction did not happen, as the cluster has become sharded: {reply}")
             elif isinstance(reply, ResponseError) and reply.code in _IN_DOUBT:
                 shard.nodes.failed(address)
                 if request.kind is RequestKind.WRITE:
@@ -639,7 +666,7 @@ class Policy:
                 else:
                     reply = NoLeaderError(f"the transaction did not happen: {reply}")
             request.finish(typed_error(reply) if isinstance(reply, ResponseError) else reply)
-            return request.atomic and not isinstance(outcome.replies[len(request.commands) + 1], ResponseError)
+            return request.atomic and not isinstance(outcome.replies[request.exec_at], ResponseError)
         self._note_failure(shard, address, outcome)
         if outcome.sent and request.kind is RequestKind.WRITE:
             request.finish(UnknownOutcomeError(f"the transaction may have taken effect: {outcome.error}"))
@@ -673,6 +700,8 @@ def _start_over(request: Request) -> Request:
     A node that recovers may resubmit the abandoned attempt. Below cluster version 5, that copy displaces the retry,
     which would then never be served. So a retry blocks only briefly, and the wait continues under a sequence number
     that has no copies.
+
+    A pop across slots finds nothing if another client was faster. Its session stores that too.
     """
     request.session, request.done, request.in_doubt = None, False, False
     return request

@@ -11,6 +11,7 @@ from typing import Any, Final
 import hiredis
 
 from raftkv.client.block_timeouts import TIMEOUT_S_MIN, with_timeout
+from raftkv.client.key_slots import slots_of
 from raftkv.client.nodes import STATUS
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
@@ -19,6 +20,8 @@ OUTSTANDING_MAX: Final = 1024
 """Maximum distance from a session's oldest unanswered sequence number to its newest. Beyond it, a new session opens."""
 pack: Final[Callable[[Any], bytes]] = hiredis.pack_command  # its type stub accepts only tuples of one item
 _MULTI: Final = pack((b"MULTI",))
+_WHOLE_KEYSPACE: Final = pack((b"RAFT.KEYSPACE", b"ALL"))
+_OWN_SHARD: Final = pack((b"RAFT.KEYSPACE", b"SHARD"))
 PACKED_STATUS: Final = pack(tuple(STATUS))
 
 
@@ -78,22 +81,40 @@ class Request:
     sequence: int = 0
     block_until: float | None = None
     """When the command's timeout ends, once it has been sent."""
-    slot: int | None = None
-    """The slot of the keys, once a sharded cluster has made it matter."""
+    known_slots: set[int] | None = None
+    """The value of :attr:`slots`, once a sharded cluster has made it matter."""
+    whole_keyspace: bool = False
+    """Whether it is sent between RAFT.KEYSPACE ALL and SHARD, so that its node runs it on all shards that it needs."""
     spans_shards: bool = False
     """Whether the command needs all shards, as DBSIZE does. No redirect would reveal that the cluster has become
     sharded, so RAFT.STATUS follows it.
     """
 
     @property
+    def slots(self) -> set[int]:
+        """The slots of the keys."""
+        if self.known_slots is None:
+            self.known_slots = slots_of(self.commands)
+        return self.known_slots
+
+    @property
     def replies(self) -> int:
         """How many replies the server sends."""
-        return (len(self.commands) + 2 if self.atomic else 1) + self.spans_shards
+        return (len(self.commands) + 2 if self.atomic else 1) + self.spans_shards + 2 * self.whole_keyspace
+
+    @property
+    def exec_at(self) -> int:
+        """The position of EXEC's reply among those of a transaction."""
+        return self.whole_keyspace + len(self.commands) + 1
 
     def reply_among(self, replies: Sequence[Any]) -> Any:
         """Return the first error among the replies to one attempt, which is why EXEC failed, or else the result."""
         own = replies[:-1] if self.spans_shards else replies
-        return next((reply for reply in own if isinstance(reply, ResponseError)), own[-1])
+        mode, own = (own[0], own[1:-1]) if self.whole_keyspace else (None, own)
+        reply = next((reply for reply in own if isinstance(reply, ResponseError)), own[-1])
+        if isinstance(mode, ResponseError) and self.kind is RequestKind.READ and not isinstance(reply, ResponseError):
+            return ResponseError(f"CROSSSLOT the node has read only its own shard; upgrade it ({mode})")
+        return reply
 
     def finish(self, reply: Any) -> None:
         """Complete the request with ``reply``."""
@@ -117,12 +138,13 @@ class Request:
         self.session, self.in_doubt = None, False
 
     def update_timeout(self, now: float, limit_s: float) -> None:
-        """Start a blocking command's timeout at its first attempt. Later ones send what is left, up to ``limit_s``."""
+        """Start a blocking command's timeout at its first attempt. Each one sends what is left, up to ``limit_s``."""
         if self.block_until is None:
             self.block_until = now + self.block_s
-        else:
-            self.block_s = max(TIMEOUT_S_MIN, self.block_until - now)
-            self.commands = [with_timeout(self.commands[0], min(self.block_s, limit_s))]
+            if self.block_s <= limit_s:
+                return
+        self.block_s = max(TIMEOUT_S_MIN, self.block_until - now)
+        self.commands = [with_timeout(self.commands[0], min(self.block_s, limit_s))]
 
     def may_block_at(self, now: float) -> bool:
         """Return whether a blocking command that has been sent has any of its timeout left."""
@@ -135,9 +157,11 @@ class Request:
             last = pack(tuple(argv))
         else:
             last = pack((b"RAFT.SESSION", b"RUN", session.identity, self.sequence, session.acknowledged, *argv))
-        if self.spans_shards:
-            last += PACKED_STATUS
-        return b"".join([_MULTI, *map(pack, map(tuple, self.commands)), last]) if self.atomic else last
+        if self.atomic:
+            last = b"".join([_MULTI, *map(pack, map(tuple, self.commands)), last])
+        if self.whole_keyspace:
+            last = _WHOLE_KEYSPACE + last + _OWN_SHARD
+        return last + PACKED_STATUS if self.spans_shards else last
 
 
 def is_stored_refusal(reply: ResponseError) -> bool:

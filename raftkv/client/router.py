@@ -7,19 +7,22 @@ A session belongs to one shard, so three rules keep a write exactly-once while i
 3. A shard that refuses the slot stores the refusal as the reply. Only that proves that no earlier attempt has run or
    ever will, and lets the request start anew in another session (:func:`raftkv.client.requests.is_stored_refusal`).
 
-The shards of a pipeline work concurrently. Order is kept within a slot, but not between slots.
+A request with keys in several slots is a transaction across shards, which the node that receives it coordinates. The
+shard of the session logs the decision, so the same rules apply as long as that shard has any of the keys.
+
+The shards of a pipeline work concurrently. Order is kept for each key, but not between keys.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
+from itertools import chain
 from random import Random
 from typing import Final, TypeAlias
 
 from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
 from raftkv.client.errors import CrossSlotError
-from raftkv.client.key_slots import slot_of
+from raftkv.client.key_slots import keys_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import Request, RequestKind
 from raftkv.client.spanning import Part, merger_of
@@ -46,7 +49,7 @@ class Router:
         self._backoff_s = backoff_s
 
     def run(self, waiting: Sequence[Request]) -> Flow:
-        """Run the requests until each is done. One that spans shards runs alone, after those before it."""
+        """Run the requests until each is done. One that may need several shards runs alone, after those before it."""
         while waiting:
             if (error := (yield from self.refresh())) is not None:
                 for request in waiting:
@@ -54,8 +57,8 @@ class Router:
                 return
             if waiting[0].spans_shards:
                 yield from self._span(waiting[0])
-            elif len(waiting) == 1:
-                yield from self._send(self._destination(waiting[0]), waiting)
+            elif self._runs_alone(waiting[0]) or len(waiting) == 1:
+                yield from self._send(self._destination(waiting[0]), waiting[:1])
             else:
                 yield from together([self._send(*group) for group in self._by_shard(waiting).items()])
             waiting = [request for request in waiting if not request.done]
@@ -76,14 +79,24 @@ class Router:
 
     def owner(self, request: Request) -> Shard:
         """Return the shard that serves ``request`` according to the map."""
-        if request.slot is None:
-            request.slot = slot_of(request.commands)
         if self._is_eventual(request):
             return self._topology.first
-        if request.slot is not None:
-            return self._topology.owner(request.slot)
+        if len(slots := request.slots) == 1:
+            return self._topology.owner(*slots)
+        if slots:  # shards are locked in ascending order, so the last one can lock and decide in one log entry
+            return max(map(self._topology.owner, slots), key=lambda shard: shard.number)
         home = self._topology.home
         return home if home.has_slots or request.kind is not RequestKind.WRITE else self._topology.first
+
+    def _runs_alone(self, request: Request) -> bool:
+        """Return whether ``request`` may need several shards, and if its keys are the reason, mark it so.
+
+        One in doubt is repeated as it was sent. If that was before the cluster was sharded, its session may have stored
+        CROSSSLOT, which must not pass for the transaction's reply.
+        """
+        if len(request.slots) > 1 and not request.in_doubt and not self._is_eventual(request):
+            request.whole_keyspace = True
+        return request.spans_shards or request.whole_keyspace or len(request.slots) > 1
 
     def _is_eventual(self, request: Request) -> bool:
         return self._topology.eventual and request.commands[0][0].upper() not in _ANY_DATABASE
@@ -101,17 +114,17 @@ class Router:
         groups: dict[Shard, list[Request]] = {}
         routes: dict[int | None, Shard | None] = {}
         for request in waiting:
-            if request.spans_shards:
+            if self._runs_alone(request):
                 break
-            shard = self._destination(request)
-            if request.slot is None and len(groups) > (shard in groups):
+            shard, slot = self._destination(request), next(iter(request.slots), None)
+            if slot is None and len(groups) > (shard in groups):
                 break  # it may affect all shards, as FUNCTION LOAD does
-            if routes.setdefault(request.slot, shard) is shard and routes.get(None, shard) is shard:
+            if routes.setdefault(slot, shard) is shard and routes.get(None, shard) is shard:
                 groups.setdefault(shard, []).append(request)
             elif None in routes:
                 break
             else:
-                routes[request.slot] = None
+                routes[slot] = None
         return groups
 
     def _send(self, shard: Shard, waiting: Sequence[Request]) -> Flow:
@@ -174,21 +187,22 @@ class Router:
                 return
 
 
-def keep_slot_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:
-    """Handle the requests that overtook a redirected one of their slot, and return the requests that are not done.
+def keep_key_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:
+    """Handle the requests that overtook a redirected one with the same key, and return the requests that are not done.
 
-    That happens if a move is aborted between two requests of one exchange. A read that overtook runs again. A write
-    cannot be taken back, so the redirected request fails instead of running out of order.
+    That happens if a move is aborted, or a lock released, between two requests of one exchange. A read that overtook runs
+    again. A write cannot be taken back, so the redirected request fails instead of running out of order.
     """
-    refused, is_moved = defaultdict[int | None, list[Request]](list), set(moved)
+    refused: dict[bytes, list[Request]] = {}
+    is_moved = set(moved)
     for request in chunk:
-        if request in is_moved:
-            refused[request.slot].append(request)
-        elif request.done and refused.get(request.slot) and not isinstance(request.reply, RaftKVError):
-            if request.kind is RequestKind.READ:
-                request.done = False
-                refused[request.slot].append(request)
-                continue
-            for earlier in refused.pop(request.slot):
-                earlier.finish(BusyError("not run: its slot was about to move, and a later command for it has run"))
+        keys = {key for argv in request.commands for key in keys_of(argv)}
+        has_overtaken = request.done and not isinstance(request.reply, RaftKVError) and not keys.isdisjoint(refused)
+        if request in is_moved or (has_overtaken and request.kind is RequestKind.READ):
+            request.done = False
+            for key in keys:
+                refused.setdefault(key, []).append(request)
+        elif has_overtaken:
+            for earlier in chain.from_iterable(refused.pop(key, ()) for key in keys):
+                earlier.finish(BusyError("not run: its key was locked or about to move, and a later command has run"))
     return [request for request in chunk if not request.done]

@@ -16,7 +16,7 @@ from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.node import Done
 from chaos.sim.shards.group import ShardNode, client_address
 from chaos.sim.workloads.clients import SESSION_TTL_MS
-from raftkv.client.key_slots import slot_of
+from raftkv.client.key_slots import slots_of
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, TXN, WATCH, Group, SessionRequest, WatchedKey, commands_in, encode_group
@@ -202,7 +202,7 @@ class Connection:
                 retry = (
                     BusyError("a disk is full")
                     if run is None
-                    else MovedError(f"{slot_of(commands) or 0} {client_address(self.node.id)}")
+                    else MovedError(f"{min(slots_of(commands), default=0)} {client_address(self.node.id)}")
                 )
                 return reply(encode(retry, 2))
             if (slot := slot_of_reply(encoded)) is None:

@@ -6,7 +6,7 @@ dependencies, so the library cannot import the server's command declarations.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from textwrap import fill
 from typing import Final
@@ -42,10 +42,14 @@ FIRST_KEY_AT: Final = dict.fromkeys(_FIRST_KEY_IS_FIRST.split(), 1) | {{
 {first_keys}
 }}
 """For each command whose first key is at a fixed position, the index of that argument."""
+LAST_KEY_AND_STEP: Final = {{
+{ranges}
+}}
+"""For each of those that can have more keys, the index of the last, which may count from the end, and their distance."""
 NUMKEYS_AT: Final = {{
 {counts}
 }}
-"""For each other command whose keys follow their number, the index of that number."""
+"""For each command with keys that follow their number, the index of that number."""
 '''
 
 
@@ -66,7 +70,7 @@ def _first_key_index(command: Command) -> int:
     return max(item.keys[0] for item in (command, *command.subcommands.values()))
 
 
-def _entries(indexes: dict[str, int | None]) -> str:
+def _entries(indexes: Mapping[str, object]) -> str:
     return "\n".join(f'    b"{name}": {index},' for name, index in indexes.items() if index is not None)
 
 
@@ -74,17 +78,18 @@ def render(commands: Sequence[Command]) -> str:
     """Return the Python source code of a generated module for raftkv's client library.
 
     The module lists which data commands among ``commands`` are reads and which are writes, and gives the position of
-    each blocking command's timeout argument and of each command's first key.
+    each blocking command's timeout argument and of each command's keys.
     """
     data = [command for command in commands if command.scope == "data" or command.takes_session]
     firsts = {command.name: _first_key_index(command) for command in commands}
-    counted = [command for command in data if not firsts[command.name] and "numkeys" in command.syntax.split()]
+    counted = [command for command in data if "numkeys" in command.syntax.split()]
     return _TEMPLATE.format(
         writes=_wrap(command.name for command in data if command.write),
         reads=_wrap(command.name for command in data if not command.write),
         timeouts=_entries({command.name: _timeout_index(command) for command in data}),
         keyed=_wrap(name for name, index in firsts.items() if index == 1),
         first_keys=_entries({name: index for name, index in firsts.items() if index > 1}),
+        ranges=_entries({item.name: item.keys[1:] for item in commands if item.keys[0] != item.keys[1]}),
         counts=_entries({command.name: command.syntax.split().index("numkeys") + 1 for command in counted}),
     )
 

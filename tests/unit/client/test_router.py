@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client import BusyError, ConnectionLostError, PartialError, ResponseError, TlsError
+from raftkv.client import BusyError, ConnectionLostError, CrossSlotError, PartialError, ResponseError, TlsError
 from raftkv.client.base import single_request
 from raftkv.client.change_subscription import _started_before_a_move
 from raftkv.client.effects import Exchanges, Outcome
-from raftkv.client.key_slots import slot_of
+from raftkv.client.key_slots import keys_of, slots_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import RequestKind, Session
 from raftkv.client.spanning import Part, merger_of
@@ -57,12 +57,96 @@ def driver():
         "XREADGROUP GROUP streams c STREAMS k >",
         "SPUBLISH k x",
         "PING",
+        "GET",
+        "MSET k v x v",
+        "MSETEX 2 k v x v EX 1",
+        "JSON.MGET k x $",
+        "BLPOP k x 0",
+        "EVAL s 2 k x y",
+        "EVAL s -1 k x y",
+        "XREAD STREAMS k x 0 0",
+        "SORT k BY store LIMIT 0 1 STORE y STORE x",
+        "GEORADIUS k 0 0 1 km COUNT 1 STOREDIST store",
+        "GEORADIUSBYMEMBER k store 1 km STORE x",
+        "HISTORY.AT INDEX 1 MGET k x",
+        "HISTORY.REVERT INDEX 1 KEY k",
+        "HISTORY.REVERT INDEX 1 PREFIX k",
     ],
 )
-def test_requests_are_routed_by_the_key_that_the_server_sees_first(line):
+def test_requests_are_routed_by_the_keys_that_the_server_sees(line):
     load_all()
     argv = line.encode().split()
-    assert slot_of([argv]) == next(map(key_slot, lookup(argv).keys_of(argv)), None)
+    keys = lookup(argv).keys_of(argv) if argv != [b"GET"] else []
+    assert (keys_of(argv), slots_of([argv])) == (keys, {*map(key_slot, keys)})
+
+
+def test_the_client_finds_the_keys_of_every_data_command():
+    words = [b"2", b"2", b"2", *(b"k%d" % at for at in range(6))]
+    with_keywords = {"HISTORY.AT", "XREAD", "XREADGROUP"}
+    for command in load_all():
+        if command.scope == "data" and not command.subcommands and command.name not in with_keywords:
+            argv = [command.name.encode(), *words]
+            assert keys_of(argv) == command.keys_of(argv), command.name
+
+
+def in_whole_keyspace(*replies):
+    return [b"OK", *replies, b"OK"]
+
+
+def test_keys_in_several_slots_go_to_the_highest_of_their_shards_in_its_session(driver):
+    assert driver.run([write("MSET", "b", "1", "a", "2")], in_whole_keyspace(b"OK")) == [b"OK"]
+    sent = ["RAFT.KEYSPACE ALL", "RAFT.SESSION RUN s1 1 0 MSET b 1 a 2", "RAFT.KEYSPACE SHARD"]
+    assert driver.sent == [("b:2", sent)]
+
+
+def test_a_request_for_several_slots_keeps_its_place_in_a_pipeline(driver):
+    requests = [write("INCR", "b"), read("MGET", "a", "b"), write("INCR", "a")]
+    assert driver.run(requests, [1], in_whole_keyspace([None, b"1"]), [1]) == [1, [None, b"1"], 1]
+
+
+def test_a_transaction_in_doubt_stays_with_its_session_until_that_has_stored_a_refusal(driver):
+    request = write("INCR", "a")
+    request.commands, request.atomic = [*request.commands, [b"INCR", b"b"]], True
+    queued = [b"OK", b"QUEUED", b"QUEUED"]
+    driver.policy.topology.doubt = lambda *_args, **_options: None
+    assert driver.run(
+        [request],
+        ConnectionLostError("lost"),
+        in_whole_keyspace(*queued, ResponseError("TRYAGAIN slots are moving")),
+        in_whole_keyspace(*queued, ResponseError("MOVED 15495 a:1")),
+        in_whole_keyspace(*queued, [1, 1]),
+    ) == [[1, 1]]
+    ends = [(address, commands[-2]) for address, commands in driver.sent]
+    assert ends == [("b:2", "RAFT.SESSION RUN s1 1 0 EXEC")] * 3 + [("a:1", "RAFT.SESSION RUN s0 1 0 EXEC")]
+
+
+def test_a_write_in_doubt_since_before_the_sharding_is_settled_before_it_becomes_a_transaction(driver):
+    request, status = write("DEL", "a", "b"), {b"shard": 0, b"role": b"leader"}
+    request.session, request.in_doubt = driver.policy.topology.first.session, True
+    request.sequence = request.session.take()
+    driver.policy.topology.first.nodes.learn("a:1", status)
+    assert driver.run([request], [ResponseError("CROSSSLOT no")], in_whole_keyspace(2)) == [2]
+    assert driver.sent[0] == ("a:1", ["RAFT.SESSION RUN s0 1 0 DEL a b"])
+    assert driver.sent[1][1][1] == "RAFT.SESSION RUN s1 1 0 DEL a b"
+
+
+def test_a_node_without_transactions_across_slots_gives_crossslot(driver):
+    unknown = ResponseError("ERR unknown command 'RAFT.KEYSPACE'")
+    (error,) = driver.run([write("DEL", "a", "b")], [unknown, ResponseError("CROSSSLOT no"), unknown])
+    assert (type(error), error.definite) == (CrossSlotError, True)
+
+
+def test_a_pop_across_slots_that_lost_its_element_to_another_client_waits_again(driver):
+    request = single_request(["BLPOP", "a", "b", 5])
+    outcomes = ConnectionLostError("lost"), in_whole_keyspace(None), in_whole_keyspace(None)
+    assert driver.run([request], *outcomes, in_whole_keyspace([b"a", b"x"])) == [[b"a", b"x"]]
+    sent = [commands[1].removeprefix("RAFT.SESSION RUN s1 ") for _, commands in driver.sent]
+    assert sent == ["1 0 BLPOP a b 0.001", "1 0 BLPOP a b 0.001", "2 1 BLPOP a b 5.000", "3 2 BLPOP a b 5.000"]
+
+
+def test_a_write_to_a_locked_key_is_repeated_after_one_to_another_key_of_its_slot(driver):
+    requests = [write("SET", "{b}1", "x"), write("SET", "{b}2", "x")]
+    assert driver.run(requests, [MOVED_TO_SELF, b"OK"], [b"OK"]) == [b"OK", b"OK"]
 
 
 def test_the_shards_of_a_pipeline_are_sent_to_together(driver):
