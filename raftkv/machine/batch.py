@@ -21,6 +21,9 @@ ORDER      none: the RESP bytes are one command, see :mod:`raftkv.machine.compon
 FORWARDED  u64 origin | u64 sequence | u64 previous. Nested groups replace the RESP bytes, see
            :mod:`raftkv.machine.origins`
 =========  =================================================================================
+
+From cluster version 10, a RUN may hold a whole pipeline, and keeps all its replies. Its inner kind is then 128 plus the
+RESP version of the replies.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ FORWARDABLE: Final = frozenset({PLAIN, TXN, OPEN, WATCH, TICK, MODES, WAITING, O
 ALARM is excluded: it has to be the last group of its log entry, which a nested group cannot ensure.
 """
 
+_PIPELINE: Final = 128
 _ENTRY: Final = struct.Struct("!BBQ")
 _GROUP: Final = struct.Struct("!BBII")
 _COUNT: Final = struct.Struct("!H")
@@ -109,7 +113,14 @@ class Group(NamedTuple):
     watches: tuple[WatchedKey, ...] = ()
     run: SessionRequest | None = None
     numbers: tuple[int, ...] = ()
-    """(ttl_ms,) for OPEN; (index, digest) for DIGEST; (origin, sequence, previous) for FORWARDED."""
+    """(ttl_ms,) for OPEN; (index, digest) for DIGEST; (origin, sequence, previous) for FORWARDED; (RESP version,) for
+    a PLAIN group that is a pipeline in a session.
+    """
+
+    @property
+    def is_session_pipeline(self) -> bool:
+        """Whether this is a session request whose reply consists of the replies to all its commands."""
+        return self.kind == PLAIN and bool(self.numbers)
 
 
 new_group: Final = partial(tuple.__new__, Group)
@@ -136,10 +147,11 @@ def encode_group(group: Group) -> bytes:
     If ``group.run`` is set, the commands belong to a client session. The item is then encoded with kind RUN, which adds
     the session ID and sequence number so that a retry is not executed twice.
     """
-    kind, database, commands, data, watches, run, _ = group
+    kind, database, commands, data, watches, run, numbers = group
     head = b"" if kind == PLAIN else _NO_WATCHES if kind == TXN and not watches else _encode_head(group)
     if run is not None:
-        head = _RUN.pack(run.session, run.sequence, run.acknowledged, kind) + head
+        inner = _PIPELINE + numbers[0] if numbers else kind
+        head = _RUN.pack(run.session, run.sequence, run.acknowledged, inner) + head
         kind = RUN
     return _GROUP.pack(kind, database, commands, len(head) + len(data)) + head + data
 
@@ -219,6 +231,8 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
             session, sequence, acknowledged, kind = _RUN.unpack_from(body)
             run = SessionRequest(session, sequence, acknowledged)
             at = _RUN.size
+            if kind - _PIPELINE in {2, 3}:
+                return new_group((PLAIN, database, commands, body[at:], (), run, (kind - _PIPELINE,)))
         if kind == TXN:
             watches, at = _decode_watches(body, at)
         elif kind == OPEN:

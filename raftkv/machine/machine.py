@@ -29,6 +29,7 @@ from raftkv.errors import (
     InvariantError,
     MissingDatabaseError,
     Position,
+    UnknownOutcomeError,
 )
 from raftkv.machine.alarms import Alarm, Alarms
 from raftkv.machine.alarms import command_of as alarm_command_of
@@ -67,7 +68,7 @@ from raftkv.machine.quarantine import QUARANTINE, Quarantine
 from raftkv.machine.results import PerRequestResults, Requester
 from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
-from raftkv.machine.sessions import REPLIES_MAX, RESULT, Sessions
+from raftkv.machine.sessions import REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.snapshot import VERSION, SnapshotHeader, StagedSnapshot, encode_header
@@ -88,6 +89,14 @@ from raftkv.versions import V1, V4, V8, V9
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The largest reply that a session stores, as every replica encodes and keeps it. A larger one becomes an error."""
+PIPELINE_REPLY_BYTES_MAX: Final = 4 * SESSION_REPLY_BYTES_MAX
+"""The largest replies that the first attempt of a pipeline in a session can get. Only a retry needs the stored ones."""
+_PIPELINE_TOO_LARGE: Final = encode(
+    UnknownOutcomeError(
+        "the commands were applied, but their replies are too large to keep; request less data at once"
+    ),
+    2,
+)
 _SAME_IN_RESP3: Final = frozenset({str, int, bytes})
 
 GroupResult: TypeAlias = object
@@ -169,6 +178,7 @@ class StateMachine:
         self.components[ORIGINS] = self.origins = ForwardingSessions(self._run_groups)
         self.components[PLUGINS] = self.plugins = Plugins()
         self.components[SHARDS] = self.shards = ShardState(self)
+        self.components[SESSIONS] = SessionControl(lambda: self.sessions)
         self.components[CATALOG] = self.catalog = Catalog(self)
         self._group: Group | None = None
         self._ordinal = -1
@@ -364,7 +374,7 @@ class StateMachine:
             if (
                 group.run is not None
                 and group.kind == PLAIN
-                and not authored
+                and not (authored or group.numbers)
                 and (done := self._run_new_requests(found, at))
             ):
                 self._ordinal += len(done)
@@ -377,6 +387,8 @@ class StateMachine:
                 result = self.origins.run(context, group, None if owners is None else owners[at], needs_replies)
             elif result is not None:
                 pass
+            elif group.run is not None and group.numbers:
+                result = self._apply_pipeline(context, group, group.run, is_awaited=owners is not None)
             elif authored and authored[at]:
                 result = self._run_with_authors(context, group, authored[at])
             elif group.kind != PLAIN or group.run is not None or (owners is None and needs_replies):
@@ -520,6 +532,22 @@ class StateMachine:
         encoded = resp2, resp2 if type(reply) in _SAME_IN_RESP3 else encode(reply, 3)
         self.sessions.store_reply(run, encoded)
         return encoded
+
+    def _apply_pipeline(self, context: Context, group: Group, run: SessionRequest, *, is_awaited: bool) -> GroupResult:
+        """Apply a pipeline in a session. Its replies are encoded and kept in one RESP version only."""
+        try:
+            known = self.sessions.find(run, self.stamp_ms)
+        except CommandError as error:
+            return error
+        if known is not None:
+            return known
+        context.db_index, proto = group.database, group.numbers[0]
+        # Beyond the room, sizes are estimates. The margin keeps those from deciding what a replica stores.
+        room = PIPELINE_REPLY_BYTES_MAX if is_awaited else 2 * SESSION_REPLY_BYTES_MAX
+        replies, size, _, _ = self.runner.run_encoded(context, group.data, group.commands, proto, room)
+        kept = replies if size <= SESSION_REPLY_BYTES_MAX else _PIPELINE_TOO_LARGE * group.commands
+        self.sessions.store_reply(run, (kept, b"") if proto == 2 else (b"", kept))
+        return (replies or kept,) * 2
 
     def sharding_veto(self) -> str | None:
         """Return why this group cannot become a shard, with the remedy, or None if it can."""

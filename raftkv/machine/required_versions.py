@@ -25,6 +25,7 @@ from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.memory import MEMORY
 from raftkv.machine.plugins import PLUGINS
 from raftkv.machine.quarantine import QUARANTINE
+from raftkv.machine.sessions import SESSIONS
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.protocol.parser import parse_commands
 from raftkv.versions import V1, V2, V3, V4, V7, V8, V9, V10
@@ -49,8 +50,10 @@ NO_REQUIREMENT: Final = VersionRequirement(V1, "")
 TIERING: Final = VersionRequirement(V8, "maxmemory-policy tier")
 _POLICIES: Final = {b"tier": TIERING, b"allkeys-learned": VersionRequirement(V9, "maxmemory-policy allkeys-learned")}
 """The memory policies that some releases with ``maxmemory`` cannot parse."""
+_PROXY_SESSIONS: Final = VersionRequirement(V10, "a session of the proxy")
 _COMPONENTS: Final = {
     **dict.fromkeys((SHARDS, CATALOG), VersionRequirement(V7, "sharding")),
+    SESSIONS: _PROXY_SESSIONS,
     PLUGINS: VersionRequirement(V9, "a plugin"),
     DATABASE_USE: VersionRequirement(V10, "more than 16 databases, or a claim of one"),
 }
@@ -77,6 +80,8 @@ def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionReq
     If the group's commands are already parsed, pass them as ``commands`` to avoid parsing them again.
     """
     version = GROUP_VERSIONS.get(group.kind, V4)
+    if group.is_session_pipeline:
+        return _PROXY_SESSIONS
     if group.kind in {PLAIN, TXN}:
         return max(map(command_requirement, commands or commands_in(group)), default=NO_REQUIREMENT)
     if group.kind == WAITING:

@@ -7,12 +7,15 @@ timestamps, expires on every replica at the same entry.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
 from raftkv.machine.batch import SESSION_ID_BYTES, SessionRequest
+from raftkv.protocol.replies import OK, Reply
+from raftkv.store.keyspace import Keyspace
 
 SESSIONS_MAX: Final = 65_536
 """The maximum number of sessions. Opening another evicts the least recently used."""
@@ -25,6 +28,10 @@ RESULT: Final = b"RAFT.RESULT"
 reply is stored after those of the commands. A conflict is not stored, because the node then computes the transaction
 again. Clients cannot send this command.
 """
+SESSIONS: Final = b"sessions"
+"""The name of :class:`SessionControl` in control records."""
+RENEW: Final = b"RENEW"
+CLOSE: Final = b"CLOSE"
 _ORDINAL_BITS: Final = 22
 """The last four bytes of an ID hold the shard number and, in this many bits, the position in the entry."""
 
@@ -121,6 +128,13 @@ class Sessions:
         if session is not None:
             session.replies.pop(run.sequence, None)
 
+    def renew(self, identity: bytes, now_ms: int) -> None:
+        """Restart the TTL of a session, unless it has expired."""
+        session = self.by_id.pop(identity, None)
+        if session is not None and now_ms < session.used_ms + session.ttl_ms:
+            self.by_id[identity] = session
+            session.used_ms = now_ms
+
     def collect(self, now_ms: int) -> None:
         """Remove a bounded number of expired sessions."""
         expired: list[bytes] = []
@@ -149,3 +163,33 @@ class Sessions:
         for identity, ttl_ms, used_ms, acknowledged, replies in packed:
             kept = {sequence: (resp2, resp3) for sequence, resp2, resp3 in replies}
             self.by_id[identity] = Session(ttl_ms, used_ms, acknowledged, kept)
+
+
+class SessionControl:
+    """Applies ``RENEW id ...`` and ``CLOSE id ...``, which the proxy logs for its sessions from cluster version 10.
+
+    Implements :class:`raftkv.machine.components.Component`, without state of its own.
+    """
+
+    checksum = 0
+
+    def __init__(self, sessions: Callable[[], Sessions]) -> None:
+        self._sessions = sessions
+
+    def apply(self, context: Context, args: Argv) -> Reply:
+        sessions = self._sessions()
+        if args[:1] == [RENEW]:
+            for identity in args[1:]:
+                sessions.renew(identity, context.now_ms)
+        elif args[:1] == [CLOSE]:
+            for identity in args[1:]:
+                sessions.by_id.pop(identity, None)
+        else:
+            raise CommandError("a control record for sessions must be RENEW or CLOSE")
+        return OK
+
+    def packed(self) -> bytes:
+        return b""
+
+    def restore(self, _packed: bytes, _keyspace: Keyspace) -> None:
+        """Do nothing, because the snapshot's header holds the sessions."""

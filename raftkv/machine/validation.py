@@ -22,7 +22,7 @@ def validate_group(group: Group, components: Mapping[bytes, Component], database
     if max(databases) >= database_count or group.kind == FORWARDED:  # only the leader creates FORWARDED groups
         msg = f"a group of kind {group.kind} for database {max(databases)}"
         raise InvariantError(msg)
-    if group.kind == PLAIN and group.run is None:
+    if group.kind == PLAIN and (group.run is None or group.is_session_pipeline):
         found = scan(group.data, len(group.data))
         if found is not None and found[0] == group.commands:
             return None
