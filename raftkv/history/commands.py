@@ -9,16 +9,17 @@ from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
+from raftkv.commands.cluster_wide import cluster_wide_from
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import KeyPrefix, always
 from raftkv.errors import OutOfMemoryError
-from raftkv.history.lookup import covering_rule, find_history
+from raftkv.history.lookup import covering_rule, find_history, refuse_log_index
 from raftkv.history.rule import DEFAULT_AGE_MS, DEFAULT_BYTES, Rule
 from raftkv.history.state import AGE_MS_MAX, BYTES_MAX, BYTES_MIN, History
 from raftkv.history.versions import Point, Version
 from raftkv.protocol.replies import OK, Reply
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 
 LIST_COUNT_DEFAULT: Final = 100
 LIST_COUNT_MAX: Final = 10_000
@@ -58,6 +59,7 @@ def _keep_access(argv: Argv) -> list[KeyPrefix]:
     key_prefixes=_keep_access,
     events=no_events,
 )
+@cluster_wide_from(V10)
 def keep(ctx: Context, argv: Argv) -> Reply:
     history, prefix = find_history(ctx), argv[1]
     options = _parse_numbers(argv[2:], {b"AGE": (1, AGE_MS_MAX // 1000), b"BYTES": (BYTES_MIN, BYTES_MAX)})
@@ -86,6 +88,7 @@ def keep(ctx: Context, argv: Argv) -> Reply:
     key_prefixes=lambda argv: [KeyPrefix(argv[1], "access delete")],
     events=no_events,
 )
+@cluster_wide_from(V10)
 def drop(ctx: Context, argv: Argv) -> Reply:
     history = find_history(ctx)
     return int(history is not None and history.drop(ctx.db_index, argv[1]))
@@ -144,16 +147,18 @@ def _describe_version(version: Version) -> Reply:
     version=V9,
     syntax="key [COUNT count] [BEFORE index]",
     complexity="O(log N + M) for N versions of the key and M returned",
-    summary="List the versions of a key, newest first: at most COUNT (default 100), and only those before a log index.",
+    summary="List the versions of a key, newest first: at most COUNT (default 100), and only those before an index.",
     ignores_values=always,
     script_cost=costs.fixed(1000, per_item=300),
 )
 def list_versions(ctx: Context, argv: Argv) -> Reply:
     options = _parse_numbers(argv[2:], {b"COUNT": (1, LIST_COUNT_MAX), b"BEFORE": (1, INT64_MAX)})
     rule = covering_rule(ctx, argv[1])
-    rule.check(Point(by_time=False, at=ctx.index))  # without a baseline, an empty list would not mean "no versions"
+    rule.check(Point(by_time=False, at=INT64_MAX))  # without a baseline, an empty list would not mean "no versions"
+    before = options.get(b"BEFORE", INT64_MAX)
+    refuse_log_index(ctx, before)
     versions = rule.versions_of(argv[1])
-    end = bisect_left(versions, options.get(b"BEFORE", INT64_MAX), key=attrgetter("index"))
+    end = bisect_left(versions, before, key=attrgetter("index"))
     newer = len(versions) - end
     page = islice(reversed(versions), newer, newer + options.get(b"COUNT", LIST_COUNT_DEFAULT))
     return [*map(_describe_version, page)]

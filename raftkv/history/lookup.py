@@ -9,7 +9,8 @@ from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
 from raftkv.history.rule import Rule
 from raftkv.history.state import History
-from raftkv.history.versions import Point
+from raftkv.history.versions import INDEXES_PER_MS, SHARD_INDEX_MIN, Point
+from raftkv.versions import V10
 
 _CLOCK_SKEW_MS: Final = 1000
 """A read of a time that is less than this ahead probably means the present, by the client's clock."""
@@ -17,7 +18,7 @@ _CLOCK_SKEW_MS: Final = 1000
 
 def find_history(ctx: Context) -> History | None:
     """Return the history, or None if there is no rule. Raises CommandError where history is not supported."""
-    if ctx.keyspace.slot_states is not None:
+    if ctx.keyspace.slot_states is not None and ctx.version < V10:
         raise CommandError("a sharded cluster keeps no history, because each shard has its own log")
     if ctx.db.eventual:
         raise CommandError(
@@ -45,6 +46,8 @@ def parse_point(ctx: Context, kind: bytes, number: bytes) -> Point:
     kind = kind.upper()
     if kind == b"INDEX":
         index = parse_int(number, "INDEX requires a log index", low=0)
+        if ctx.keyspace.slot_states is not None:
+            return _shard_point(ctx, index)
         # Tokens and watches also name Raft's own entries. In the log, the entry being applied has not ended.
         last = max(ctx.index, ctx.applied_index()) if ctx.keyspace.local else ctx.index - 1
         if index > last:
@@ -53,6 +56,27 @@ def parse_point(ctx: Context, kind: bytes, number: bytes) -> Point:
     if kind != b"TIME":
         raise CommandError("syntax error: a point is INDEX index or TIME milliseconds")
     time_ms = parse_int(number, "TIME requires a Unix time in milliseconds", low=0)
+    _require_past(ctx, time_ms)
+    return Point(by_time=True, at=time_ms)
+
+
+def refuse_log_index(ctx: Context, index: int) -> None:
+    """Raise CommandError if a shard is given a log index in place of the index of a version."""
+    if ctx.keyspace.slot_states is not None and index < SHARD_INDEX_MIN:
+        raise CommandError(
+            f"{index} is a log index, and each shard has its own log; use a time, or an index from HISTORY.LIST"
+        )
+
+
+def _shard_point(ctx: Context, index: int) -> Point:
+    refuse_log_index(ctx, index)
+    history = History.find(ctx.keyspace)
+    if history is None or index > history.newest_index:
+        _require_past(ctx, index // INDEXES_PER_MS)
+    return Point(by_time=False, at=index)
+
+
+def _require_past(ctx: Context, time_ms: int) -> None:
     if time_ms >= ctx.now_ms:  # writes may still get the current timestamp
         # Retrying is pointless in the log, where a session would get its stored reply again.
         code = "TRYAGAIN" if ctx.keyspace.local and time_ms < ctx.now_ms + _CLOCK_SKEW_MS else "ERR"
@@ -60,4 +84,3 @@ def parse_point(ctx: Context, kind: bytes, number: bytes) -> Point:
     # A read's clock may be ahead of the log's, with a write from before ``time_ms`` still in flight. As for a key that
     # has expired, the reply then waits until the log has reached this time.
     ctx.keyspace.observe_expiry(time_ms + 1)
-    return Point(by_time=True, at=time_ms)

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterator, MutableSequence, Sequence
+from collections.abc import Iterable, Iterator, Mapping, MutableSequence, Sequence
 from operator import attrgetter
 from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from raftkv.errors import CommandError
 from raftkv.history.versions import (
@@ -34,7 +35,7 @@ from raftkv.history.versions import (
     Version,
 )
 from raftkv.store.keyspace import Database
-from raftkv.store.slots import SLOTS
+from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import BY_NUMBER
 from raftkv.util.chunking import CHUNK_SIZE, sorted_in_chunks
 
@@ -89,6 +90,8 @@ class Rule:
         """The keys that the running entry has changed, each with its last cause. Empty between entries."""
         self._added_bytes = 0
         """The size of the versions that were added since the last trimming."""
+        self._slot_bytes: list[int] | None = None
+        """The encoded size of each slot's versions. It is maintained only once a move has asked for it."""
 
     # ------------------------------------------------------------ queries
     def check(self, point: Point) -> None:
@@ -164,7 +167,11 @@ class Rule:
         """Change the limits. A rule that has overflowed starts a new baseline."""
         self.age_ms, self.max_bytes = age_ms, max_bytes
         if self.state == "overflow":
-            self.state, self._slots_left = "baseline", SLOTS
+            self.restart()
+
+    def restart(self) -> None:
+        """Begin a new baseline, which gives up the past."""
+        self.state, self._slots_left = "baseline", SLOTS
 
     def set_paused(self, *, paused: bool) -> None:
         """Show in the state whether an unfinished baseline waits for memory."""
@@ -223,6 +230,8 @@ class Rule:
         self.bytes += version.size
         self.versions += 1
         self.checksum ^= version.checksum
+        if self._slot_bytes is not None:
+            self._slot_bytes[key_slot(version.key)] += version.encoded_size
 
     # ------------------------------------------------------------ trimming
     def trim(self, index: int, now_ms: int) -> None:
@@ -263,6 +272,7 @@ class Rule:
         while self._log:
             self._log.pop()
         self.bytes = self._current_bytes = self.versions = self.checksum = 0
+        self._slot_bytes = None
 
     def _pass_entry(self) -> int:
         """Move the horizon to the next entry that has versions, and return their number."""
@@ -285,6 +295,8 @@ class Rule:
         self.bytes -= version.size
         self.versions -= 1
         self.checksum ^= version.checksum
+        if self._slot_bytes is not None:
+            self._slot_bytes[key_slot(version.key)] -= version.encoded_size
 
     @property
     def is_scanning(self) -> bool:
@@ -297,6 +309,73 @@ class Rule:
         if self.bytes > self.max_bytes:
             return 0
         return self._log[0].time_ms + self.age_ms + TRIM_DELAY_MS if self._log else None
+
+    # ------------------------------------------------------------ shards
+    @property
+    def newest_index(self) -> int:
+        """The index of the newest version, or of the horizon."""
+        return self._log[-1].index if self._log else self.oldest_index
+
+    def times(self) -> dict[int, int]:
+        """Return the time of each index that the rule holds."""
+        return {self.oldest_index: self.oldest_ms} | {item.index: item.time_ms for item in self.all_versions()}
+
+    def renumber(self, indexes: Mapping[int, int]) -> None:
+        """Replace the indexes of :meth:`times` by others in the same order."""
+        versions = [replace(item, index=indexes[item.index]) for item in self.all_versions()]
+        self.release()
+        self.oldest_index = indexes[self.oldest_index]
+        for version in versions:
+            self.load(version)
+
+    def slot_bytes(self) -> Sequence[int]:
+        """Return the encoded size of each slot's versions."""
+        if self._slot_bytes is None:
+            self._slot_bytes = [0] * SLOTS
+            for key, versions in self._by_key.items():
+                self._slot_bytes[key_slot(key)] += sum([version.encoded_size for version in versions])
+        return self._slot_bytes
+
+    def _keys_in(self, slots: range) -> list[bytes]:
+        if not any(self.slot_bytes()[slots.start : slots.stop]):
+            return []
+        return sorted([key for key in self._by_key if key_slot(key) in slots])
+
+    def versions_in(self, slots: range) -> list[Version]:
+        """Return the versions of a range of slots, key by key and oldest first."""
+        return [version for key in self._keys_in(slots) for version in self._by_key[key]]
+
+    def drop_slots(self, slots: range) -> None:
+        """Remove the versions of a range of slots."""
+        keys = self._keys_in(slots)
+        for key in keys:
+            versions = self._by_key.pop(key)
+            self._current_bytes -= 0 if versions[-1].is_deleted else versions[-1].size
+            while versions:
+                self._drop_first(versions)
+        if keys:
+            self._log = deque([version for version in self._log if version.key in self._by_key])
+
+    def adopt(self, database: Database, oldest_index: int, oldest_ms: int, versions: Iterable[Version]) -> None:
+        """Add another shard's :meth:`versions_in` and raise the horizon to its own, once the keys are in ``database``."""
+        if self.state == "overflow":
+            return
+        horizon = max(self.oldest_index, oldest_index), max(self.oldest_ms, oldest_ms)
+        arrived = []
+        for version in versions:
+            earlier = self._by_key.get(version.key)
+            if earlier is None or earlier[-1].index < version.index:
+                self._hold(version)
+                arrived.append(version)
+        self._log = deque(sorted([*self._log, *arrived], key=_INDEX))
+        while self._log and self._log[0].index <= horizon[0]:
+            self._pass_entry()
+        self.oldest_index, self.oldest_ms = horizon
+        for version in arrived:
+            if version.content == DEFERRED:
+                self._slots_left = SLOTS
+            if database.stored(version.key) is None:  # it may have expired after its versions were sent
+                self.changed[version.key] = b"expired"
 
     # ------------------------------------------------------------ snapshots
     def header(self) -> RuleHeader:

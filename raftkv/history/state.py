@@ -1,6 +1,7 @@
 """The replicated state of history: the rules of each database, and how log entries and snapshots reach them.
 
 A rule belongs to a database number. To a rule, FLUSHDB and SWAPDB are changes of its keys like any other.
+In a sharded cluster, the rules are part of the catalog, and each shard holds the versions of its own slots.
 
 In a snapshot, the first record lists the rules. Each further record holds some versions of one rule. All are msgpack.
 """
@@ -9,7 +10,8 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import Final
 
@@ -18,12 +20,14 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.args import printable_arg
 from raftkv.errors import CommandError
+from raftkv.history.moves import MovedVersions, check_versions, decode_moved, pack_versions
 from raftkv.history.rule import Rule, RuleHeader
-from raftkv.history.versions import Natural, Recorder, Version
+from raftkv.history.versions import Natural, Recorder, Version, in_batches, shard_index
 from raftkv.serialization import encode_msgpack
-from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.extensions import Extension, register
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import FOREIGN, SLOTS
+from raftkv.versions import V10
 
 RULES_MAX: Final = 64
 """The most rules in all databases together. Every log entry visits each rule."""
@@ -41,6 +45,7 @@ SCANNING_WORK: Final = 20_000
 
 _PREFIX: Final = attrgetter("prefix")
 _decode_rules: Final = msgspec.msgpack.Decoder(list[tuple[int, RuleHeader]]).decode
+_decode_definitions: Final = msgspec.msgpack.Decoder(list[tuple[int, bytes, Natural, Natural]]).decode
 _decode_versions: Final = msgspec.msgpack.Decoder(tuple[Natural, bytes, list[Version]]).decode
 
 
@@ -58,6 +63,8 @@ class History(Extension):
         """The same with their database numbers, in order."""
         self._causes: dict[bytes, bytes] = {}
         """The lower-case form of each cause, so that versions share one object."""
+        self._entry_index = 0
+        """The index that the versions of the ending entry get."""
 
     # ------------------------------------------------------------ rules
     def rules(self, database: int) -> list[Rule]:
@@ -100,12 +107,15 @@ class History(Extension):
         rule = self.rule_for(database, prefix)
         if rule is None or rule.prefix != prefix:
             return False
-        self._rules[database].remove(rule)
-        rule.release()
-        self._rules_changed()
+        self._remove(database, rule)
         if not self._all:
             self.detach()
         return True
+
+    def _remove(self, database: int, rule: Rule) -> None:
+        self._rules[database].remove(rule)
+        rule.release()
+        self._rules_changed()
 
     def drop_database(self, database: int, /) -> None:
         for rule in [*self.rules(database)]:
@@ -124,9 +134,10 @@ class History(Extension):
 
     def end_entry(self, index: int, /) -> None:
         limits, now_ms = self.keyspace.job_limits, self.keyspace.now_ms
+        self._entry_index = index if self.keyspace.slot_states is None else shard_index(now_ms, self.newest_index)
         room = sys.maxsize if limits is None else max(limits.pending_bytes_max, RECORDING_BYTES_MIN)
         # A full node still accepts writes such as EXPIRE. They get gaps, and the scan records their keys later.
-        recorder = Recorder(index, now_ms, 0 if self._is_paused else RECORDING_WORK, room)
+        recorder = Recorder(self._entry_index, now_ms, 0 if self._is_paused else RECORDING_WORK, room)
         for number, rule in self._all:
             if rule.changed:
                 rule.record_changes(self.keyspace.databases[number], recorder)
@@ -136,19 +147,89 @@ class History(Extension):
         limits = self.keyspace.job_limits
         return limits is not None and limits.is_paused
 
-    def housekeep(self, index: int, /) -> None:
-        recorder = Recorder(index, self.keyspace.now_ms, 0 if self._is_paused else SCANNING_WORK)
+    def housekeep(self, _index: int, /) -> None:
+        recorder = Recorder(self._entry_index, self.keyspace.now_ms, 0 if self._is_paused else SCANNING_WORK)
         for number, rule in self._all:
             if rule.is_scanning:
                 rule.set_paused(paused=self._is_paused)
                 rule.scan(self.keyspace.databases[number], recorder)
-            rule.trim(index, recorder.time_ms)
+            rule.trim(recorder.index, recorder.time_ms)
 
     @property
     def next_due_ms(self) -> int | None:
         if not self._is_paused and any(rule.is_scanning for _, rule in self._all):
             return 0
         return min((due for _, rule in self._all if (due := rule.next_due_ms) is not None), default=None)
+
+    # ------------------------------------------------------------ shards
+    @property
+    def newest_index(self) -> int:
+        """The highest index that any rule holds. Later versions get higher ones."""
+        return max([rule.newest_index for _, rule in self._all], default=0)
+
+    def enlist(self, shard: int, /) -> None:
+        if shard:  # it has no keys, and gets the rules of shard 0
+            self.set_definitions(None)
+            return
+        times = {index: time_ms for _, rule in self._all for index, time_ms in rule.times().items()}
+        indexes, previous = {}, 0
+        for index in sorted(times):
+            indexes[index] = previous = shard_index(times[index], previous)
+        for _, rule in self._all:
+            rule.renumber(indexes)
+
+    def definitions(self) -> bytes:
+        return encode_msgpack([(number, rule.prefix, rule.age_ms, rule.max_bytes) for number, rule in self._all])
+
+    def set_definitions(self, definitions: bytes | None, /) -> None:
+        try:
+            self._set_rules([] if definitions is None else _decode_definitions(definitions))
+        finally:
+            if not self._all:
+                self.detach()
+
+    def _set_rules(self, rows: list[tuple[int, bytes, int, int]]) -> None:
+        wanted = {(number, prefix): (age_ms, max_bytes) for number, prefix, age_ms, max_bytes in sorted(rows)}
+        self.check_databases(*(number for number, _ in wanted))
+        if len(wanted) > RULES_MAX or any(a[0] == b[0] and b[1].startswith(a[1]) for a, b in pairwise(wanted)):
+            raise ValueError("the history rules overlap, or are too many")
+        for number, rule in [*self._all]:
+            if (limits := wanted.pop((number, rule.prefix), None)) is None:
+                self._remove(number, rule)
+            elif limits != (rule.age_ms, rule.max_bytes):
+                rule.set_limits(*limits)
+        # A shard without slots misses nothing, so its horizon must not hide the versions that will arrive.
+        is_vacant = (self.keyspace.slot_states or b"").count(FOREIGN) == SLOTS
+        for (number, prefix), limits in wanted.items():
+            header = (
+                RuleHeader(prefix, *limits, "recording", slots_left=0) if is_vacant else RuleHeader(prefix, *limits)
+            )
+            self._add(number, Rule(header))
+
+    def slot_bytes(self, slot: int, /) -> int:
+        return sum([rule.slot_bytes()[slot] for _, rule in self._all])
+
+    def pack_slots(self, slots: range, /) -> Iterator[bytes]:
+        return pack_versions(self._all, slots)
+
+    @classmethod
+    def check_slots(cls, record: bytes, slots: range, /) -> None:
+        check_versions(record, slots)
+
+    def install_slots(self, records: Sequence[bytes], /) -> None:
+        by_rule: dict[tuple[int, bytes], list[MovedVersions]] = {}
+        for moved in map(decode_moved, records):
+            by_rule.setdefault((moved.database, moved.prefix), []).append(moved)
+        for number, rule in self._all:
+            if found := by_rule.get((number, rule.prefix)):
+                versions = (version for moved in found for version in moved.versions)
+                rule.adopt(self.keyspace.databases[number], found[0].oldest_index, found[0].oldest_ms, versions)
+            elif rule.state != "overflow":
+                rule.restart()
+
+    def drop_slots(self, slots: range, /) -> None:
+        for _, rule in self._all:
+            rule.drop_slots(slots)
 
     # ------------------------------------------------------------ snapshots and digests
     def _rules_record(self) -> bytes:
@@ -157,7 +238,7 @@ class History(Extension):
     def records(self) -> Iterator[bytes]:
         yield self._rules_record()
         for number, rule in self._all:
-            for batch in _in_batches(rule.all_versions()):
+            for batch in in_batches(rule.all_versions()):
                 yield encode_msgpack((number, rule.prefix, batch))
 
     def load_record(self, record: bytes, /) -> None:
@@ -207,21 +288,10 @@ class History(Extension):
             "versions": sum(rule.versions for _, rule in self._all),
         }
 
-    def sharding_veto(self) -> str:
+    def sharding_veto(self) -> str | None:
+        if self.keyspace.cluster_version >= V10:
+            return None
         return f"database {self._all[0][0]} keeps history; remove its rules with HISTORY.DROP"
 
     def in_use_reason(self, database: int, /) -> str | None:
         return "it keeps history; remove its rules with HISTORY.DROP" if self.rules(database) else None
-
-
-def _in_batches(versions: Iterable[Version]) -> Iterator[list[Version]]:
-    batch: list[Version] = []
-    size = 0
-    for version in versions:
-        batch.append(version)
-        size += version.size
-        if size >= CHUNK_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch

@@ -1,11 +1,15 @@
 """A version is the state of one key at the end of a log entry that changed it.
 
+A slot's versions move with it, and shards have separate logs. So on a shard, the ``index`` of a version is a hybrid
+logical clock (:func:`shard_index`), which orders the versions of all shards and never equals a log index.
+
 The numbers here decide what is recorded and trimmed, so changing one takes a new cluster version.
 """
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
@@ -14,6 +18,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.errors import ColdReadError
 from raftkv.serialization import encode_msgpack
 from raftkv.store.cold import is_cold
+from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import is_container, total_bytes
 from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
@@ -23,7 +28,10 @@ PACKED_BYTES_MAX: Final = 64 * 1024
 """Every version holds a whole value. A value above either limit is recorded as a gap."""
 VERSION_BYTES: Final = 300
 """The memory of a version besides its key and its packed value."""
+SHARD_INDEX_MIN: Final = 10**12
+INDEXES_PER_MS: Final = 1000
 
+_FIELDS_BYTES: Final = 40
 _MEMORY_BYTES_MAX: Final = 16 * PACKED_BYTES_MAX
 """A value that takes more memory than this is a gap, without being packed to find out."""
 _KEY_WORK: Final = 20
@@ -81,6 +89,11 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return VERSION_BYTES + len(self.key) + len(self.packed)
 
     @property
+    def encoded_size(self) -> int:
+        """About the bytes that a move sends."""
+        return _FIELDS_BYTES + len(self.key) + len(self.packed)
+
+    @property
     def checksum(self) -> int:
         """A hash of all fields."""
         return xxh3_64_intdigest(encode_msgpack(self))
@@ -88,6 +101,25 @@ class Version(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def value(self) -> Any:
         """Return a new copy of the value. The version must be neither a deletion nor a gap."""
         return BY_NUMBER[self.type_number].unpack(self.packed)
+
+
+def shard_index(time_ms: int, previous: int) -> int:
+    """Return the index of a shard's versions of one entry: its time in microseconds, raised above the previous index."""
+    return max(time_ms * INDEXES_PER_MS, previous + 1, SHARD_INDEX_MIN)
+
+
+def in_batches(versions: Iterable[Version]) -> Iterator[list[Version]]:
+    """Divide versions into lists that load in a few milliseconds."""
+    batch: list[Version] = []
+    size = 0
+    for version in versions:
+        batch.append(version)
+        size += version.size
+        if size >= CHUNK_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 class Recorder:

@@ -1,4 +1,4 @@
-"""The catalog: the users, loaded scripts, functions, index definitions and hooks that all shards of a cluster share.
+"""The catalog: the users, loaded scripts, functions, index definitions, hooks and history rules that all shards share.
 
 Shard 0 orders every change and numbers the results by revision. The other shards log copies, and never go back to an
 older revision. The definitions themselves stay where an unsharded cluster keeps them, so this component holds little
@@ -26,6 +26,7 @@ from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.scripts.runtime import digest_of
 from raftkv.documents.paths import parse_path
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
+from raftkv.history.state import History
 from raftkv.indexes.definitions import AnyDefinition, Definition, definitions_of
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.machine.alarms import takes_space
@@ -198,7 +199,7 @@ class Catalog:
             functions,
             [definitions_of(database.collections) for database in keyspace.databases],
             shared_definitions(keyspace),
-            has_version_10_schema(keyspace),
+            has_version_10_schema(keyspace) or History.find(keyspace) is not None,
         )
 
     def forget_revision(self) -> None:
@@ -297,8 +298,8 @@ class Catalog:
                 raise CommandError("hooks need cluster version 9 on every shard; upgrade the nodes of this shard")
             if context.version < V10 and isinstance(order, Version10Copy):
                 raise CommandError(
-                    "new schemas, new search indexes and more than 16 databases need cluster version 10 on every "
-                    "shard; upgrade the nodes of this shard"
+                    "history, new schemas, new search indexes and more than 16 databases need cluster version 10 on "
+                    "every shard; upgrade the nodes of this shard"
                 )
             if isinstance(order, Version10Copy):
                 keyspace.grow(len(order.indexes or ()))

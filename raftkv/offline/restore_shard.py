@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
-from raftkv.machine.shards.transfer import drop_slots, install_part, pack_slots
+from raftkv.machine.shards.transfer import drop_slots, extension_records, install_extensions, install_part, pack_slots
 from raftkv.offline.manifest import Manifest, Part, encode_manifest
 from raftkv.offline.points import RestoredState, load_point
 from raftkv.offline.restore import STATE_HASH_DIGITS
@@ -58,10 +58,13 @@ def load_part(folder: Path, part: Part) -> RestoredState:
         older = load_source(folder, fallback).machine
         for first, last in fallback.slots:
             drop_slots(machine, range(first, last + 1))
+            records = []
             for data in pack_slots(older, first, last):
                 install_part(machine, data, 0, machine.index)
+                records += extension_records([data])
                 if machine.tier is not None:
                     machine.tier.after_entry(machine)
+            install_extensions(machine, records)
     return point
 
 
@@ -85,8 +88,10 @@ def settle(point: RestoredState, manifest: Manifest, part: Part, directory: Dire
     for source in part.takes_from:
         if source not in state.incoming:
             raise RaftKVError(f"the manifest is damaged: {point.source} has no staged keys from shard {source}")
-        for data in state.incoming[source].parts:
+        parts = state.incoming[source].parts
+        for data in parts:
             install_part(machine, data, 0, machine.index)
+        install_extensions(machine, extension_records(parts))
     ranges = [SlotRange(first, last, item.number, 1) for item in manifest.shards for first, last in item.slots]
     for item in ranges:
         if item.shard != part.number:

@@ -11,7 +11,7 @@ To add one, subclass :class:`Extension`, decorate the class with :func:`register
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import ClassVar, Final, Self, TypeVar
 
 from xxhash import xxh3_64
@@ -96,6 +96,28 @@ class Extension(ABC):
 
     def set_definitions(self, _definitions: bytes | None, /) -> None:  # noqa: B027 -- optional
         """Take over the :meth:`definitions` of shard 0. Raise ValueError, with nothing changed, if they are damaged."""
+
+    def enlist(self, _shard: int, /) -> None:  # noqa: B027 -- optional
+        """Adapt the state, because the group has become the shard with this number."""
+
+    def slot_bytes(self, _slot: int, /) -> int:
+        """Return about how much :meth:`pack_slots` yields for a slot. This must be cheap."""
+        return 0
+
+    def pack_slots(self, _slots: range, /) -> Iterator[bytes]:
+        """Serialize the state that moves with frozen slots. Entries may be applied while the result is read."""
+        return iter(())
+
+    @classmethod
+    def check_slots(cls, _record: bytes, _slots: range, /) -> None:
+        """Raise ValueError unless :meth:`install_slots` can take a record of :meth:`pack_slots`."""
+        raise ValueError(f"the extension {cls.name.decode()} has no state that moves")
+
+    def install_slots(self, _records: Sequence[bytes], /) -> None:  # noqa: B027 -- optional
+        """Add the state of slots whose keys have just arrived. There are no records if the source had none."""
+
+    def drop_slots(self, _slots: range, /) -> None:  # noqa: B027 -- optional
+        """Drop the state of slots that have left."""
 
     # ------------------------------------------------------------ log entries
     def end_entry(self, _index: int, /) -> None:  # noqa: B027 -- optional
@@ -198,6 +220,11 @@ def set_shared_definitions(keyspace: Keyspace, definitions: Mapping[bytes, bytes
 def extension_bytes(keyspace: Keyspace) -> int:
     """Return the memory that all extensions use."""
     return sum(extension.memory_bytes for extension in keyspace.extensions.values())
+
+
+def extension_slot_bytes(keyspace: Keyspace, slot: int) -> int:
+    """Return about how much state of extensions would move with a slot."""
+    return sum([extension.slot_bytes(slot) for extension in keyspace.extensions.values()])
 
 
 def reclaimable_bytes(keyspace: Keyspace) -> int:

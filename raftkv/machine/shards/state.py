@@ -23,11 +23,19 @@ from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Natural, ShardNumber, Slot
 from raftkv.machine.shards.guard import SlotGuard
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
-from raftkv.machine.shards.transfer import SlotData, check_part, drop_slots, expire_slots, install_part
+from raftkv.machine.shards.transfer import (
+    SlotData,
+    check_part,
+    drop_slots,
+    expire_slots,
+    extension_records,
+    install_extensions,
+    install_part,
+)
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
-from raftkv.store.extensions import check_may_shard
+from raftkv.store.extensions import check_may_shard, extensions_of
 from raftkv.store.keyspace import DATABASES, Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
 from raftkv.versions import V10
@@ -198,6 +206,8 @@ class ShardState:
         eventual = order.directory.eventual if order.number else self._host.eventual
         self.number, self.directory = order.number, replace(order.directory, eventual=eventual)
         self._install_guard(keyspace)
+        for extension in extensions_of(keyspace):
+            extension.enlist(order.number)
         if order.number:  # no element would ever arrive for the clients that blocked here
             self._host.blocked.redirect(range(SLOTS))
 
@@ -315,6 +325,7 @@ class ShardState:
         context.keyspace.now_ms = self._host.stamp_ms = max(self._host.stamp_ms, order.stamp_ms)
         for part in known.parts:
             install_part(self._host, part, order.stamp_ms, context.index)
+        install_extensions(self._host, extension_records(known.parts))
         self.incoming[order.source] = Incoming(order.move)
         assert self.number is not None
         self.map.assign(SlotRange(order.first, order.last, self.number, order.epoch))

@@ -7,7 +7,7 @@ reported once: by the source if its deadline is not after ``Give``, and otherwis
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Annotated, Any, Final, Protocol
 
@@ -20,6 +20,7 @@ from raftkv.machine.expiry import OnExpired
 from raftkv.machine.idempotency import IdempotencyCache, belongs_to
 from raftkv.machine.modes import EventualPlaceholder
 from raftkv.serialization import encode_msgpack
+from raftkv.store.extensions import EXTENSION_TYPES, extensions_of
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import DATABASES, DATABASES_MAX, Database, Keyspace
 from raftkv.store.slots import key_slot
@@ -58,6 +59,14 @@ class _Part(msgspec.Struct, array_like=True):
     """Records of the idempotency cache, by name."""
 
 
+class _ExtendedPart(msgspec.Struct, array_like=True):
+    """A part with records of extensions, each after its extension's name. Any part can be read as one."""
+
+    tables: msgspec.Raw = msgspec.Raw()
+    records: msgspec.Raw = msgspec.Raw()
+    extensions: list[tuple[bytes, bytes]] = []
+
+
 class SlotData(Protocol):
     """The parts of the state machine that hold data by slot."""
 
@@ -70,6 +79,7 @@ class UnreadPart:
 
     def __init__(self) -> None:
         self.content = _Part()
+        self.extensions: list[tuple[bytes, bytes]] = []
         self.stubs: list[ColdValue] = []
         self._gaps: list[tuple[_Table, int]] = []
 
@@ -94,7 +104,8 @@ class UnreadPart:
         for stub, record, (table, at) in zip(self.stubs, records, self._gaps, strict=True):
             stub.store.decode(stub, record)  # verifies it: the target has no digest to compare with
             table.values[at] = record
-        return encode_msgpack(self.content)
+        content = self.content
+        return encode_msgpack((content.tables, content.records, self.extensions) if self.extensions else content)
 
 
 def pack_slots(machine: SlotData, first: int, last: int) -> Iterator[bytes]:
@@ -140,6 +151,13 @@ def _parts(machine: SlotData, slots: range) -> Iterator[UnreadPart]:
             part, size = UnreadPart(), 0
         part.content.records[name] = record
         size += len(record)
+    for name, records in [(item.name, item.pack_slots(slots)) for item in extensions_of(machine.keyspace)]:
+        for record in records:
+            if size >= PART_BYTES:
+                yield part
+                part, size = UnreadPart(), 0
+            part.extensions.append((name, record))
+            size += len(record)
     yield part
 
 
@@ -150,11 +168,14 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
     try:
         part = msgspec.msgpack.decode(data, type=_Part)
         values = [value for table in part.tables for value in _values(table)]
+        extensions = extension_records([data])
+        for name, record in extensions:
+            EXTENSION_TYPES[name].check_slots(record, slots)
     except _UNREADABLE:
         raise CommandError("the staged keys cannot be read") from None
     others = [value for value in values if type(value) is not bytes]
     needed = max((value_type_of(value).cluster_version_of(value) for value in others), default=version)
-    if any(table.database >= DATABASES for table in part.tables):
+    if extensions or any(table.database >= DATABASES for table in part.tables):
         needed = max(needed, V10)
     if needed > version:
         raise CommandError(
@@ -173,9 +194,20 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
         raise CommandError("the staged keys belong to an eventual database")
 
 
+def extension_records(parts: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
+    """Return the records of extensions in some parts, each with its extension's name."""
+    return [item for data in parts for item in msgspec.msgpack.decode(data, type=_ExtendedPart).extensions]
+
+
+def install_extensions(machine: SlotData, records: Sequence[tuple[bytes, bytes]]) -> None:
+    """Hand out the :func:`extension_records` of all parts of a move, once its keys are installed."""
+    for extension in extensions_of(machine.keyspace):
+        extension.install_slots([record for name, record in records if name == extension.name])
+
+
 def install_part(machine: SlotData, data: bytes, given_ms: int, index: int) -> None:
-    """Add, in the entry ``index``, a part that passed :func:`check_part`, without the keys and hash fields that had
-    expired by ``given_ms``.
+    """Add, in the entry ``index``, the keys of a part that passed :func:`check_part`, without the keys and hash fields
+    that had expired by ``given_ms``.
     """
     keyspace, part = machine.keyspace, msgspec.msgpack.decode(data, type=_Part)
     now_ms, keyspace.now_ms = keyspace.now_ms, given_ms
@@ -222,6 +254,8 @@ def drop_slots(machine: SlotData, slots: range) -> None:
             with _unobserved(database), deferred_indexing(database):
                 database.delete_all(_keys(database, slots))
     machine.idempotency.drop_slots(slots)
+    for extension in extensions_of(machine.keyspace):
+        extension.drop_slots(slots)
 
 
 def _keys(database: Database, slots: range) -> list[bytes]:

@@ -16,12 +16,13 @@ from msgspec.structs import replace
 from raftkv.access.scripts import unwrap_script
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
-from raftkv.errors import BusyError, NoLeaderError, PartialError, RaftKVError
+from raftkv.errors import BusyError, CommandError, NoLeaderError, PartialError, RaftKVError
 from raftkv.machine.catalog import AddScripts, Copy, ExtendedCopy, Run, Version10Copy, catalog_group
 from raftkv.machine.users import UserTable, change_group
 from raftkv.protocol.encoder import encode
 from raftkv.server.catalog.publisher import Publisher
 from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, Task, gather
+from raftkv.versions import V10
 
 CALL_S: Final = 10.0
 """The timeout of a request to another shard."""
@@ -147,6 +148,10 @@ class CatalogControl:
         name = unwrap_script(order.argv or [b""])[0].upper()
         if name.startswith((b"SCHEMA.SET", b"FT.")) and not await self._others_have_version_10():
             order = replace(order, as_version_9=True)
+        if name == b"HISTORY.KEEP" and not (
+            self._replica.machine.cluster_version >= V10 and await self._others_have_version_10()
+        ):
+            raise CommandError("history needs cluster version 10 on every shard; upgrade or start their nodes")
         reply = await self._replica.commit_group(catalog_group(order))
         return bytes(encode(reply, 2))  # on a follower it is a Raw, which msgspec cannot encode
 

@@ -26,6 +26,7 @@ from raftkv.server.shards.sizes import SLOT_BYTES_MAX, slot_size, too_large, use
 from raftkv.server.shards.tasks import Done, Operation
 from raftkv.server.shards.view import ClusterView
 from raftkv.server.writes import SLEW
+from raftkv.store.extensions import extension_slot_bytes
 
 BATCH_BYTES: Final = 512 * 1024
 BATCH_KEYS: Final = 4096
@@ -168,6 +169,8 @@ class Mover:
     def _movable_size(self, slot: int, keys: int, size: int, now: float) -> tuple[int, int] | None:
         if (setback := self._large_slots.get(slot)) is not None and setback.retry_at > now:
             return None
+        if (keyspace := self._replica.machine.keyspace).extensions:
+            size += extension_slot_bytes(keyspace, slot)
         if size > SLOT_BYTES_MAX and not self._replica.state.directory.force:
             self._set_back(self._large_slots, slot, too_large(slot, size))
             return None

@@ -9,7 +9,6 @@ from chaos.patches import Patch
 from chaos.shards import slot_of
 from raftkv.errors import RaftKVError
 from tests.injected import faults
-from tests.integration.conftest import wait_for_version
 from tests.ports import free_ports
 
 CLOCK_AHEAD = Patch.of(faults.skew_clock, 3000)
@@ -123,16 +122,3 @@ def test_a_rebalance_waits_for_a_shard_without_quorum_and_survives_failovers(mak
     with cluster.connect(1) as target:
         target.request("RAFT.TRANSFER", chosen)
     wait_until(lambda: cluster.status()["shards"][1]["pinned_leader"] == chosen, "the chosen leader is recorded")
-
-
-def test_history_on_either_side_prevents_sharding(make_sharded):
-    cluster = make_sharded(shards=1, spares=1)
-    for shard, refusal in ((0, "cannot become sharded"), (1, "cannot become a shard")):
-        wait_for_version(cluster[shard])
-        with cluster[shard].connect(0) as connection:
-            connection.request("HISTORY.KEEP", "k")
-            with pytest.raises(RaftKVError, match=f"{refusal}: database 0 keeps history"):
-                cluster.add(1)
-            connection.request("HISTORY.DROP", "k")
-    cluster.add(1)
-    cluster.assert_one_owner_per_slot()

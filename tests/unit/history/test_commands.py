@@ -111,11 +111,11 @@ def test_errors_name_their_cause_and_change_nothing(command, error):
 
 
 @pytest.mark.parametrize("command", EVERY_COMMAND)
-def test_older_entries_and_shards_refuse_every_command(command):
+def test_older_entries_refuse_every_command_and_so_do_those_of_a_shard_at_version_9(command):
     node = Node()
     assert "unknown command" in error_of(node.write(command, version=V8))
     node.machine.keyspace.slot_states = bytearray([OWNED]) * SLOTS
-    assert "a sharded cluster keeps no history" in error_of(node.write(command))
+    assert "a sharded cluster keeps no history" in error_of(node.write(command, version=V9))
 
 
 # ------------------------------------------------------------------ reading

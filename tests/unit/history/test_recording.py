@@ -21,6 +21,7 @@ from raftkv.machine.shards import orders
 from raftkv.store.cold import ColdStore, is_cold
 from raftkv.store.dump import dump
 from raftkv.store.extensions import EXTENSION_TYPES
+from raftkv.versions import V9
 from tests.unit.machine.shard_machines import DIRECTORY, ShardMachine, group_of
 
 
@@ -243,13 +244,14 @@ def test_a_large_history_is_written_in_small_records():
     assert sum(map(len, dump(node.machine.keyspace))) > 40 * 60000
 
 
-def test_history_excludes_shards_and_eventual_databases():
-    node = Node("HISTORY.KEEP k:")
+def test_history_excludes_eventual_databases_and_shards_at_version_9():
+    node = Node()
+    node.version = V9
+    node.run("HISTORY.KEEP k:")
     assert "HISTORY.DROP" in str(node.order(orders.Enlist(0, DIRECTORY)))
     assert "HISTORY.DROP" in str(node.apply(modes_group([0])))
     assert node.apply(modes_group([1])) == 1
     assert "eventual" in node.error("HISTORY.KEEP k:", database=1)
-    assert "sharded" in ShardMachine(0).error("HISTORY.KEEP k:")
 
 
 def test_the_accounted_size_is_close_to_the_real_one():
