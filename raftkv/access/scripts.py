@@ -17,6 +17,7 @@ from raftkv.access.rules import extend_selector, format_selector
 from raftkv.access.users import EVERYTHING, Selector
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import TABLE, Argv, Command, Context, command
+from raftkv.commands.routing import Route, Routing
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.fast.plain import Permit
@@ -149,6 +150,7 @@ _RESOLVED: Final = BoundedCache(
     "of restricted users.",
     events=no_events,
     growth=Growth.SCRIPT,
+    routing=Routing(Route.WRAPPED),
 )
 def run_as(ctx: Context, argv: Argv) -> Reply:
     """Run the wrapped script under the given rules and return its reply."""

@@ -20,6 +20,7 @@ from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.events import GENERIC, emits_or_deletes, no_events
 from raftkv.commands.glob import compile_glob, literal_prefix
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD, UNSHARDED
 from raftkv.commands.scan_args import parse_cursor
 from raftkv.commands.traits import Growth, KeyPrefix, NewOptions, always
 from raftkv.errors import CommandError
@@ -64,6 +65,7 @@ def _require_branch(ctx: Context, name: bytes) -> Branch:
     reads_any_key=always,
     events=no_events,
     growth=Growth.REPORTED,
+    routing=UNSHARDED,
 )
 def create(ctx: Context, argv: Argv) -> Reply:
     _find_table(ctx)
@@ -89,6 +91,7 @@ def create(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N branches",
     summary="List the branches, oldest first, each with its database, its parent and when it was created.",
     script_cost=costs.fixed(500, per_item=300),
+    routing=ANY_SHARD,
 )
 def list_branches(ctx: Context, _argv: Argv) -> Reply:
     table = _find_table(ctx)
@@ -133,6 +136,7 @@ def _diff_access(argv: Argv) -> list[KeyPrefix]:
     summary="Iterate over the keys that a merge would add, change or delete, and mark the conflicts. Cursor 0 starts and "
     "ends the iteration.",
     key_prefixes=_diff_access,
+    routing=UNSHARDED,
 )
 def diff(ctx: Context, argv: Argv) -> Reply:
     options = _parse_diff(argv)
@@ -167,6 +171,7 @@ def diff(ctx: Context, argv: Argv) -> Reply:
     events=emits_or_deletes(b"restore", GENERIC),
     checks_writes=True,
     growth=Growth.REPORTED,
+    routing=UNSHARDED,
 )
 def merge_branch(ctx: Context, argv: Argv) -> Reply:
     strategy, partial = None, False
@@ -197,6 +202,7 @@ def merge_branch(ctx: Context, argv: Argv) -> Reply:
     "With IFUNCHANGED, fail if it has written keys that are not merged.",
     key_prefixes=lambda _argv: [KeyPrefix(b"", "delete")],
     events=no_events,
+    routing=UNSHARDED,
 )
 def drop(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[2:]]

@@ -10,6 +10,7 @@ from typing import Final
 from raftkv.commands import costs
 from raftkv.commands.events import emits, no_events
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.fast.containers.registers import REGISTERS
@@ -166,6 +167,7 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
     version=2,
     summary="Test the sparse and dense HyperLogLog encodings on a known set. Returns an error if the estimate is wrong.",
     script_cost=costs.fixed(50_000_000),
+    routing=ANY_SHARD,
 )
 def pfselftest(_ctx: Context, _argv: Argv) -> Reply:
     sparse, dense = EMPTY, hyperloglog.to_dense(EMPTY)

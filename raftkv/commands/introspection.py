@@ -14,6 +14,7 @@ from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.traits import ExecutedCommand, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
@@ -129,6 +130,7 @@ def object_freq(ctx: Context, argv: Argv) -> Reply:
     since="6.2.0",
     summary="List the OBJECT subcommands.",
     script_cost=costs.fixed(300, per_arg=50),
+    routing=ANY_SHARD,
 )
 def object_help(ctx: Context, _argv: Argv) -> Reply:
     return data_help(ctx, "OBJECT")

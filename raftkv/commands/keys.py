@@ -370,6 +370,7 @@ def swapdb(ctx: Context, argv: Argv) -> Reply:
     summary="Count the keys in the selected database, including expired keys that have not been removed yet.",
     acl_categories="keyspace",
     script_cost=costs.no_cost,
+    routing=all_shards(Merge.SUM),
 )
 def dbsize(ctx: Context, _argv: Argv) -> Reply:
     return ctx.db.size

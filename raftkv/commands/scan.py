@@ -17,6 +17,7 @@ from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.glob import Matcher, compile_glob, is_literal, literal_prefix
 from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Merge, Route, Routing, all_shards
 from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.fast import KeyTable, has_prefix
@@ -43,6 +44,7 @@ def _whole_database_cost(run: ExecutedCommand) -> int:
     complexity="O(N) with N the number of keys",
     summary="List all keys that match a pattern. SCAN does the same incrementally.",
     script_cost=_whole_database_cost,
+    routing=all_shards(Merge.UNION),
 )
 def keys(ctx: Context, argv: Argv) -> Reply:
     pattern = argv[1]
@@ -97,6 +99,7 @@ def _scan_cost(run: ExecutedCommand) -> int:
     complexity="O(COUNT) per call, O(N) for a full iteration",
     summary="Iterate over the keys of the database. Cursor 0 starts and ends the iteration.",
     script_cost=_scan_cost,
+    routing=Routing(Route.CURSOR, parse=lambda argv: min(parse_cursor(argv[1]), SLOTS - 1)),
 )
 def scan(ctx: Context, argv: Argv) -> Reply:
     slot = parse_cursor(argv[1])
@@ -128,6 +131,7 @@ def scan(ctx: Context, argv: Argv) -> Reply:
     complexity="O(slots)",
     summary="Get a random key, or nil if the database is empty.",
     script_cost=_whole_database_cost,
+    routing=all_shards(Merge.RANDOM),
 )
 def randomkey(ctx: Context, _argv: Argv) -> Reply:
     db = ctx.db

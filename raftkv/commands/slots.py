@@ -6,14 +6,12 @@ import re
 from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
+from raftkv.commands.routing import ANY_SHARD, Route
 from raftkv.errors import CommandError
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, OWNED, key_slot
 from raftkv.versions import LATEST
 
-_WHOLE_DATABASES: Final = frozenset({"FLUSHDB", "FLUSHALL", "SWAPDB"})
-_SAME_ON_ALL_SHARDS: Final = frozenset({"BRANCH.LIST", "FT._LIST", "HELP", "PFSELFTEST", "SCHEMA.GET", "SCHEMA.LIST"})
-"""The commands and subcommands without keys that a script may call, and for which one shard is enough."""
 _GLOB_SYNTAX: Final = re.compile(rb"[*?[\\]")
 HASH_TAG_ADVICE: Final = "give them a common hash tag, as in {user:1}:name and {user:1}:email"
 
@@ -63,9 +61,14 @@ def slot_keys(command: Command | None, argv: Argv) -> list[bytes]:
     return argv[1:2] if len(argv) == 3 and argv[0].upper() == b"SPUBLISH" else []
 
 
+def writes_all_shards(command: Command) -> bool:
+    """Return whether a data command changes whole databases, as FLUSHDB does."""
+    return command.write and command.routing is not None and command.routing.route is Route.ALL_SHARDS
+
+
 def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:
     """Refuse, with the error ``code``, a command that would miss or be undone by keys on their way between shards."""
-    if keyspace.rebalancing and command is not None and (command.alias_of or command.name) in _WHOLE_DATABASES:
+    if keyspace.rebalancing and command is not None and writes_all_shards(command):
         raise CommandError(
             f"{command.name} cannot run while slots are moving; wait for the rebalance to end", code=code
         )
@@ -74,7 +77,7 @@ def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:
 def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: int | None) -> None:
     """Refuse a call without keys, by a script in ``slot``, unless the keys of other shards cannot matter to it."""
     assert keyspace.slot_states is not None
-    if command.name in _SAME_ON_ALL_SHARDS or command.key_finder is not None or "noscript" in command.flags:
+    if command.routing is ANY_SHARD or command.key_finder is not None or "noscript" in command.flags:
         return  # the last two fail by themselves
     if FOREIGN not in keyspace.slot_states or _is_confined(_matched_prefix(command, argv), slot):
         return

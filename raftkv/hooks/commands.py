@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from itertools import islice
+import heapq
+from itertools import chain, islice
+from operator import itemgetter
 from typing import Any, Final
 
 from raftkv.access.scripts import ALL_RULES, no_rights_error
@@ -10,6 +12,7 @@ from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import TABLE, Argv, Context, command
+from raftkv.commands.routing import all_shards
 from raftkv.commands.scripts.function_index import Function, get_function_index
 from raftkv.commands.traits import Growth, KeyPrefix, always
 from raftkv.errors import CommandError
@@ -116,6 +119,14 @@ def hook_del(ctx: Context, argv: Argv) -> Reply:
     return int(remove_hook(ctx, LUA, argv[1]))
 
 
+def _merge_hooks(_argv: Argv, replies: list[Any]) -> Reply:
+    hooks: dict[bytes, dict[bytes, Any]] = {}
+    for hook in chain.from_iterable(replies):
+        if (first := hooks.setdefault(hook[b"name"], hook)) is not hook:
+            first[b"failures"] += hook[b"failures"]
+    return [*hooks.values()]
+
+
 @command(
     "HOOK.LIST",
     arity=1,
@@ -123,6 +134,7 @@ def hook_del(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N hooks",
     summary="List the hooks of the selected database in the order in which they run, with their numbers of failures.",
     acl_categories="admin scripting",
+    routing=all_shards(_merge_hooks),
     **_COMMON,
 )
 def hook_list(ctx: Context, _argv: Argv) -> Reply:
@@ -143,6 +155,11 @@ def hook_list(ctx: Context, _argv: Argv) -> Reply:
     ]
 
 
+def _merge_errors(argv: Argv, replies: list[Any]) -> Reply:
+    """Merge the shards' errors, newest first. The shards have validated COUNT."""
+    return [*islice(heapq.merge(*replies, key=itemgetter(b"time"), reverse=True), int(argv[2]) if argv[1:] else None)]
+
+
 @command(
     "HOOK.ERRORS",
     arity=-1,
@@ -152,6 +169,7 @@ def hook_list(ctx: Context, _argv: Argv) -> Reply:
     summary=f"List the errors of the selected database's AFTER hooks, newest first. The last {FAILURES_MAX} are kept.",
     acl_categories="admin scripting",
     reads_any_key=always,
+    routing=all_shards(_merge_errors),
     **_COMMON,
 )
 def hook_errors(ctx: Context, argv: Argv) -> Reply:

@@ -10,6 +10,7 @@ from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob, literal_prefix
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD, Route, Routing
 from raftkv.commands.scan_args import parse_cursor
 from raftkv.commands.traits import Growth, KeyPrefix
 from raftkv.errors import CommandError
@@ -21,6 +22,7 @@ from raftkv.schemas.dialects import V10_HEADER, Dialect, split_stored
 from raftkv.schemas.scan import scan
 from raftkv.schemas.validator import SchemaValidator
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import SLOTS
 from raftkv.versions import V9, V10
 
 KIND: Final = "schema"
@@ -91,6 +93,7 @@ def schema_del(ctx: Context, argv: Argv) -> Reply:
     flags="readonly",
     syntax="name",
     summary="Get the text of a schema as it was set, or nil.",
+    routing=ANY_SHARD,
     **_COMMON,
 )
 def schema_get(ctx: Context, argv: Argv) -> Reply:
@@ -105,6 +108,7 @@ def schema_get(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N schemas",
     summary="List the schemas of the selected database by name, each with its key pattern.",
     script_cost=costs.fixed(500, per_item=300),
+    routing=ANY_SHARD,
     **_COMMON,
 )
 def schema_list(ctx: Context, _argv: Argv) -> Reply:
@@ -142,6 +146,7 @@ def _scan_access(argv: Argv) -> list[KeyPrefix]:
     summary="Iterate over the existing keys that violate a schema, each with the reason. A call examines about COUNT "
     "keys (default 100). Cursor 0 starts and ends the iteration.",
     key_prefixes=_scan_access,
+    routing=Routing(Route.CURSOR, parse=lambda argv: parse_cursor(argv[2]) % SLOTS),
     **_COMMON,
 )
 def schema_scan(ctx: Context, argv: Argv) -> Reply:

@@ -5,8 +5,10 @@ These commands have no key arguments, but can read any key of the database.
 
 from __future__ import annotations
 
+import heapq
 import math
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Any
 
 from raftkv.commands.args import INT64_MAX, parse_int, printable_arg, syntax_error
@@ -15,6 +17,7 @@ from raftkv.commands.help import data_help
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.json.reads import text_at
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD, add_up, all_shards
 from raftkv.commands.traits import Growth, always
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.evaluator import PathEvaluator
@@ -84,6 +87,13 @@ def json_index_del(ctx: Context, argv: Argv) -> Reply:
     return removed
 
 
+def _merge_indexes(_argv: Argv, replies: list[Any]) -> Reply:
+    indexes: dict[tuple[bytes, bytes], list[dict[bytes, Any]]] = {}
+    for index in chain.from_iterable(replies):
+        indexes.setdefault((index[b"collection"], index[b"path"]), []).append(index)
+    return [*map(add_up, indexes.values())]
+
+
 @command(
     "JSON.INDEX LIST",
     arity=-2,
@@ -95,6 +105,7 @@ def json_index_del(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N indexes",
     summary="List the indexes of the database or of one collection, with their sizes.",
     reads_any_key=always,
+    routing=all_shards(_merge_indexes),
 )
 def json_index_list(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 3:
@@ -125,6 +136,7 @@ def json_index_list(ctx: Context, argv: Argv) -> Reply:
     version=3,
     summary="List the JSON.INDEX subcommands.",
     reads_any_key=always,
+    routing=ANY_SHARD,
 )
 def json_index_help(ctx: Context, _argv: Argv) -> Reply:
     return data_help(ctx, "JSON.INDEX")
@@ -157,6 +169,23 @@ def _parse_find(args: Argv, version: int) -> _FindOptions:
     return opts
 
 
+def _merge_matches(argv: Argv, replies: list[Any]) -> Reply:
+    """Merge the shards' matches in key order. The shards have validated the options."""
+    limit, words = None, iter(argv[3:])
+    for word in map(bytes.upper, words):
+        if word in {b"LIMIT", b"AFTER", b"RETURN"}:
+            value = next(words)
+            limit = int(value) if word == b"LIMIT" else limit
+    if isinstance(replies[0], list):
+        return [*islice(heapq.merge(*replies, key=lambda item: item[0] if isinstance(item, list) else item), limit)]
+    if isinstance(replies[0], int):
+        return min(total := sum(replies), limit or total)
+    explained = add_up(replies)
+    explained[b"indexes"] = sorted({path for reply in replies for path in reply[b"indexes"]})
+    explained[b"found"] = min(explained[b"found"], limit or explained[b"found"])
+    return explained
+
+
 @command(
     "JSON.FIND",
     arity=-3,
@@ -168,6 +197,7 @@ def _parse_find(args: Argv, version: int) -> _FindOptions:
     complexity="O(log N + M) for M entries of an index, else O(N) for N documents",
     summary="Find the documents of a collection that match a condition. Returns keys and documents in key order.",
     reads_any_key=always,
+    routing=all_shards(_merge_matches),
 )
 def json_find(ctx: Context, argv: Argv) -> Reply:
     test, opts, work = parse_condition(argv[2], ctx.version), _parse_find(argv[3:], ctx.version), WorkBudget()

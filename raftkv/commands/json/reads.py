@@ -17,7 +17,7 @@ from raftkv.commands.json.args import (
     wrong_type_error,
 )
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import Merge, multi_shard
+from raftkv.commands.routing import ANY_SHARD, Merge, multi_shard
 from raftkv.documents import text
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
@@ -353,6 +353,7 @@ def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
     since="8.0.0",
     version=3,
     summary="List the JSON.DEBUG subcommands.",
+    routing=ANY_SHARD,
 )
 def json_debug_help(_ctx: Context, _argv: Argv) -> Reply:
     return [

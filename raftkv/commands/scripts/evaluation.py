@@ -10,6 +10,7 @@ from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
 from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS, is_built_in, run_natively
 from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys
 from raftkv.commands.traits import Growth
@@ -226,6 +227,7 @@ def script_flush(ctx: Context, argv: Argv) -> Reply:
     since="2.6.0",
     version=2,
     summary="Always fails with NOTBUSY: scripts run atomically and are stopped by a step limit.",
+    routing=ANY_SHARD,
 )
 def script_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy_error()
@@ -240,6 +242,7 @@ def script_kill(_ctx: Context, _argv: Argv) -> Reply:
     version=2,
     syntax="<YES | SYNC | NO>",
     summary="Only NO is accepted. Scripts run on every replica, so they cannot pause for a debugger.",
+    routing=ANY_SHARD,
 )
 def script_debug(ctx: Context, argv: Argv) -> Reply:
     mode = argv[2].upper()
@@ -259,6 +262,7 @@ def script_debug(ctx: Context, argv: Argv) -> Reply:
     version=2,
     summary="List the SCRIPT subcommands.",
     script_cost=costs.fixed(800),
+    routing=ANY_SHARD,
 )
 def script_help(ctx: Context, _argv: Argv) -> Reply:
     return data_help(ctx, "SCRIPT")

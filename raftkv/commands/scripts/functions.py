@@ -15,6 +15,7 @@ from raftkv.commands.glob import compile_glob
 from raftkv.commands.help import data_help
 from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries
 from raftkv.commands.scripts.runtime import keys_of_script, number_of_keys
@@ -183,6 +184,7 @@ def function_flush(ctx: Context, argv: Argv) -> Reply:
     syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]",
     complexity="O(N) with N the number of functions",
     summary="List the libraries and their functions.",
+    routing=ANY_SHARD,
 )
 def function_list(ctx: Context, argv: Argv) -> Reply:
     args, with_code, pattern = iter(argv[2:]), False, None
@@ -219,6 +221,7 @@ def function_list(ctx: Context, argv: Argv) -> Reply:
     since="7.0.0",
     version=2,
     summary="Count the libraries and functions. Never reports a running function, because functions run atomically.",
+    routing=ANY_SHARD,
 )
 def function_stats(ctx: Context, _argv: Argv) -> Reply:
     library = ctx.keyspace.library
@@ -235,6 +238,7 @@ def function_stats(ctx: Context, _argv: Argv) -> Reply:
     since="7.0.0",
     version=2,
     summary="Always fails with NOTBUSY: functions run atomically and are stopped by a step limit.",
+    routing=ANY_SHARD,
 )
 def function_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy_error()
@@ -249,6 +253,7 @@ def function_kill(_ctx: Context, _argv: Argv) -> Reply:
     version=2,
     complexity="O(N) with N the number of functions",
     summary="Serialize all libraries in a format that Redis can restore.",
+    routing=ANY_SHARD,
 )
 def function_dump(ctx: Context, _argv: Argv) -> Reply:
     return dump_functions(ctx.keyspace.library.functions.values())
@@ -298,6 +303,7 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
     version=2,
     summary="List the FUNCTION subcommands.",
     script_cost=costs.fixed(800),
+    routing=ANY_SHARD,
 )
 def function_help(ctx: Context, _argv: Argv) -> Reply:
     return data_help(ctx, "FUNCTION")

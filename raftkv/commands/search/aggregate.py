@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Route, Routing
 from raftkv.commands.search.matches import Matches
 from raftkv.commands.search.pipeline.cursors import CursorOptions, parse_cursor_options
 from raftkv.commands.search.pipeline.execution import Found, Request, Run, execute
@@ -96,6 +97,7 @@ class Aggregation(Request):
     complexity="O(M log M) for M matches",
     summary="Search an index, and compute, filter, group and sort values of the matches.",
     reads_any_key=always,
+    routing=Routing(Route.QUERY, parse=Aggregation),
 )
 def ft_aggregate(ctx: Context, argv: Argv) -> Reply:
     return execute(ctx, argv, Aggregation)

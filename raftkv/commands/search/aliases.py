@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from raftkv.commands import costs
 from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, index_with_alias, search_indexes
 from raftkv.commands.traits import Growth, always
 from raftkv.errors import CommandError, module_error
@@ -152,6 +153,7 @@ def ft_synupdate(ctx: Context, argv: Argv) -> Reply:
     summary="List the synonyms of a search index, each with its groups.",
     reads_any_key=always,
     script_cost=costs.fixed(5_000, per_item=50),
+    routing=ANY_SHARD,
 )
 def ft_syndump(ctx: Context, argv: Argv) -> Reply:
     return {term: [*groups] for term, groups in find_index(ctx, argv[1]).definition.synonyms}

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.lookup import find_index
 from raftkv.commands.search.matching import SearchBudget
@@ -193,6 +194,7 @@ _SYNTAX: Final = "index query [VERBATIM] [PARAMS count name value [name value ..
     complexity="O(N) for a query of N terms",
     summary="Show how a search query is read, with the stems and synonyms of its words.",
     reads_any_key=always,
+    routing=ANY_SHARD,
 )
 def ft_explain(ctx: Context, argv: Argv) -> Reply:
     return _explain(ctx, argv)
@@ -209,6 +211,7 @@ def ft_explain(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for a query of N terms",
     summary="Return the lines of FT.EXPLAIN as an array.",
     reads_any_key=always,
+    routing=ANY_SHARD,
 )
 def ft_explaincli(ctx: Context, argv: Argv) -> Reply:
     return [line.decode(errors="replace").replace("\r", " ") for line in _explain(ctx, argv).split(b"\n")]

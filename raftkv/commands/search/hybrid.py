@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Route, Routing
 from raftkv.commands.search.aggregate import SCORE
 from raftkv.commands.search.content import KEY
 from raftkv.commands.search.matches import Matches
@@ -263,6 +264,7 @@ def _scored(key: bytes, score: float | None) -> Result:
     complexity="That of one text search and one vector search",
     summary="Search an index by text and by vector, and fuse the two rankings.",
     reads_any_key=always,
+    routing=Routing(Route.QUERY, parse=Hybrid),
 )
 def ft_hybrid(ctx: Context, argv: Argv) -> Reply:
     return execute(ctx, argv, Hybrid)

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 from raftkv.commands import costs
 from raftkv.commands.index_builds import pause_reason, require_complete
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD, all_shards
 from raftkv.commands.search.lookup import find_index, open_index, search_indexes
 from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.search.version9.info import describe_as_version_9
@@ -60,9 +61,15 @@ _STATUS: Final = b"background indexing status"
     summary="List the names of the search indexes of the database.",
     reads_any_key=always,
     script_cost=costs.fixed(500, per_item=50),
+    routing=ANY_SHARD,
 )
 def ft_list(ctx: Context, _argv: Argv) -> Reply:
     return sorted(search_indexes(ctx))
+
+
+def merge_tag_values(_argv: Argv, replies: Iterable[Iterable[bytes]]) -> Reply:
+    """Return the reply to FT.TAGVALS, given that of each shard."""
+    return SetReply(sorted({*chain.from_iterable(replies)}))
 
 
 @command(
@@ -77,6 +84,7 @@ def ft_list(ctx: Context, _argv: Argv) -> Reply:
     summary="List the distinct tags of a TAG field.",
     reads_any_key=always,
     script_cost=costs.fixed(5_000, per_item=50),
+    routing=all_shards(merge_tag_values),
 )
 def ft_tagvals(ctx: Context, argv: Argv) -> Reply:
     with open_index(ctx, argv[1]) as index:
@@ -87,9 +95,24 @@ def ft_tagvals(ctx: Context, argv: Argv) -> Reply:
         return SetReply(field.terms)
 
 
-def merge_tag_values(replies: Iterable[Iterable[bytes]]) -> Reply:
-    """Return the reply to FT.TAGVALS, given that of each shard."""
-    return SetReply(sorted({*chain.from_iterable(replies)}))
+def merge_info(_argv: Argv, replies: list[Info]) -> Reply:
+    """Return the reply to FT.INFO, given that of each shard in RESP3. ``num_terms`` counts a word once per shard."""
+    info = min(replies, key=len).copy()  # a shard of an earlier cluster version has fewer fields
+    for name in info:
+        if name.startswith((b"num_", b"max_", b"hash_")) or name.endswith(b"_mb"):
+            info[name] = sum([reply[name] for reply in replies])
+    info[b"attributes"] = [*map(_attribute_reply, info[b"attributes"])]
+    info[b"indexing"] = max(reply[b"indexing"] for reply in replies)
+    info[b"percent_indexed"] = min(reply[b"percent_indexed"] for reply in replies)
+    info[_ERRORS] = _merge_errors(replies)
+    if reasons := [reply[b"indexing_paused"] for reply in replies if b"indexing_paused" in reply]:
+        info[b"indexing_paused"] = reasons[0]
+        info[_ERRORS][_STATUS] = b"OOM failure"
+    if b"field statistics" in info:
+        # A shard that has yet to copy an FT.ALTER lacks the last fields.
+        fields = zip(*[reply[b"field statistics"] for reply in replies], strict=False)
+        info |= _averages(info) | {b"field statistics": [{**all_[0], _ERRORS: _merge_errors(all_)} for all_ in fields]}
+    return info
 
 
 @command(
@@ -104,6 +127,7 @@ def merge_tag_values(replies: Iterable[Iterable[bytes]]) -> Reply:
     summary="Describe a search index: its definition, size, invalid documents and the progress of its build.",
     reads_any_key=always,
     script_cost=costs.fixed(100_000),
+    routing=all_shards(merge_info),
 )
 def ft_info(ctx: Context, argv: Argv) -> Reply:
     index = find_index(ctx, argv[1])
@@ -256,26 +280,6 @@ def _errors(index: SearchIndex, count: int, key: bytes | None) -> Info:
         b"last indexing error": message,
         b"last indexing error key": b"N/A" if key is None else key,
     }
-
-
-def merge_info(replies: list[Info]) -> Reply:
-    """Return the reply to FT.INFO, given that of each shard in RESP3. ``num_terms`` counts a word once per shard."""
-    info = min(replies, key=len).copy()  # a shard of an earlier cluster version has fewer fields
-    for name in info:
-        if name.startswith((b"num_", b"max_", b"hash_")) or name.endswith(b"_mb"):
-            info[name] = sum([reply[name] for reply in replies])
-    info[b"attributes"] = [*map(_attribute_reply, info[b"attributes"])]
-    info[b"indexing"] = max(reply[b"indexing"] for reply in replies)
-    info[b"percent_indexed"] = min(reply[b"percent_indexed"] for reply in replies)
-    info[_ERRORS] = _merge_errors(replies)
-    if reasons := [reply[b"indexing_paused"] for reply in replies if b"indexing_paused" in reply]:
-        info[b"indexing_paused"] = reasons[0]
-        info[_ERRORS][_STATUS] = b"OOM failure"
-    if b"field statistics" in info:
-        # A shard that has yet to copy an FT.ALTER lacks the last fields.
-        fields = zip(*[reply[b"field statistics"] for reply in replies], strict=False)
-        info |= _averages(info) | {b"field statistics": [{**all_[0], _ERRORS: _merge_errors(all_)} for all_ in fields]}
-    return info
 
 
 def _merge_errors(reports: Iterable[Mapping[bytes, Any]]) -> Info:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Route, Routing
 from raftkv.commands.search.aggregate import Aggregation
 from raftkv.commands.search.hybrid import Hybrid
 from raftkv.commands.search.pipeline.execution import Parser, Request, Run, Stage, execute
@@ -66,6 +67,7 @@ def _described(stages: list[Stage], *, is_timed: bool) -> Reply:
     complexity="That of the query",
     summary="Run a query, and report the rows, work and time of each of its stages.",
     reads_any_key=always,
+    routing=Routing(Route.QUERY, parse=parse_profile),
 )
 def ft_profile(ctx: Context, argv: Argv) -> Reply:
     return execute(ctx, argv, parse_profile)

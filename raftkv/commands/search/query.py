@@ -6,6 +6,7 @@ from operator import attrgetter
 from typing import Any
 
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Route, Routing
 from raftkv.commands.search.highlighting import highlighter
 from raftkv.commands.search.matches import Matches
 from raftkv.commands.search.pipeline.execution import SHARD_ROWS_MAX, Found, Request, Run, execute
@@ -122,6 +123,7 @@ class Search(Request):
     complexity="O(M) for M matches; O(N D) for exact vector search among N candidates of D dimensions",
     summary="Search an index by words, tags, numbers, places and vectors. Returns the number of matches and one page of them.",
     reads_any_key=always,
+    routing=Routing(Route.QUERY, parse=Search),
 )
 def ft_search(ctx: Context, argv: Argv) -> Reply:
     if ctx.version < V10 or argv[3:][-1:] == [PARTIAL]:  # a proxy of an earlier release expects its own protocol

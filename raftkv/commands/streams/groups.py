@@ -16,6 +16,7 @@ from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.streams.args import (
     active_consumer,
     counter_reply,
@@ -217,6 +218,7 @@ def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     version=2,
     summary="List the XGROUP subcommands.",
     script_cost=costs.fixed(800),
+    routing=ANY_SHARD,
 )
 def xgroup_help(ctx: Context, _argv: Argv) -> Reply:
     return data_help(ctx, "XGROUP")

@@ -12,6 +12,7 @@ from raftkv.commands import costs
 from raftkv.commands.args import parse_int
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.streams.args import counter_reply, printable_name, subcommand_error
 from raftkv.commands.streams.entries import entries_reply
 from raftkv.errors import CommandError
@@ -220,6 +221,7 @@ def _consumer_info(ctx: Context, consumer: Consumer) -> Reply:
     version=2,
     summary="List the XINFO subcommands.",
     script_cost=costs.fixed(2500, per_item=100),
+    routing=ANY_SHARD,
 )
 def xinfo_help(ctx: Context, _argv: Argv) -> Reply:
     return data_help(ctx, "XINFO")

@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Route, Routing
 from raftkv.commands.timeseries.args import RANGE_SYNTAX, error
 from raftkv.commands.timeseries.reads import metered, newest_row, range_rows, read_cost
 from raftkv.commands.timeseries.selection import Found, build_reply, is_local, parse_matchers, parse_selection
+from raftkv.commands.timeseries.sharding import merge_replies, shard_query
 from raftkv.commands.traits import ExecutedCommand, always
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.store.cold import is_cold
@@ -34,6 +36,7 @@ _COMMON: Final[dict[str, Any]] = {
     "version": V8,
     "reads_any_key": always,
     "script_cost": _cost,
+    "routing": Routing(Route.ALL_SHARDS, merge_replies, for_shard=shard_query),
 }
 _LABELS_SYNTAX: Final = "[WITHLABELS | SELECTED_LABELS label [label ...]] FILTER filter [filter ...]"
 _MRANGE_SYNTAX: Final = f"[LOCAL] {RANGE_SYNTAX} {_LABELS_SYNTAX} [GROUPBY label REDUCE reducer]"

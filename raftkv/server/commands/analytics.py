@@ -4,12 +4,15 @@ from the kvlite key-value store.
 
 from __future__ import annotations
 
+from collections import defaultdict
+from itertools import chain
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, command
-from raftkv.commands.traits import always
+from raftkv.commands.routing import Route, Routing, add_up
+from raftkv.commands.traits import always, has_option
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.server.analytics import RANKED_MAX, AnalyticsQuery, Estimate, Ranking, Report, Usage, suggest_ttl
@@ -106,6 +109,26 @@ async def suggest(context: ServerContext, argv: Argv) -> Reply:
     return {b"ttl_s": ttl_s, b"reason": reason.encode(), b"confidence": confidence.encode(), **coverage}
 
 
+def _merge_reports(replies: list[Any]) -> dict[bytes, Any]:
+    """Join the lists of the shards' reports. The window and the sampling rate are those of the worst case."""
+    merged = {
+        name: [*chain.from_iterable(reply[name] for reply in replies)] if isinstance(value, list) else value
+        for name, value in replies[0].items()
+    }
+    merged[b"window_s"] = max(reply[b"window_s"] for reply in replies)
+    merged[b"observed"] = max((reply[b"observed"] for reply in replies), key=lambda text: (len(text), text))
+    return merged
+
+
+def _merge_hotkeys(argv: Argv, replies: list[Any]) -> Reply:
+    """Rank the keys of all shards. One that has moved was used on several."""
+    merged, by_key = _merge_reports(replies), defaultdict(list)
+    for item in merged[b"keys"]:
+        by_key[item[b"key"]].append(item)
+    ranked = sorted(map(add_up, by_key.values()), key=lambda item: -item[b"uses"])
+    return merged | {b"keys": ranked[: int(argv[1]) if argv[1:] else _HOTKEYS_DEFAULT]}
+
+
 @command(
     "HOTKEYS",
     arity=-1,
@@ -117,6 +140,7 @@ async def suggest(context: ServerContext, argv: Argv) -> Reply:
     syntax="[count] [LOCAL]",
     summary="List this database's most accessed keys in the last five minutes, across all nodes or on this one.",
     complexity=_COMPLEXITY,
+    routing=Routing(Route.REPORT, _merge_hotkeys, is_local=has_option(b"LOCAL", -1)),
 )
 async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 1 and argv[1].upper() in _REDIS_SUBCOMMANDS:
@@ -135,6 +159,11 @@ async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
     return {b"keys": keys, b"window_s": _window_s(reports), **coverage}
 
 
+def _merge_anomalies(_argv: Argv, replies: list[Any]) -> Reply:
+    merged = _merge_reports(replies)
+    return merged | {b"anomalies": sorted(merged[b"anomalies"], key=lambda item: -item[b"deviations"])}
+
+
 @command(
     "ANOMALIES",
     arity=1,
@@ -145,6 +174,7 @@ async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
     scope="server",
     summary="List key bursts, traffic spikes and traffic drops in this database during the last minute, per node.",
     complexity=_COMPLEXITY,
+    routing=Routing(Route.REPORT, _merge_anomalies),
 )
 async def anomalies(context: ServerContext, _argv: Argv) -> Reply:
     reports, coverage = await _query_members(context, AnalyticsQuery("anomalies", context.client.db))

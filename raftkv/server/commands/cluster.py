@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import THIS_SHARD
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.commands.common import declare_help, host_port, text
@@ -249,6 +250,7 @@ def cluster_keyslot(_context: ServerContext, argv: Argv) -> Reply:
     syntax="slot",
     summary="Count the keys in a hash slot of the selected database.",
     complexity="O(N) with N the number of keys in the slot",
+    routing=THIS_SHARD,
 )
 def cluster_countkeysinslot(context: Context, argv: Argv) -> Reply:
     slot = parse_int(argv[2])
@@ -266,6 +268,7 @@ def cluster_countkeysinslot(context: Context, argv: Argv) -> Reply:
     syntax="slot count",
     summary="List up to count keys in a hash slot of the selected database.",
     complexity="O(N) with N the number of keys in the slot",
+    routing=THIS_SHARD,
 )
 def cluster_getkeysinslot(context: Context, argv: Argv) -> Reply:
     slot, count = parse_int(argv[2]), parse_int(argv[3])

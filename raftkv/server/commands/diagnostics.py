@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.routing import CLIENT_PORT_ONLY
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.commands.common import check_max_one_argument, declare_help, text
@@ -77,6 +78,7 @@ def slowlog_reset(context: ServerContext, _argv: Argv) -> Reply:
     since="1.0.0",
     scope="server",
     summary="Stream the commands that this node's clients send, until RESET. Passwords are redacted.",
+    routing=CLIENT_PORT_ONLY,
 )
 def monitor(context: ServerContext, _argv: Argv) -> Reply:
     context.node.account.monitors.add(context.client)

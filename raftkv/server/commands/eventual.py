@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.routing import EVENTUAL
 from raftkv.commands.traits import Growth, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
@@ -42,6 +43,7 @@ def _databases(context: ServerContext, *, selected: bool = False) -> EventualDat
     since=_SINCE,
     scope="server",
     summary="Report each peer's pending operations and replication lag.",
+    routing=EVENTUAL,
 )
 def status(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context)
@@ -67,6 +69,7 @@ def status(context: ServerContext, _argv: Argv) -> Reply:
     since=_SINCE,
     scope="server",
     summary="Return a token that covers every write this node has, for CRDT.WAIT on another node.",
+    routing=EVENTUAL,
 )
 def token(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context, selected=True)
@@ -82,6 +85,7 @@ def token(context: ServerContext, _argv: Argv) -> Reply:
     scope="server",
     syntax="token timeout",
     summary="Wait until this node has every write that a token covers. Returns 1, or 0 after the timeout in milliseconds.",
+    routing=EVENTUAL,
 )
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     databases = _databases(context, selected=True)
@@ -121,6 +125,7 @@ async def _wait_until_received(
     syntax="key",
     complexity="O(N) for N elements",
     summary="Return a key's CRDT metadata: types, writes, counter sums, tombstones and the time of the last write.",
+    routing=EVENTUAL,
 )
 def info(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.contents import NAMES
@@ -153,6 +158,7 @@ def info(context: ServerContext, argv: Argv) -> Reply:
     scope="server",
     syntax="key",
     summary="Return a hash of the writes that make up a key on this node. Nodes that have converged return the same hash.",
+    routing=EVENTUAL,
 )
 def digest(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.restoring import key_digest
@@ -172,6 +178,7 @@ def digest(context: ServerContext, argv: Argv) -> Reply:
     complexity="O(N) for N conflicts retained",
     summary="List the conflicts this node resolved, newest last: the losing value, the reason and both write times. "
     "COUNT returns only the newest, and MAXLEN shortens elements and values.",
+    routing=EVENTUAL,
 )
 def conflicts(context: ServerContext, argv: Argv) -> Reply:
     key = None if len(argv) % 2 else argv[1]  # options come in pairs, so a key may be called COUNT
@@ -223,6 +230,7 @@ def _describe(store: Store, conflict: Conflict, bytes_max: int | None) -> Reply:
     syntax="key id digest",
     complexity="O(N) for N conflicts retained",
     summary="Write the losing value of a conflict again, unless the key has changed since CRDT.DIGEST returned the digest.",
+    routing=EVENTUAL,
 )
 def restore(context: ServerContext, argv: Argv) -> Awaitable[Reply]:
     from raftkv.eventual.restoring import key_digest, restoring_command

@@ -131,7 +131,7 @@ def info_entry(declared: Command) -> list[Reply]:
         SetReply(visible_flags(declared)),
         *declared.keys,
         SetReply(f"@{category}" for category in declared.categories()),
-        SetReply(),  # tips describe how to merge replies across shards, and there is only one shard
+        SetReply(declared.routing.tips() if declared.routing else ()),
         SetReply(_key_specs(declared)),
         subs or SetReply(),
     ]

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.routing import CLIENT_PORT_ONLY
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import Compacted
@@ -144,6 +145,7 @@ async def _result_or_error(work: Awaitable[Reply]) -> Reply:
     syntax="[ALL]",
     summary="Fsync the log of this node, or of all members, and return the synced index. For a Redis replica or redis-cli --rdb, "
     "it acts like PSYNC.",
+    routing=CLIENT_PORT_ONLY,
 )
 async def sync(context: ServerContext, argv: Argv) -> Reply:
     """Return the log index up to which entries survive a power failure. With ALL, return a map by member."""

@@ -6,10 +6,12 @@ Source: https://redis.io/docs/latest/commands/?group=pubsub (7.0).
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Final
+from itertools import chain
+from typing import Any, Final
 
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.routing import Merge, all_shards
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, SubscriptionType
 from raftkv.server.commands.common import check_max_one_argument, declare_help
@@ -115,9 +117,15 @@ def _clients(context: ServerContext, argv: Argv, kind: SubscriptionType) -> Repl
     syntax="[pattern]",
     summary="List the channels that have subscribers, across the whole cluster.",
     complexity="O(N) with N the number of channels",
+    routing=all_shards(Merge.UNION),
 )
 def pubsub_channels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, CHANNEL)
+
+
+def _merge_counts(argv: Argv, replies: list[Any]) -> Reply:
+    totals = map(sum, zip(*(reply[1::2] for reply in replies), strict=True))
+    return [*chain.from_iterable(zip(argv[2:], totals, strict=True))]
 
 
 @command(
@@ -130,6 +138,7 @@ def pubsub_channels(context: ServerContext, argv: Argv) -> Reply:
     complexity=_PER_NAME,
     syntax="[channel [channel ...]]",
     summary="Count the subscribers of each channel.",
+    routing=all_shards(_merge_counts),
 )
 def pubsub_numsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, CHANNEL)
@@ -143,6 +152,7 @@ def pubsub_numsub(context: ServerContext, argv: Argv) -> Reply:
     since="2.8.0",
     scope="server",
     summary="Count the subscribed patterns.",
+    routing=all_shards(Merge.SUM),
 )
 def pubsub_numpat(context: ServerContext, _argv: Argv) -> Reply:
     return len(context.node.pubsub.channels(PATTERN))
@@ -158,6 +168,7 @@ def pubsub_numpat(context: ServerContext, _argv: Argv) -> Reply:
     syntax="[pattern]",
     summary="List the sharded channels that have subscribers.",
     complexity="O(N) with N the number of channels",
+    routing=all_shards(Merge.UNION),
 )
 def pubsub_shardchannels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, SHARD)
@@ -173,6 +184,7 @@ def pubsub_shardchannels(context: ServerContext, argv: Argv) -> Reply:
     complexity=_PER_NAME,
     syntax="[shardchannel [shardchannel ...]]",
     summary="Count the subscribers of each sharded channel.",
+    routing=all_shards(_merge_counts),
 )
 def pubsub_shardnumsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, SHARD)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from raftkv import fast
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.routing import Route, Routing
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.tokens import format_token
@@ -131,6 +132,7 @@ def raft_metrics(context: ServerContext, _argv: Argv) -> Reply:
     scope="server",
     summary="Return a token for READ AT LEAST on any node. It covers every reply this connection has received. "
     "It is a log index, or shard:index on a sharded cluster.",
+    routing=Routing(Route.TOKEN),
 )
 async def raft_token(context: ServerContext, _argv: Argv) -> Reply:
     index, shard = await acknowledged_index(context.node), context.node.machine.shards.number

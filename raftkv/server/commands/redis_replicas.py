@@ -10,6 +10,7 @@ from itertools import pairwise
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.routing import CLIENT_PORT_ONLY
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Raw, Reply
 from raftkv.server.client_state import ReplicaOptions
@@ -60,6 +61,7 @@ def replconf(context: ServerContext, argv: Argv) -> Reply:
     syntax="replicationid offset",
     complexity="O(N) with N the number of keys",
     summary="Send a Redis replica a copy of all databases, followed by a stream of changes.",
+    routing=CLIENT_PORT_ONLY,
 )
 async def psync(context: ServerContext, _argv: Argv) -> Reply:
     """Always start a full resynchronization, because no replication backlog is kept."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.routing import Merge, all_shards
 from raftkv.errors import NodeStoppedError, RaftKVError
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
@@ -85,6 +86,7 @@ def followers_holding(status: ReplicationStatus, index: int) -> int:
     scope="server",
     syntax="numreplicas timeout",
     summary="Wait until numreplicas followers hold all acknowledged writes, and return how many do (at most numreplicas).",
+    routing=all_shards(Merge.MIN),
 )
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     """WAIT: return the number of followers that hold every write acknowledged so far.
@@ -241,6 +243,7 @@ async def _waitaof(node: Node, wants_local: bool, wanted: int, timeout_ms: int) 
     scope="server",
     syntax="numlocal numreplicas timeout",
     summary="Fsync all acknowledged writes on this node and on numreplicas other voters.",
+    routing=all_shards(Merge.MIN),
 )
 def waitaof(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     """Handle WAITAOF. Return two numbers: 1 if this node has fsynced the earlier writes (else 0), and how many other

@@ -6,13 +6,17 @@ declared here only so that the command table is complete.
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.routing import refused
 from raftkv.errors import InvariantError
 from raftkv.protocol.replies import Reply
 from raftkv.server.commands.common import declare_help
 from raftkv.server.context import ServerContext
 
 declare_help("RAFT.SESSION", "raft", "0.1.0")
+_NOT_PROXIED: Final = refused("connect raftkv's Python client to the client port, where it follows the shards itself")
 
 
 @command(
@@ -23,6 +27,7 @@ declare_help("RAFT.SESSION", "raft", "0.1.0")
     since="0.1.0",
     scope="server",
     summary="Open a client session in the replicated state and return its id: 32 hex digits, or 64 for a restricted user.",
+    routing=_NOT_PROXIED,
 )
 def session_open(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.SESSION OPEN reached the command table; the connection runs it")
@@ -38,6 +43,7 @@ def session_open(_context: ServerContext, _argv: Argv) -> Reply:
     syntax="id sequence acknowledged command [arg ...]",
     summary="Run a data command (or EXEC) at most once: a repeated sequence gets the first attempt's reply.",
     complexity="Depends on the command",
+    routing=_NOT_PROXIED,
 )
 def session_run(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.SESSION RUN reached the command table; the connection runs it")

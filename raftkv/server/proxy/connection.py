@@ -14,6 +14,7 @@ from typing import Any, Final, TypeAlias
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv
+from raftkv.commands.routing import EVENTUAL
 from raftkv.errors import AuthError, CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.protocol.replies import Raw, Reply
@@ -31,10 +32,11 @@ from raftkv.server.connections import (
 )
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
+from raftkv.server.proxy.info import has_keyspace, with_all_keys
 from raftkv.server.proxy.paths import Lanes, ShardPaths
-from raftkv.server.proxy.refusals import REFUSED, refusal_of
+from raftkv.server.proxy.refusals import is_refused, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
-from raftkv.server.proxy.server_commands import ACROSS_SHARDS, has_keyspace, with_all_keys
+from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
 from raftkv.server.proxy.transactions import Transactions, check_queued, needs_shard
 
@@ -183,11 +185,11 @@ class ProxiedConnection(Connection):
 
     def _refusal(self, resolved: ResolvedCommand) -> CommandError | None:
         """Return the error for a command that the proxy accepts only until the cluster is sharded."""
-        if (name := resolved.command.full_name) in REFUSED:
-            return refusal_of(name)
+        if is_refused(resolved.command):
+            return refusal_of(resolved.command)
         if self.client.transaction is not None:
             try:
-                check_queued(name, eventual=self.client.eventual)
+                check_queued(resolved.command.full_name, eventual=self.client.eventual)
             except CommandError as refusal:
                 return refusal
         return None
@@ -260,9 +262,9 @@ class ProxiedConnection(Connection):
                 return self._subscribe if any(map(notifies, resolved.argv[1:])) else None
             case "CLIENT UNBLOCK":
                 return self._unblock_other
-            case name if name in ACROSS_SHARDS:
-                return self._ask_shards
-        return self._relay if command.group == "eventual" or keys_in(command, resolved.argv) else None
+            case name if handler := spanning_handler(name, eventual=client.eventual):
+                return partial(self._ask_shards, handler)
+        return self._relay if command.routing is EVENTUAL or keys_in(command, resolved.argv) else None
 
     def _to_completion(self, work: Coroutine[Any, Any, Reply]) -> Awaitable[Reply]:
         """Run work that a disconnect must not interrupt."""
@@ -301,15 +303,15 @@ class ProxiedConnection(Connection):
             return self.context.run(resolved.command, argv)
         return other.unblock(error=how == [b"ERROR"])
 
-    def _ask_shards(self, resolved: ResolvedCommand) -> Reply:
-        work = ACROSS_SHARDS[resolved.command.full_name](self._router, self._sender, resolved.argv)
+    def _ask_shards(self, handler: Handler, resolved: ResolvedCommand) -> Reply:
+        work = handler(self._router, self._sender, resolved.argv)
         is_wait = resolved.command.name.startswith("WAIT")
         return while_blocked(self.context, work) if is_wait and self.context.may_block else work
 
     async def _relay(self, resolved: ResolvedCommand) -> Reply:
         """Run a server command on the shard that has its key, or the eventual databases."""
         router, command, argv = self._router, resolved.command, resolved.argv
-        if command.group == "eventual":
+        if command.routing is EVENTUAL:
             replies = await router.ask(EVENTUAL_SHARD, self._sender, [argv], writes=command.write, patient=True)
         else:
             slot, writes = first_slot(keys_in(command, argv)), command.write or command.group == "pubsub"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
+from raftkv.commands.registry import TABLE
 from raftkv.fast.plain import Lane
 from raftkv.machine.batch import RUN
 from raftkv.server.client_state import Consistency, PendingRequest
@@ -71,7 +72,7 @@ class ShardPaths:
         if request.group is None:
             self._start(request, writes=True)
         elif request.group.kind == RUN:
-            request.fail(refusal_of("RAFT.SESSION RUN"))
+            request.fail(refusal_of(TABLE[b"RAFT.SESSION"].subcommands[b"RUN"]))
         else:
             self.local[1].submit(request)
 

@@ -1,4 +1,4 @@
-"""Commands that concern every shard: their replies are combined into the reply of a single Redis.
+"""Runs the commands that concern every shard, as their declarations say (:mod:`raftkv.commands.routing`).
 
 A read is sent as a *survey*: each shard also reports which slots it owned at the instant of its read. The replies are
 used only if they cover every slot exactly once, so a move can neither hide a key nor show it twice.
@@ -7,33 +7,30 @@ used only if they cover every slot exactly once, so a move can neither hide a ke
 from __future__ import annotations
 
 import asyncio
-import heapq
 import random
-from collections.abc import Awaitable, Callable
-from functools import partial
-from itertools import chain, islice
-from operator import itemgetter
+from collections.abc import Awaitable, Callable, Iterable
+from functools import cache, partial
+from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftkv.commands.registry import Argv
-from raftkv.commands.scan_args import parse_cursor
-from raftkv.commands.search.aggregate import Aggregation
-from raftkv.commands.search.hybrid import Hybrid
-from raftkv.commands.search.info import merge_info, merge_tag_values
-from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Parser, Run, merge
-from raftkv.commands.search.profile import parse_profile
-from raftkv.commands.search.query import Search
+from raftkv.commands.registry import Argv, Command, all_commands
+from raftkv.commands.routing import Merge, Route, Routing
+from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
 from raftkv.commands.search.version9 import request as version9_request
 from raftkv.commands.search.version9 import results as version9_results
 from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.replies import Raw, Reply
+from raftkv.protocol.tokens import format_token, parse_token
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
-from raftkv.server.proxy.timeseries import merge_replies, shard_query
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import V10
 
 Handler: TypeAlias = Callable[[Router, Sender, Argv], Awaitable[Reply]]
+
+REPORT_WAIT_S: Final = 2.0
+"""How long a report waits for a shard."""
+_OWNED: Final = [b"RAFT.SLOTS", b"OWNED"]
 
 
 class _Surveyed(NamedTuple):
@@ -41,17 +38,57 @@ class _Surveyed(NamedTuple):
     reply: Any
 
 
-async def ask_all(
-    router: Router, sender: Sender, argv: Argv, shards: list[int], *, writes: bool = False, patient: bool = False
-) -> list[bytes]:
-    """Run a command on several shards at once, and return their encoded replies."""
-    asked = (router.ask(shard, sender, [argv], writes=writes, patient=patient) for shard in shards)
-    return [reply for (reply,) in await asyncio.gather(*asked)]
+@cache
+def _spanning_commands() -> dict[str, Command]:
+    commands = (item for parent in all_commands() for item in (parent, *parent.subcommands.values()))
+    return {item.full_name: item for item in commands if item.routing is not None and item.routing.spans_shards}
 
 
+def spanning_handler(name: str, *, eventual: bool) -> Handler | None:
+    """Return the handler of a command that needs every shard. The keys of an eventual database are all on one."""
+    command = _spanning_commands().get(name)
+    return None if command is None or (eventual and command.scope == "data") else partial(_run, command)
+
+
+def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaitable[Reply]:
+    routing = command.routing
+    assert routing is not None
+    match routing.route, routing.merge:
+        case Route.CURSOR, _:
+            run = _scan
+        case Route.QUERY, _:
+            run = _query if command.version >= V10 else _query_of_any_version
+        case Route.REPORT, _:
+            run = _report
+        case Route.TOKEN, _:
+            run = _token
+        case _, Merge.RANDOM:
+            run = _random_key
+        case _, Merge.MIN:
+            run = _wait
+        case _ if command.scope == "server":
+            run = _ask_nodes
+        case _:
+            run = _write_all if command.write else _read
+    return run(routing, router, sender, argv)
+
+
+async def _ask_all(
+    router: Router, sender: Sender, argv: Argv, shards: list[int], *, patient: bool = False
+) -> list[Any]:
+    """Run a read on several shards at once, and return their decoded RESP3 replies. Raises an error reply."""
+    asked = (router.ask(shard, sender.but(proto=3), [argv], writes=False, patient=patient) for shard in shards)
+    return [decode(reply) for (reply,) in await asyncio.gather(*asked)]
+
+
+def _covers_each_slot_once(ranges: Iterable[list[int]]) -> bool:
+    ordered = sorted(ranges)
+    return [*(item[0] for item in ordered), SLOTS] == [0, *(item[1] + 1 for item in ordered)]
+
+
+# ------------------------------------------------------------------ reads of keys
 async def _survey(router: Router, sender: Sender, argv: Argv, shards: list[int]) -> list[_Surveyed]:
-    replies = await ask_all(router, sender.but(proto=3, survey=True), argv, shards)
-    return [_Surveyed(*decode(reply)) for reply in replies]
+    return [_Surveyed(*reply) for reply in await _ask_all(router, sender.but(survey=True), argv, shards)]
 
 
 async def _read_all_slots(router: Router, sender: Sender, argv: Argv) -> dict[int, Any]:
@@ -59,15 +96,21 @@ async def _read_all_slots(router: Router, sender: Sender, argv: Argv) -> dict[in
     async for attempt in router.attempts():
         shards = router.shards() if attempt else sorted({item.shard for item in router.node.shards.ranges()})
         found = await _survey(router, sender, argv, shards)
-        ranges = sorted(chain.from_iterable(item.ranges for item in found))
-        if [*(first for first, _ in ranges), SLOTS] == [0, *(last + 1 for _, last in ranges)]:
+        if _covers_each_slot_once(chain.from_iterable(item.ranges for item in found)):
             return {shard: item.reply for shard, item in zip(shards, found, strict=True)}
         router.node.shards.refresh()
     raise BusyError(STILL_MOVING)
 
 
-async def _scan_range(router: Router, sender: Sender, argv: Argv, slot: int, key_of: Callable[[Any], bytes]) -> Reply:
-    """Scan from ``slot`` up to the end of the range that its owner has. A cursor modulo SLOTS is a slot."""
+async def _read(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    replies = await _read_all_slots(router, sender, argv if routing.for_shard is None else routing.for_shard(argv))
+    return routing.merged(argv, [*replies.values()])
+
+
+async def _scan(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Scan from the cursor's slot up to the end of the range that its owner has. A cursor modulo SLOTS is a slot."""
+    assert routing.parse is not None
+    slot = routing.parse(argv)
     async for attempt in router.attempts():
         for ranges, reply in await _survey(router, sender, argv, router.shards() if attempt else [router.owners[slot]]):
             end = slot
@@ -78,29 +121,16 @@ async def _scan_range(router: Router, sender: Sender, argv: Argv, slot: int, key
                 cursor, items = int(reply[0]), reply[1]
                 if cursor and cursor % SLOTS < end:
                     return [reply[0], items]
-                return [b"%d" % (end % SLOTS), [item for item in items if end == SLOTS or key_slot(key_of(item)) < end]]
+                return [b"%d" % (end % SLOTS), [item for item in items if end == SLOTS or _slot_of(item) < end]]
         router.node.shards.refresh()
     raise BusyError(STILL_MOVING)
 
 
-async def _scan(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return await _scan_range(router, sender, argv, min(parse_cursor(argv[1]), SLOTS - 1), bytes)
+def _slot_of(item: bytes | dict[bytes, bytes]) -> int:
+    return key_slot(item if isinstance(item, bytes) else item[b"key"])
 
 
-async def _schema_scan(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return await _scan_range(router, sender, argv, parse_cursor(argv[2]) % SLOTS, itemgetter(b"key"))
-
-
-async def _keys(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return [*chain.from_iterable((await _read_all_slots(router, sender, argv)).values())]
-
-
-async def _dbsize(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return sum((await _read_all_slots(router, sender, argv)).values())
-
-
-async def _randomkey(router: Router, sender: Sender, argv: Argv) -> Reply:
-    """Choose a shard in proportion to its keys, and let it choose the key."""
+async def _random_key(_routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
     sizes = await _read_all_slots(router, sender.but(unrestricted=True), [b"DBSIZE"])
     if not any(sizes.values()):
         return None
@@ -112,35 +142,18 @@ async def _randomkey(router: Router, sender: Sender, argv: Argv) -> Reply:
     return next((key for key in (await _read_all_slots(router, sender, argv)).values() if key is not None), None)
 
 
-async def _json_find(router: Router, sender: Sender, argv: Argv) -> Reply:
-    """Merge the shards' matches in key order. The shards have validated the options."""
-    replies = [*(await _read_all_slots(router, sender, argv)).values()]
-    limit, words = None, iter(argv[3:])
-    for word in map(bytes.upper, words):
-        if word in {b"LIMIT", b"AFTER", b"RETURN"}:
-            value = next(words)
-            limit = int(value) if word == b"LIMIT" else limit
-    if isinstance(replies[0], list):
-        return [*islice(heapq.merge(*replies, key=lambda item: item[0] if isinstance(item, list) else item), limit)]
-    if isinstance(replies[0], int):
-        return min(total := sum(replies), limit or total)
-    plan = _add_up(replies)
-    plan[b"indexes"] = sorted({path for reply in replies for path in reply[b"indexes"]})
-    plan[b"found"] = min(plan[b"found"], limit or plan[b"found"])
-    return plan
-
-
-async def _query(parse: Parser, router: Router, sender: Sender, argv: Argv) -> Reply:
+async def _query(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    assert routing.parse is not None
     run = Run(router.node.cursors, sender.user)
-    request = parse(argv, run.work)
+    request = routing.parse(argv, run.work)
     return merge(request, [*(await _read_all_slots(router, sender, [*argv, SHARD_ROWS])).values()], run)
 
 
-async def _ft_search(router: Router, sender: Sender, argv: Argv) -> Reply:
+async def _query_of_any_version(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
     """Use the protocol of version 9 while any shard may run that release. Each shard is upgraded by itself."""
     if router.node.machine.cluster_version >= V10:
         try:
-            return await _query(Search, router, sender, argv)
+            return await _query(routing, router, sender, argv)
         except RaftKVError as error:
             if SHARD_ROWS.decode() not in error.message:
                 raise
@@ -149,54 +162,62 @@ async def _ft_search(router: Router, sender: Sender, argv: Argv) -> Reply:
     return version9_results.merge([*parts.values()], query, options)
 
 
-async def _json_index_list(router: Router, sender: Sender, argv: Argv) -> Reply:
-    indexes: dict[tuple[bytes, bytes], list[dict[bytes, Any]]] = {}
-    for index in chain.from_iterable((await _read_all_slots(router, sender, argv)).values()):
-        indexes.setdefault((index[b"collection"], index[b"path"]), []).append(index)
-    return [*map(_add_up, indexes.values())]
+# ------------------------------------------------------------------ server commands
+async def _ask_nodes(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    return routing.merged(argv, await _ask_all(router, sender, argv, router.shards()))
 
 
-async def _hook_list(router: Router, sender: Sender, argv: Argv) -> Reply:
-    hooks: dict[bytes, dict[bytes, Any]] = {}
-    for hook in chain.from_iterable((await _read_all_slots(router, sender, argv)).values()):
-        if (first := hooks.setdefault(hook[b"name"], hook)) is not hook:
-            first[b"failures"] += hook[b"failures"]
-    return [*hooks.values()]
+def _shards_with_keys(router: Router, sender: Sender) -> list[int]:
+    return [EVENTUAL_SHARD] if router.is_eventual(sender.context.db) else sorted({*router.owners})
 
 
-async def _hook_errors(router: Router, sender: Sender, argv: Argv) -> Reply:
-    """Merge the shards' errors, newest first. The shards have validated COUNT."""
-    replies = (await _read_all_slots(router, sender, argv)).values()
-    return [*islice(heapq.merge(*replies, key=itemgetter(b"time"), reverse=True), int(argv[2]) if argv[1:] else None)]
+async def _wait(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Wait on every shard to which the client may have written."""
+    return routing.merged(argv, await _ask_all(router, sender, argv, _shards_with_keys(router, sender), patient=True))
 
 
-async def _label_query(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return merge_replies(argv, (await _read_all_slots(router, sender, shard_query(argv))).values())
+async def _report(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    async def ask(shard: int) -> Any:
+        try:
+            async with asyncio.timeout(REPORT_WAIT_S):
+                return (await _ask_all(router, sender, argv, [shard]))[0]
+        except TimeoutError:
+            return BusyError(f"shard {shard} did not answer within {REPORT_WAIT_S:g} s")
+        except RaftKVError as error:
+            return error
+
+    if routing.is_local(argv):
+        return Raw((await router.ask(router.home, sender, [argv], writes=False))[0])
+    shards = _shards_with_keys(router, sender)
+    replies = dict(zip(shards, await asyncio.gather(*map(ask, shards)), strict=True))
+    missing = [shard for shard, reply in replies.items() if isinstance(reply, RaftKVError)]
+    if missing == shards:
+        raise replies[shards[0]]
+    report = routing.merged(argv, [reply for shard, reply in replies.items() if shard not in missing])
+    assert isinstance(report, dict)
+    return report | {b"shards_missing": missing}
 
 
-async def _ft_info(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return merge_info([*(await _read_all_slots(router, sender, argv)).values()])
+async def _token(_routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Collect one log index per shard, and start again unless exactly one of them had each slot meanwhile.
+
+    Otherwise the source's index could precede a move and the target's follow it, and a change stream that starts there
+    could deliver a key's older changes after its newer ones.
+    """
+    async for _ in router.attempts():
+        asked = (router.ask(shard, sender, [_OWNED, argv, _OWNED], writes=False) for shard in router.shards())
+        before, tokens, after = zip(*(map(decode, replies) for replies in await asyncio.gather(*asked)), strict=True)
+        if before == after and _covers_each_slot_once(chain.from_iterable(after)):
+            return format_token(parse_token(b",".join(tokens)))
+        router.node.shards.refresh()
+    raise BusyError(STILL_MOVING)
 
 
-async def _ft_tagvals(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return merge_tag_values([*(await _read_all_slots(router, sender, argv)).values()])
-
-
-def _add_up(maps: list[dict[bytes, Any]]) -> dict[bytes, Any]:
-    """Return the first map, with each number replaced by its sum over all maps."""
-    return {
-        name: sum(item[name] for item in maps) if isinstance(value, int) else value for name, value in maps[0].items()
-    }
-
-
-async def _write_all(router: Router, sender: Sender, argv: Argv) -> Reply:
+# ------------------------------------------------------------------ writes
+async def _write_all(_routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
     """Run a write on every shard. It is not atomic, so the reply says if only some have run it."""
     shards = router.shards()
-    db = router.sharded_database(sender.context.db)
-    asked = (
-        router.ask(shard, sender if shard == EVENTUAL_SHARD else sender.but(db=db), [argv], writes=True)
-        for shard in shards
-    )
+    asked = (router.ask(shard, sender, [argv], writes=True) for shard in shards)
     replies = {shard: reply for shard, (reply,) in zip(shards, await asyncio.gather(*asked), strict=True)}
     failed = {shard: reply for shard, reply in replies.items() if reply.startswith(b"-")}
     if not failed:
@@ -207,31 +228,3 @@ async def _write_all(router: Router, sender: Sender, argv: Argv) -> Reply:
     done = ", ".join(str(shard) for shard in shards if shard not in failed)
     causes = "; ".join(f"shard {shard}: {reply[1:-2].decode(errors='replace')}" for shard, reply in failed.items())
     raise PartialError(f"{argv[0].decode().upper()} ran only on shard {done}; {causes}")
-
-
-_ONE_DATABASE: Final[dict[str, Handler]] = {
-    "SCAN": _scan,
-    "HOOK.LIST": _hook_list,
-    "HOOK.ERRORS": _hook_errors,
-    "SCHEMA.SCAN": _schema_scan,
-    "KEYS": _keys,
-    "DBSIZE": _dbsize,
-    "RANDOMKEY": _randomkey,
-    "FT.SEARCH": _ft_search,
-    "FT.AGGREGATE": partial(_query, Aggregation),
-    "FT.HYBRID": partial(_query, Hybrid),
-    "FT.PROFILE": partial(_query, parse_profile),
-    "JSON.FIND": _json_find,
-    "JSON.INDEX LIST": _json_index_list,
-    "FT.INFO": _ft_info,
-    "FT.TAGVALS": _ft_tagvals,
-    **dict.fromkeys(("TS.MGET", "TS.MRANGE", "TS.MREVRANGE", "TS.QUERYINDEX"), _label_query),
-    "FLUSHDB": _write_all,
-    "CLEAR": _write_all,
-}
-_ALL_DATABASES: Final[dict[str, Handler]] = {"FLUSHALL": _write_all, "SWAPDB": _write_all}
-
-
-def spanning_handler(name: str, *, eventual: bool) -> Handler | None:
-    """Return the handler of a data command that needs every shard. An eventual database has only one."""
-    return _ALL_DATABASES.get(name) or (None if eventual else _ONE_DATABASE.get(name))

@@ -15,7 +15,7 @@ REFUSAL = "would miss the keys of other shards"
 def test_every_command_that_spans_shards_is_refused(proxy, key):
     proxy.request("SET", key, 1)
     commands = [item for parent in all_commands() for item in parent.subcommands.values() or [parent]]
-    spanning = [item for item in commands if spanning_handler(item.full_name, eventual=False)]
+    spanning = [item for item in commands if item.scope == "data" and spanning_handler(item.full_name, eventual=False)]
     assert len(spanning) > 10
     for command in spanning:
         words = command.full_name.split()

@@ -238,10 +238,10 @@ def test_info_in_the_log_does_not_depend_on_the_order_of_indexing():
 def test_the_replies_of_shards_merge_to_that_of_one_node():
     parts = [("HSET a t one g x", "HSET z n bad"), ("HSET b t two g y", "HSET c t two", "HSET y n bad")]
     whole, shards = node_with(SETUP[0], *parts[0], *parts[1]), [node_with(SETUP[0], *lines) for lines in parts]
-    assert encode(merge_info([*map(info_of, shards)]), 2) == encode(whole("FT.INFO idx"), 2)
-    assert merge_tag_values(node("FT.TAGVALS idx g") for node in (whole, *shards)) == [b"x", b"y"]
+    assert encode(merge_info([], [*map(info_of, shards)]), 2) == encode(whole("FT.INFO idx"), 2)
+    assert merge_tag_values([], [node("FT.TAGVALS idx g") for node in (whole, *shards)]) == [b"x", b"y"]
     (old,) = shards[0].apply("FT.INFO idx", version=V9)
-    assert merge_info([info_of(shards[1]), {**old, b"attributes": []}])[b"num_docs"] == 3
+    assert merge_info([], [info_of(shards[1]), {**old, b"attributes": []}])[b"num_docs"] == 3
 
 
 @pytest.mark.parametrize("seed", soak_after(2, range(40)))

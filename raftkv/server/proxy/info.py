@@ -1,4 +1,4 @@
-"""Server commands whose answer depends on several shards."""
+"""INFO on the proxy port, whose section Keyspace covers all shards."""
 
 from __future__ import annotations
 
@@ -8,11 +8,9 @@ from collections import Counter, defaultdict
 from itertools import chain
 from typing import Final
 
-from raftkv.commands.registry import Argv
 from raftkv.protocol.replies import Reply, Verbatim
 from raftkv.server.proxy.context import Sender
-from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, decode
-from raftkv.server.proxy.spanning import Handler, ask_all
+from raftkv.server.proxy.router import Router
 
 INFO_WAIT_S: Final = 1.0
 """How long INFO waits for a shard's key counts. Monitoring must go on while a shard is down."""
@@ -49,35 +47,3 @@ async def with_all_keys(router: Router, sender: Sender, info: Verbatim) -> Reply
     if missing := sections.count(None):
         lines.append(b"shards_not_counted:%d\r\n" % missing)
     return Verbatim(_KEYSPACE.sub(b"# Keyspace\r\n" + b"".join(lines), info.text))
-
-
-async def _wait(router: Router, sender: Sender, argv: Argv) -> Reply:
-    """Answer WAIT or WAITAOF with the lowest counts of any shard, since the client may have written to each."""
-    shards = [EVENTUAL_SHARD] if router.is_eventual(sender.context.db) else sorted({*router.owners})
-    replies = [*map(decode, await ask_all(router, sender, argv, shards, patient=True))]
-    return min(replies) if isinstance(replies[0], int) else [*map(min, zip(*replies, strict=True))]
-
-
-async def _channels(router: Router, sender: Sender, argv: Argv) -> Reply:
-    replies = map(decode, await ask_all(router, sender, argv, router.shards()))
-    return [*dict.fromkeys(chain.from_iterable(replies))]
-
-
-async def _subscribers(router: Router, sender: Sender, argv: Argv) -> Reply:
-    counts = [decode(reply)[1::2] for reply in await ask_all(router, sender, argv, router.shards())]
-    return [*chain.from_iterable(zip(argv[2:], map(sum, zip(*counts, strict=True)), strict=True))]
-
-
-async def _patterns(router: Router, sender: Sender, argv: Argv) -> Reply:
-    return sum(map(decode, await ask_all(router, sender, argv, router.shards())))
-
-
-ACROSS_SHARDS: Final[dict[str, Handler]] = {
-    "WAIT": _wait,
-    "WAITAOF": _wait,
-    "PUBSUB CHANNELS": _channels,
-    "PUBSUB SHARDCHANNELS": _channels,
-    "PUBSUB NUMSUB": _subscribers,
-    "PUBSUB SHARDNUMSUB": _subscribers,
-    "PUBSUB NUMPAT": _patterns,
-}
