@@ -140,6 +140,14 @@ def _parse(argv: Argv, version: int = LATEST, *, grouped: bool) -> _Options:
     return found
 
 
+def group_name(argv: Argv) -> bytes:
+    """Return the consumer group of XREADGROUP, or an empty name if the arguments are invalid."""
+    try:
+        return _parse(argv, grouped=True).group or b""
+    except CommandError:
+        return b""
+
+
 def _check_repeats(ctx: Context, keys: list[bytes]) -> None:
     """Raise CommandError if large streams are named repeatedly, since each mention may copy a whole stream into the
     reply.

@@ -6,10 +6,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import mark_proxied, unwrap_script
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.errors import CommandError
+from raftkv.hooks.arguments import key_modes
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import OK
 from raftkv.server.shards.transactions.request import Transaction
@@ -19,6 +22,7 @@ from raftkv.store.slots import key_slot
 
 _WHOLE_DATABASES: Final = frozenset({"FLUSHDB", "FLUSHALL", "SWAPDB"})
 _SAME_ON_ALL_SHARDS: Final = frozenset({"BRANCH.LIST", "FT._LIST", "HELP", "PFSELFTEST", "SCHEMA.GET", "SCHEMA.LIST"})
+_ONE_SLOT: Final = frozenset({"TS.CREATERULE", "TS.DELETERULE"})
 _MESSAGES: Final = frozenset({b"PUBLISH", b"SPUBLISH"})
 
 
@@ -36,6 +40,20 @@ class Call:
     """The shard of each key, or those that a command without keys needs. Empty if any will do."""
     split: Split | None = None
     """The commands that do its work where the keys are, if it has shards and needs no values brought together."""
+
+    @property
+    def unwrapped(self) -> Argv:
+        """The command as the client sent it."""
+        return unwrap_script(self.argv)
+
+    @property
+    def is_script(self) -> bool:
+        """Whether it runs a script or a function."""
+        return self.unwrapped[0].upper() in SCRIPTS
+
+    def key_modes(self) -> list[tuple[bytes, str]]:
+        """Return its keys, each with RO, RW, OW or RM (:mod:`raftkv.commands.key_specs`)."""
+        return [] if self.command is None else key_modes(self.command, self.unwrapped)
 
     @property
     def spans_shards(self) -> bool:
@@ -87,6 +105,8 @@ class Resolver:
             shards = self._shards_without_keys(command)
             pieces = Split([(shard, argv) for shard in shards]) if shards else None
             return Call(database, argv, command, keys, shards, pieces)
+        if len(keys) > 1:
+            _check_keys(command, keys)
         owner = self._owner
         shards = [owner(key_slot(key)) for key in keys]
         is_local = shards.count(shards[0]) == len(shards)
@@ -96,10 +116,23 @@ class Resolver:
     def _shards_without_keys(self, command: Command) -> list[int]:
         if (command.alias_of or command.name) in _WHOLE_DATABASES:
             return sorted(self._shards)
-        if command.key_finder is not None or command.name in _SAME_ON_ALL_SHARDS:
+        if (command.key_finder is not None and command.group != "history") or command.name in _SAME_ON_ALL_SHARDS:
             return []
         raise UnsupportedError(
             f"{command.full_name} needs every shard, so it cannot be part of a transaction; send it on its own"
+        )
+
+
+def _check_keys(command: Command, keys: list[bytes]) -> None:
+    if command.name in _ONE_SLOT and key_slot(keys[0]) != key_slot(keys[1]):
+        raise UnsupportedError(
+            f"the series of a compaction rule must be in one slot, so nothing was done; {HASH_TAG_ADVICE}",
+            code="CROSSSLOT",
+        )
+    if command.group == "stream" and len(set(keys)) < len(keys):  # splitting would evade their limit on repeats
+        raise UnsupportedError(
+            f"{command.name} names a stream more than once in a transaction across slots, so nothing was done; name "
+            "each stream once"
         )
 
 

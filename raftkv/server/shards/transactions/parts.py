@@ -21,6 +21,15 @@ class PartsBuilder:
         self._selected: dict[int, int] = {}
         self._indivisible: set[int] = set()
 
+    @property
+    def highest_shard(self) -> int:
+        """The shard that runs the commands for which any would do."""
+        return max(self._commands)
+
+    def has_part(self, shard: int) -> bool:
+        """Return whether a shard takes part in the transaction."""
+        return shard in self._commands
+
     def add(self, shard: int, database: int, argv: Argv, *, all_or_nothing: bool = False) -> Source:
         """Append a command to a shard's part, after a SELECT if it needs one."""
         commands = self._commands[shard]
@@ -32,9 +41,9 @@ class PartsBuilder:
             self._indivisible.add(shard)
         return shard, len(commands) - 1
 
-    def add_split(self, database: int, split: Split, *, writes: bool) -> Merged:
+    def add_split(self, database: int, split: Split, *, writes: bool, all_or_nothing: bool = False) -> Merged:
         """Append the pieces of one command, and return how to merge their replies."""
-        all_or_nothing = writes and len(split.pieces) > 1
+        all_or_nothing = all_or_nothing or (writes and len(split.pieces) > 1)
         sources = [self.add(shard, database, argv, all_or_nothing=all_or_nothing) for shard, argv in split.pieces]
         return Merged(sources, split.merge, writes, split.order)
 

@@ -15,6 +15,7 @@ from msgspec import Struct
 from raftkv.errors import PartialError
 from raftkv.fast import split_replies
 from raftkv.protocol.encoder import encode
+from raftkv.serialization import encode_msgpack
 
 Source: TypeAlias = tuple[int, int]
 """A shard, and the position of a command in its part."""
@@ -46,13 +47,12 @@ class Merged(Struct, array_like=True, omit_defaults=True, gc=False):
 Step: TypeAlias = bytes | Merged
 """The reply to one command: already encoded, or to be merged."""
 
-_ENCODER: Final = msgspec.msgpack.Encoder()
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[bool, list[Step]])
 
 
 def encode_layout(steps: Sequence[Step], *, is_multi: bool) -> bytes:
     """Return the layout of the replies ``steps``, which EXEC returns as an array."""
-    return _ENCODER.encode((is_multi, steps))
+    return encode_msgpack((is_multi, steps))
 
 
 def constant_layout(reply: bytes) -> bytes:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from raftkv.commands import routing
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError
 from raftkv.server.shards.transactions.replies import Merge
 
-_MERGES: Final = {
-    **dict.fromkeys(("DEL", "DELETE", "MDEL", "UNLINK", "EXISTS", "TOUCH"), Merge.SUM),
-    **dict.fromkeys(("MGET", "JSON.MGET", "FT.MGET", "TS.MADD"), Merge.KEY_ORDER),
-    "MSET": Merge.FIRST,
+_MERGES: Final[dict[object, Merge]] = {
+    routing.Merge.ALL_SUCCEEDED: Merge.FIRST,
+    routing.Merge.SUM: Merge.SUM,
+    routing.Merge.KEY_ORDER: Merge.KEY_ORDER,
 }
 
 
@@ -30,8 +31,8 @@ def split(command: Command, argv: Argv, shards: list[int]) -> Split | None:
 
     Raises CommandError if the call is malformed in a way that only some of the pieces would be.
     """
-    if (merge := _MERGES.get(command.name)) is not None:
-        return by_shard(command, argv, shards, merge)
+    if command.routing is not None and command.routing.route is routing.Route.MULTI_SHARD:
+        return by_shard(command, argv, shards, _MERGES[command.routing.merge])
     if command.name == "XREAD":
         return by_stream(argv, shards)
     if command.name == "MSETEX" and {b"NX", b"XX"}.isdisjoint(map(bytes.upper, argv[2 + 2 * len(shards) :])):

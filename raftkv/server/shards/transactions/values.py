@@ -1,15 +1,170 @@
-"""Reads what a plan needs from one shard, on its leader, while the transaction holds its locks."""
+"""Carries values from the shards to the coordinator, between the two rounds of a transaction.
+
+Where a command needs little of a value, the shard sends a *stand-in*: a tiny value on which that command does the same.
+So LMOVE gets a list of one element, however long the real list is.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from random import Random
+from typing import TYPE_CHECKING, Final
 
+import msgspec
+from msgspec import Struct
+
+from raftkv.commands.args import printable_arg
+from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.errors import CommandError
+from raftkv.serialization import encode_msgpack
+from raftkv.store.cold import is_cold
+from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.sizes import is_container, total_bytes
+from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
 
 if TYPE_CHECKING:
     from raftkv.machine.machine import StateMachine
 
+VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
+"""The most that one transaction reads from one shard, as :mod:`raftkv.store.sizes` counts it. The shard's leader packs
+the values in one step, and serves nobody else meanwhile.
+"""
+VALUE_ELEMENTS_MAX: Final = 100_000
+"""The most elements in those values. It is checked first, because counting bytes visits every element."""
+_ONE_OF_TYPE: Final[dict[str, Argv]] = {
+    "list": [b"RPUSH", b""],
+    "set": [b"SADD", b""],
+    "zset": [b"ZADD", b"0", b""],
+    "stream": [b"XADD", b"1", b"", b""],
+    "ReJSON-RL": [b"JSON.SET", b"$", b"0"],
+}
+"""The commands, without their key, that create a value of each type that a stand-in must tell from a string."""
+
+
+class Detail(IntEnum):
+    """How much of a value is needed, besides its deadline."""
+
+    WHOLE = 0
+    EXISTENCE = 1
+    TYPE = 2
+    LEFT_END = 3
+    RIGHT_END = 4
+    MEMBER = 5
+    """Its type, and whether it is a set with a given member."""
+    GROUP = 6
+    """Its type, and whether it is a stream with a given consumer group."""
+
+
+class Need(Struct, frozen=True, array_like=True):
+    """What the coordinator must know about one key."""
+
+    database: int
+    key: bytes
+    detail: Detail = Detail.WHOLE
+    name: bytes = b""
+    """The member or the consumer group."""
+
+
+class _Value(Struct, array_like=True):
+    database: int
+    key: bytes
+    expire_at_ms: int | None
+    stand_in: Argv
+    """The command that creates the stand-in, or nothing for a whole value."""
+    type_number: int = 0
+    packed: bytes = b""
+
+
+_QUERY: Final = msgspec.msgpack.Decoder(list[Need])
+_VALUES: Final = msgspec.msgpack.Decoder(list[_Value])
+
+
+def encode_query(needs: Sequence[Need]) -> bytes:
+    """Return the query for :func:`read_values`."""
+    return encode_msgpack(needs)
+
 
 def read_values(machine: StateMachine, query: bytes, at_ms: int) -> bytes:
-    """Answer a query as of ``at_ms``. Raises CommandError."""
-    raise CommandError("this query cannot be read")
+    """Answer a query as of ``at_ms``, on the leader of a shard that holds the locks. Raises CommandError."""
+    try:
+        needs = _QUERY.decode(query)
+    except msgspec.DecodeError:
+        raise CommandError("this query of a transaction cannot be read") from None
+    keyspace = machine.read_context(at_ms, Random(0)).keyspace  # noqa: S311 -- is not used
+    later_ms, keyspace.now_ms = keyspace.now_ms, at_ms  # expiry leaves locked keys alone
+    try:
+        reader = _Reader(keyspace)
+        return encode_msgpack([reader.read(need) for need in needs if need.key in keyspace[need.database]])
+    finally:
+        keyspace.now_ms = later_ms
+
+
+def load_values(ctx: Context, answers: Iterable[bytes]) -> None:
+    """Store the results of :func:`read_values` in a scratch keyspace, except those that have expired since."""
+    for answer in answers:
+        for value in _VALUES.decode(answer):
+            ctx.db_index = value.database
+            if value.stand_in:
+                lookup(value.stand_in).function(ctx, value.stand_in)
+            else:
+                ctx.db.set(value.key, BY_NUMBER[value.type_number].unpack(value.packed))
+            if value.expire_at_ms is not None:
+                ctx.db.set_expiry(value.key, value.expire_at_ms)
+
+
+class _Reader:
+    """Reads existing keys, within the limits."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+        self._bytes = self._elements = 0
+
+    def read(self, need: Need) -> _Value:
+        db, key = self._keyspace[need.database], need.key
+        if need.detail is not Detail.WHOLE:
+            stand_in = _stand_in(db, need)
+            self._charge(key, len(stand_in[-1]))
+            return _Value(need.database, key, db.expire_at(key), stand_in)
+        stored = db.stored(key)
+        self._elements += len(stored) if is_container(stored) else 0
+        self._check(key, stored.size if is_cold(stored) else 0)
+        value = db.get(key)
+        value_type = value_type_of(value)
+        if any(other in db for other in value_type.linked_keys(value)):
+            raise CommandError(
+                f"time series '{printable_arg(key)}' has a compaction rule, so it cannot be used together with keys of "
+                f"other shards; nothing was done. To use them together, {HASH_TAG_ADVICE}"
+            )
+        self._charge(key, size := total_bytes(key, value))
+        packed = value_type.pack(value)
+        self._charge(key, max(len(packed) - size, 0))
+        return _Value(need.database, key, db.expire_at(key), [], value_type.number, packed)
+
+    def _charge(self, key: bytes, size: int) -> None:
+        self._check(key, size)
+        self._bytes += size
+
+    def _check(self, key: bytes, size: int) -> None:
+        if self._bytes + size > VALUE_BYTES_MAX or self._elements > VALUE_ELEMENTS_MAX:
+            raise CommandError(
+                f"the keys are on several shards, and with '{printable_arg(key)}' the values to fetch from one of them "
+                f"exceed {VALUE_BYTES_MAX} bytes or {VALUE_ELEMENTS_MAX} elements; nothing was done. To lift the "
+                f"limit, {HASH_TAG_ADVICE}"
+            )
+
+
+def _stand_in(db: Database, need: Need) -> Argv:
+    key, value_type = need.key, db.type_at(need.key)
+    assert value_type is not None
+    match need.detail, value_type.name:
+        case Detail.LEFT_END | Detail.RIGHT_END, "list":
+            items = db.get(key)
+            return [b"RPUSH", key, items[0 if need.detail is Detail.LEFT_END else len(items) - 1]]
+        case Detail.MEMBER, "set":
+            return [b"SADD", key, need.name if need.name in db.get(key) else need.name + b"'"]
+        case Detail.GROUP, "stream" if need.name in db.get(key).groups:
+            return [b"XGROUP", b"CREATE", key, need.name, b"0", b"MKSTREAM"]
+    name, *args = _ONE_OF_TYPE.get(value_type.name, [b"SET", b""])
+    return [name, key, *args]

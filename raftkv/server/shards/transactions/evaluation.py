@@ -1,0 +1,241 @@
+"""Runs commands on the coordinator, on copies of their values, and turns what they do into commands for the shards.
+
+A write whose keys are on one shard is its own effect: the shard has the same values and runs it at the same time, so it
+does the same. Hooks and subscribers then see the usual command, and a large value is not sent back. The effect of any
+other write, and of one that has drawn random numbers, is the new contents of the keys that it has changed.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Final, cast
+
+from xxhash import xxh3_64_intdigest
+
+from raftkv.commands.args import printable_arg
+from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.scripts.script_slot import without_redirect
+from raftkv.commands.slots import HASH_TAG_ADVICE
+from raftkv.commands.traits import KeyRef
+from raftkv.errors import CommandError
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import Reply
+from raftkv.protocol.sizes import exceeds
+from raftkv.serialization import encode_msgpack
+from raftkv.server.shards.transactions.calls import Call, Resolver, UnsupportedError
+from raftkv.server.shards.transactions.gathering import check_computable, used_keys
+from raftkv.server.shards.transactions.parts import PartsBuilder
+from raftkv.server.shards.transactions.replies import Merged, Source, Step
+from raftkv.server.shards.transactions.shortcuts import SHORTCUTS
+from raftkv.server.shards.transactions.splitting import Split
+from raftkv.server.shards.transactions.values import VALUE_BYTES_MAX, load_values
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.rdb.writer import payload
+from raftkv.store.scratch import ScratchKeyspace
+from raftkv.store.sizes import direct_bytes
+
+if TYPE_CHECKING:
+    from raftkv.machine.machine import StateMachine
+
+RESULT_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX
+"""The most that the computed effects and replies of one transaction may take, since they enter the log."""
+_COMMAND_BYTES: Final = 100
+"""What each effect counts besides its arguments, which bounds their number."""
+
+
+class _CountingContext(Context):
+    """Counts the uses of the random generator, whose draws a shard would not repeat."""
+
+    draws = 0
+    seed: Callable[[], int]
+
+    @property
+    def rng(self) -> Random:
+        self.draws += 1
+        if self._rng is None:
+            self._rng = Random(self.seed())  # noqa: S311 -- protects no secret
+        return self._rng
+
+
+def _scratch_like(real: Keyspace, now_ms: int) -> ScratchKeyspace:
+    """Return an empty keyspace that knows the scripts and functions of ``real``, and cannot change them."""
+    scratch = ScratchKeyspace(len(real.databases), now_ms)
+    scratch.snapshot_version, scratch.cluster_version = real.snapshot_version, real.cluster_version
+    library = scratch.library
+    library.scripts = cast("dict[bytes, bytes]", ChainMap({}, real.library.scripts))
+    library.functions, library.runtimes = real.library.functions, real.library.runtimes
+    library.time_us = real.library.time_us
+    return scratch
+
+
+class Evaluation:
+    """A scratch keyspace with the values of one transaction. It is the :class:`CommandRunner` of its scripts."""
+
+    refusal = None
+
+    def __init__(
+        self, machine: StateMachine, resolver: Resolver, builder: PartsBuilder, now_ms: int, proto: int
+    ) -> None:
+        self._resolver, self._builder, self._proto = resolver, builder, proto
+        self._scratch = _scratch_like(machine.keyspace, now_ms)
+        self._ctx = _CountingContext(self._scratch, index=machine.index, runner=self, on_denied=machine.refused)
+        self._ctx.publish = self._publish
+        self._changed: dict[KeyRef, None] = {}
+        self._declared: Collection[KeyRef] = ()
+        """The keys of the running script."""
+        self._effects: list[Source] = []
+        """Those of the running command."""
+        self._result_bytes = 0
+        self._failure: UnsupportedError | None = None
+        """Refuses the transaction once the running script has ended, even if the script has caught the error."""
+
+    def load(self, answers: Sequence[bytes], databases: Collection[int], commands: Sequence[Argv]) -> None:
+        """Fill the keyspace with the shards' answers. ``commands`` only vary the random numbers."""
+        ctx = self._ctx
+        load_values(ctx, answers)
+        inputs = ctx.now_ms, ctx.index, answers, commands
+        ctx.seed = lambda: xxh3_64_intdigest(encode_msgpack(inputs))
+        for number in databases:
+            self._scratch[number].on_change = partial(self._note_change, number)
+
+    def close(self) -> None:
+        """Free the values."""
+        self._scratch.drop_values()
+
+    def run(self, call: Call) -> Step:
+        """Run a command of the transaction, add its effects to the parts, and return its reply.
+
+        Raises UnsupportedError.
+        """
+        assert call.command is not None
+        self._effects, self._ctx.db_index = [], call.database
+        if call.is_script:
+            reply = self._run_script(call)
+        else:
+            reply, split = self._execute(call)
+            if split is not None:
+                step = self._builder.add_split(call.database, split, writes=True, all_or_nothing=True)
+                if split is call.split or SHORTCUTS[call.command.name].shards_reply:
+                    return step
+                self._effects = step.sources
+        if exceeds((reply,), RESULT_BYTES_MAX):
+            self._charge(RESULT_BYTES_MAX + 1)
+        self._charge(len(encoded := encode(reply, self._proto)))
+        return Merged(self._effects, writes=True, computed=encoded) if self._effects else encoded
+
+    # ------------------------------------------------------------ scripts
+    def _run_script(self, call: Call) -> Reply:
+        self._declared = {(call.database, key) for key in call.keys}
+        reply = self._reply_to(call.argv)
+        if self._failure is not None:
+            raise self._failure
+        return without_redirect(reply) if isinstance(reply, CommandError) else reply
+
+    def call(self, context: Context, argv: Argv) -> Reply:
+        """Run a command of a script."""
+        try:
+            if self._failure is not None:
+                return self._failure
+            call = self._resolver.resolve(context.db_index, argv)
+            self._check_declared(call)
+            reply, split = self._execute(call)
+            if split is not None and (self._changed or call.spans_shards):
+                for shard, piece in split.pieces:
+                    self._add_effect(shard, call.database, piece)
+        except UnsupportedError as error:
+            reply = self._failure = error.with_traceback(None)
+        except CommandError as error:
+            reply = error.with_traceback(None)
+        return reply
+
+    def _check_declared(self, call: Call) -> None:
+        assert call.command is not None
+        check_computable(call)
+        if not call.keys and call.command.key_finder is None and call.command.name != "HELP":
+            raise UnsupportedError(
+                f"a script that runs across shards cannot call {call.command.full_name}, which names no key; nothing "
+                "was done. Send the command on its own"
+            )
+        for (database, key), _ in used_keys(call, self._scratch):
+            if (database, key) not in self._declared:
+                raise UnsupportedError(
+                    f"a script that runs across shards can use only its declared keys, and not '{printable_arg(key)}' "
+                    f"in database {database}; nothing was done. Pass every key in KEYS, or {HASH_TAG_ADVICE}"
+                )
+
+    def _publish(self, name: bytes, channel: bytes, message: bytes) -> None:
+        try:
+            shard = self._builder.highest_shard if name == b"PUBLISH" else self._resolver.shard_of(channel)
+            if not self._builder.has_part(shard):
+                raise UnsupportedError(
+                    f"a script cannot SPUBLISH to '{printable_arg(channel)}', because none of its keys is on the "
+                    "channel's shard; nothing was done. Use PUBLISH, or pass the channel in KEYS"
+                )
+            self._add_effect(shard, self._ctx.db_index, [name, channel, message])
+        except UnsupportedError as error:
+            self._failure = self._failure or error
+            raise
+
+    # ------------------------------------------------------------ effects
+    def _reply_to(self, argv: Argv) -> Reply:
+        try:
+            return lookup(argv).function(self._ctx, argv)
+        except CommandError as error:
+            return error.with_traceback(None)
+
+    def _execute(self, call: Call) -> tuple[Reply, Split | None]:
+        """Run a command that is no script. Return its reply, and the commands that repeat it on the shards.
+
+        If there are no such commands, the new contents of the changed keys have been added as effects.
+        """
+        assert call.command is not None
+        self._changed.clear()
+        draws = self._ctx.draws
+        reply = self._reply_to(call.argv)
+        if not call.command.write:
+            return reply, None
+        if call.split is not None and self._ctx.draws == draws:
+            return reply, call.split
+        if (shortcut := SHORTCUTS.get(call.command.name)) is not None and not isinstance(reply, CommandError):
+            return reply, shortcut.effects(call, reply)
+        for database, key in [*self._changed]:
+            self._add_effect(self._resolver.shard_of(key), database, self._replacement(database, key))
+        return reply, None
+
+    def _replacement(self, database: int, key: bytes) -> Argv:
+        """Return the command that gives a key its present contents."""
+        db = self._scratch[database]
+        if (value := db.get(key)) is None:
+            return [b"DEL", key]
+        if (size := direct_bytes(key, value)) > RESULT_BYTES_MAX:
+            self._charge(size)
+        at_ms = db.expire_at(key)
+        if type(value) is bytes:
+            return [b"SET", key, value] if at_ms is None else [b"SET", key, value, b"PXAT", b"%d" % at_ms]
+        argv = [b"RESTORE", key, b"%d" % (at_ms or 0), payload(db.without_expired_fields(value)), b"REPLACE", b"ABSTTL"]
+        try:  # so that later commands see exactly what the shard will have
+            lookup(argv).function(Context(self._scratch, database), argv)
+        except CommandError as error:
+            raise UnsupportedError(
+                f"the value of '{printable_arg(key)}' cannot be sent to its shard ({error}); nothing was done. To keep "
+                f"the keys on one shard, {HASH_TAG_ADVICE}"
+            ) from None
+        return argv
+
+    def _add_effect(self, shard: int, database: int, argv: Argv) -> None:
+        self._charge(_COMMAND_BYTES + sum(map(len, argv)))
+        self._effects.append(self._builder.add(shard, database, argv, all_or_nothing=True))
+
+    def _charge(self, size: int) -> None:
+        self._result_bytes += size
+        if self._result_bytes > RESULT_BYTES_MAX:
+            raise UnsupportedError(
+                f"the keys are on several shards, and the writes and replies computed from them exceed "
+                f"{RESULT_BYTES_MAX} bytes; nothing was done. To lift the limit, {HASH_TAG_ADVICE}"
+            )
+
+    def _note_change(self, database: int, key: bytes) -> None:
+        self._changed[database, key] = None
