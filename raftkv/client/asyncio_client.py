@@ -294,6 +294,9 @@ class AsyncRaftKV(AsyncCommands[T]):
         await self._run([request])
         return result_of(request, shape, decode=self._decode)
 
+    def _one_slot(self) -> AsyncOneSlot[T]:
+        return AsyncOneSlot(self)
+
     async def _run(self, requests: Sequence[Request]) -> None:
         if self._policy.nearest is not None:
             for probe in self._policy.nearest.take_probes():
@@ -336,6 +339,19 @@ class AsyncPast(AsyncCommands[T]):
 
     def _call(self, *words: Word, shape: Shape | None = None) -> Any:
         return self._client._call("HISTORY.AT", *self._point, *words, shape=shape)
+
+
+class AsyncOneSlot(AsyncCommands[T]):
+    """A view of a client that raises CrossSlotError instead of running a transaction across slots."""
+
+    def __init__(self, client: AsyncRaftKV[T]) -> None:
+        self._client: AsyncRaftKV[T] = client
+
+    async def _call(self, *words: Word, shape: Shape | None = None) -> Any:
+        request = single_request(words)
+        request.may_cross_slots = False
+        await self._client._run([request])
+        return result_of(request, shape, decode=self._client._decode)
 
 
 class AsyncPipeline(PipelineCommands[T]):

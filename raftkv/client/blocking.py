@@ -282,6 +282,9 @@ class RaftKV(Commands[T]):
         self._run([request])
         return result_of(request, shape, decode=self._decode)
 
+    def _one_slot(self) -> OneSlot[T]:
+        return OneSlot(self)
+
     def _run(self, requests: Sequence[Request]) -> None:
         if self._policy.nearest is not None:
             for probe in self._policy.nearest.take_probes():
@@ -324,6 +327,19 @@ class Past(Commands[T]):
 
     def _call(self, *words: Word, shape: Shape | None = None) -> Any:
         return self._client._call("HISTORY.AT", *self._point, *words, shape=shape)
+
+
+class OneSlot(Commands[T]):
+    """A view of a client that raises CrossSlotError instead of running a transaction across slots."""
+
+    def __init__(self, client: RaftKV[T]) -> None:
+        self._client: RaftKV[T] = client
+
+    def _call(self, *words: Word, shape: Shape | None = None) -> Any:
+        request = single_request(words)
+        request.may_cross_slots = False
+        self._client._run([request])
+        return result_of(request, shape, decode=self._client._decode)
 
 
 class Pipeline(PipelineCommands[T]):

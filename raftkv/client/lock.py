@@ -11,7 +11,8 @@ The locks ``name`` and ``name:fence`` therefore need the same key. Neither key c
 releases must agree on both. Instead, whichever of the two locks finds the other's value there raises LockError.
 
 A sharded cluster needs the counter in the lock's slot. Unless the name has a hash tag, the counter gets another key
-there, which starts at the clock and so continues above the tokens of the old one.
+there, which starts at the clock and so continues above the tokens of the old one. A client that does not know yet that
+the cluster is sharded must not reach the old counter across slots, because its tokens would be lower.
 """
 
 from __future__ import annotations
@@ -132,7 +133,8 @@ class _BaseLock:
 
     def _send_acquire(self, owner: bytes, *, sharded: bool) -> Any:
         ttl_ms, name = _milliseconds(self.timeout) if self.timeout else 0, to_bytes(self.name)
-        return self._acquire([self.name, _counter_in_slot(name) if sharded else name + b":fence"], [owner, ttl_ms])
+        keys = [self.name, _counter_in_slot(name) if sharded else name + b":fence"]
+        return self._acquire(keys, [owner, ttl_ms], self._client._one_slot())
 
     def _is_granted(self, owner: bytes, reply: int | bytes | str | None) -> bool:
         """Process the reply to an attempt: a fencing token, None if the lock is held, or why its name is unusable."""

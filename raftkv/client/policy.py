@@ -451,7 +451,7 @@ class Policy:
             is_from_session = not is_queueing and (code == "MOVED" or not request.whole_keyspace)
             if self.topology.sharded and is_from_session and is_stored_refusal(reply):
                 request.leave_session()
-        elif code == "CROSSSLOT" and not request.whole_keyspace and len(request.slots) > 1:
+        elif code == "CROSSSLOT" and not request.whole_keyspace and request.crosses_slots:
             budget.last_error = reply  # the cluster has become sharded, and any session has stored this refusal
             shard.setbacks += 1
             shard.nodes.check_soon()
@@ -606,7 +606,7 @@ class Policy:
                 if (error := (yield from router.refresh())) is not None:
                     raise error
                 shard = router.owner(request)
-                request.whole_keyspace = len(request.slots) > 1 and not self.topology.eventual
+                request.whole_keyspace = request.crosses_slots and not self.topology.eventual
             address, timeout_s = shard.nodes.pick(), self.options.attempt_timeout_s
             outcome = yield Exchange(address, request.encode(), request.replies, timeout_s, left_s, hold=True)
             self._handle_outcome(shard, [request], outcome, 0, address, budget)

@@ -83,6 +83,7 @@ class Request:
     """When the command's timeout ends, once it has been sent."""
     known_slots: set[int] | None = None
     """The value of :attr:`slots`, once a sharded cluster has made it matter."""
+    may_cross_slots: bool = True
     whole_keyspace: bool = False
     """Whether it is sent between RAFT.KEYSPACE ALL and SHARD, so that its node runs it on all shards that it needs."""
     spans_shards: bool = False
@@ -96,6 +97,11 @@ class Request:
         if self.known_slots is None:
             self.known_slots = slots_of(self.commands)
         return self.known_slots
+
+    @property
+    def crosses_slots(self) -> bool:
+        """Whether a sharded cluster is to run the request as a transaction across slots."""
+        return len(self.slots) > 1 and self.may_cross_slots
 
     @property
     def replies(self) -> int:

@@ -94,9 +94,9 @@ class Router:
         One in doubt is repeated as it was sent. If that was before the cluster was sharded, its session may have stored
         CROSSSLOT, which must not pass for the transaction's reply.
         """
-        if len(request.slots) > 1 and not request.in_doubt and not self._is_eventual(request):
+        if request.crosses_slots and not request.in_doubt and not self._is_eventual(request):
             request.whole_keyspace = True
-        return request.spans_shards or request.whole_keyspace or len(request.slots) > 1
+        return request.spans_shards or request.whole_keyspace or request.crosses_slots
 
     def _is_eventual(self, request: Request) -> bool:
         return self._topology.eventual and request.commands[0][0].upper() not in _ANY_DATABASE

@@ -31,6 +31,7 @@ _UNSUBSCRIBES: Final = frozenset({b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"SUNSUBSCRIB
 _STREAMS: Final = _SUBSCRIBES | {b"MONITOR", b"RAFT.WATCH"}
 """Commands after which the server keeps sending."""
 _MOVED: Final = re.compile(r"MOVED (\d+) (\S*):(\d{1,5})")
+_KEYSPACE: Final = b"RAFT.KEYSPACE"
 REDIRECTS_MAX: Final = 16
 
 
@@ -59,6 +60,8 @@ class Shell:
         self._queued: list[list[bytes]] = []
         """MULTI and the commands of the open transaction."""
         self._is_watching = False
+        self._has_whole_keyspace = False
+        """Whether the shell has sent RAFT.KEYSPACE ALL of its own accord."""
         self._settings: dict[bytes, list[bytes]] = {}
         """The latest commands that configured the connection, to repeat on the next one."""
 
@@ -80,7 +83,7 @@ class Shell:
         if self._connection is not None:
             self._connection.close()
         self._connection = None
-        self.in_transaction = self._is_watching = False
+        self.in_transaction = self._is_watching = self._has_whole_keyspace = False
 
     def execute(self, words: list[bytes]) -> bool:
         """Send one command and print its reply. Return False after an error reply or a lost connection.
@@ -139,10 +142,13 @@ class Shell:
         """Return the reply to a command, from whichever node MOVED leads to. The shell then stays with that node.
 
         A refused transaction is queued again there. One with watched keys is not, because the watches would be lost.
+        So everything from WATCH to EXEC runs on the whole keyspace, as does whatever has got CROSSSLOT.
         """
         if self._connection is None and (refusal := self._reconnect([])) is not None:
             self._settings = {}  # or no command could run again
             return refusal
+        if not self.in_transaction:
+            self._select_keyspace(whole=self._is_watching or words[0].upper() == b"WATCH")
         reply, is_exec = self._call(words), words[0].upper() == b"EXEC"
         if self._is_watching or (self.in_transaction and not is_exec):
             return reply
@@ -157,7 +163,20 @@ class Shell:
             if (refusal := self._reconnect(queued)) is not None:
                 return refusal
             reply = self._call(words)
+        is_cross_slot = isinstance(reply, ErrorText) and reply.startswith("CROSSSLOT Keys in request")
+        if is_cross_slot and self._select_keyspace(whole=True):
+            for command in [*queued, words]:
+                reply = self._call(command)
         return reply
+
+    def _select_keyspace(self, *, whole: bool) -> bool:
+        """Send RAFT.KEYSPACE, unless the user has chosen a mode. Return whether the mode has changed."""
+        if whole == self._has_whole_keyspace or _KEYSPACE in self._settings:
+            return False
+        if isinstance(self._call([_KEYSPACE, b"ALL" if whole else b"SHARD"]), ErrorText):  # an older server
+            return False
+        self._has_whole_keyspace = whole
+        return True
 
     def _call(self, words: list[bytes]) -> Value:
         connection = self.connect()
@@ -228,7 +247,7 @@ class Shell:
             self._is_watching = name == b"WATCH"
         elif name == b"AUTH":
             self._remember_login(words[1:])
-        elif name in (b"HELLO", b"READ") and len(words) > 1:
+        elif name in (b"HELLO", b"READ", _KEYSPACE) and len(words) > 1:
             self._settings[name] = words
             options = words[2:] if name == b"HELLO" else []
             while options:

@@ -137,16 +137,11 @@ async def _write_once(connection: LocalConnection, plan: Plan[Any], name: bytes,
 
 
 async def _add_shard_token(connection: LocalConnection, commands: list[Argv], headers: dict[str, str]) -> None:
-    """Set the header to ``shard:index`` for the shard of the commands' keys, if they share a slot and that shard answers
-    in time.
-    """
+    """Set the header to ``shard:index`` for each shard of the commands' keys, if they all answer in time."""
     with contextlib.suppress(RaftKVError, TimeoutError):
         slots = {key_slot(key) for argv in commands for key in keys_in(lookup(argv), argv)}
-        if len(slots) > 1:
-            return
-        slot = next(iter(slots), None)
         async with asyncio.timeout(INDEX_TIMEOUT_S):
-            headers[INDEX] = (await connection.node.proxy.token(connection.client, slot)).decode()
+            headers[INDEX] = (await connection.node.proxy.token(connection.client, slots)).decode()
 
 
 async def _run_commands(connection: LocalConnection, plan: Plan[Any], *, writes: bool) -> Any:

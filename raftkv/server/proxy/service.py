@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from typing import Any, Final, Protocol
 
 from raftkv.server.client_state import LINEARIZABLE, Client
@@ -10,7 +11,7 @@ from raftkv.server.connections import Connection, ConnectionHost
 from raftkv.server.proxy.connection import Clients, ProxiedConnection, RelayedProxiedConnection, StandaloneConnection
 from raftkv.server.proxy.context import REQUEST_KEY, sender_of
 from raftkv.server.proxy.receiver import UpstreamReceiver
-from raftkv.server.proxy.router import Router
+from raftkv.server.proxy.router import Router, decode
 from raftkv.server.runtime import Component
 from raftkv.store.slots import FOREIGN
 
@@ -85,11 +86,15 @@ class Proxy(Component):
         self._reload()
         return ProxiedConnection(self._clients)
 
-    async def token(self, client: Client, slot: int | None) -> bytes:
-        """Return RAFT.TOKEN of the owner of a slot, whether or not the user may run that. Raises RaftKVError."""
+    async def token(self, client: Client, slots: Collection[int]) -> bytes:
+        """Return the RAFT.TOKEN of the owners of ``slots``, or else of this shard, whether or not the user may run
+        that. Raises RaftKVError.
+        """
         sender = sender_of(client, LINEARIZABLE).but(unrestricted=True)
-        token: bytes = await self.router.call(sender, [b"RAFT.TOKEN"], slot, writes=False)
-        return token
+        by_shard = {self.router.owner(client.db, slot): slot for slot in slots}
+        asked: list[int | None] = [by_shard[shard] for shard in sorted(by_shard)] or [None]
+        tokens = await self.router.run(sender, [[b"RAFT.TOKEN"]] * len(asked), asked, writes=False)
+        return b",".join(map(decode, tokens))
 
     def serve(self, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> Connection:
         """Return the protocol for a connection on behalf of a user. Raises RaftKVError to refuse it."""

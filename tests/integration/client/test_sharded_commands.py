@@ -301,6 +301,11 @@ def test_running_clients_notice_that_the_cluster_has_become_sharded(make_sharded
             lock.release()
             assert lock.acquire()
             assert lock.fencing_token > fence
+        with RaftKV(cluster[0].addresses) as newcomer:  # it learns of the shards during its first attempt
+            fence = locks[0].fencing_token
+            locks[0].release()
+            with newcomer.lock("job") as lock:
+                assert lock.fencing_token > fence
         assert swapper.swapdb(0, 1)
         assert counter.dbsize() == 0
     finally:

@@ -93,8 +93,8 @@ def test_any_node_serves_the_keys_of_all_shards(tmp_path):
             assert token.startswith("1:")
             assert db.get(far.encode(), consistency=f"at-least-{token}").value == b"1"
             both = db.execute(f"INCR {near}", f"INCR {far}", "NOSUCH")
-            assert ([reply.integer for reply in both.replies[:2]], both.token) == ([1, 2], "")
-            assert db.execute(f"GET {near}", f"GET {far}").token == ""
+            assert [reply.integer for reply in both.replies[:2]] == [1, 2]
+            assert re.fullmatch(r"0:\d+,1:\d+", db.execute(f"GET {near}", f"GET {far}").token)
             assert [db.execute(f"INCR {far}", idempotency_key="a").replies[0].integer for _ in range(2)] == [3, 3]
             crossing = ("INVALID_ARGUMENT", "CROSSSLOT", True)
             assert failure(db.execute, f"INCR {near}", f"INCR {far}", atomic=True) == crossing
