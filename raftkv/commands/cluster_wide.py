@@ -1,4 +1,4 @@
-"""Marks the commands that change scripts, functions, index definitions or rules, which all shards of a cluster share.
+"""Guards the commands that change scripts, functions, index definitions or rules, which all shards of a cluster share.
 
 In a sharded cluster, such a command runs only as an order of shard 0 (:mod:`raftkv.machine.catalog`). Anywhere else in a
 log, it would change one shard alone, so it is refused.
@@ -7,33 +7,31 @@ log, it would change one shard alone, so it is refused.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial, wraps
-from typing import Final, TypeAlias
+from functools import wraps
+from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
-Handler: TypeAlias = Callable[[Context, Argv], Reply]
+if TYPE_CHECKING:
+    from raftkv.commands.registry import Argv, Command, Context
+
+Handler: TypeAlias = Callable[["Context", "Argv"], Reply]
 _UNGUARDED: Final[dict[Handler, Handler]] = {}
 
 
-def cluster_wide(handler: Handler, version: int = 0) -> Handler:
-    """Decorate the handler of a command that changes what all shards share."""
+def guarded_handler(command: Command, version: int) -> Handler:
+    """Return the handler of a command routed to the catalog, which a shard refuses from cluster version ``version``."""
+    handler: Handler = command.function
 
     @wraps(handler)
     def guarded(ctx: Context, argv: Argv) -> Reply:
         if ctx.keyspace.slot_states is not None and ctx.version >= version:
-            raise not_alone_error(lookup(argv))
+            raise not_alone_error(command)
         return handler(ctx, argv)
 
     _UNGUARDED[guarded] = handler
     return guarded
-
-
-def cluster_wide_from(version: int) -> Callable[[Handler], Handler]:
-    """Return :func:`cluster_wide` for a handler that itself refuses a shard's entries of earlier cluster versions."""
-    return partial(cluster_wide, version=version)
 
 
 def cluster_wide_handler(command: Command) -> Handler | None:

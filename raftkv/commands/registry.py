@@ -14,7 +14,8 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
 from raftkv.commands.args import printable_arg
-from raftkv.commands.routing import Routing
+from raftkv.commands.cluster_wide import guarded_handler
+from raftkv.commands.routing import Route, Routing
 from raftkv.commands.traits import (
     Condition,
     Cost,
@@ -469,8 +470,8 @@ def command(
     """Return a decorator that registers a command handler. :class:`Command` describes the arguments.
 
     A two-word ``name`` such as ``"CLUSTER INFO"`` registers a subcommand. Its container command is created
-    automatically, with a handler that rejects unknown subcommands. Registering a name twice raises ValueError at import
-    time.
+    automatically, with a handler that rejects unknown subcommands. Registering a name twice, or a data command with
+    neither keys nor a routing, raises ValueError at import time.
     """
     parent, _, last = name.rpartition(" ")
 
@@ -516,6 +517,11 @@ def command(
             removes=removes,
             routing=routing,
         )
+        if routing is None and scope == "data" and not keys[0] and key_finder is None:
+            msg = f"command {name} has no keys, so it must declare its routing"
+            raise ValueError(msg)
+        if routing is not None and routing.route is Route.CATALOG:
+            declared = replace(declared, function=guarded_handler(declared, routing.version))
         table = container.subcommands if container else TABLE
         for spelling in (last.upper().encode(), last.lower().encode()):
             if spelling in table and table[spelling] is not declared:

@@ -9,9 +9,9 @@ from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
-from raftkv.commands.cluster_wide import cluster_wide_from
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import THIS_SHARD, Route, Routing
 from raftkv.commands.traits import KeyPrefix, always
 from raftkv.errors import OutOfMemoryError
 from raftkv.history.lookup import covering_rule, find_history, refuse_log_index
@@ -58,8 +58,8 @@ def _keep_access(argv: Argv) -> list[KeyPrefix]:
     acl_categories="admin",
     key_prefixes=_keep_access,
     events=no_events,
+    routing=Routing(Route.CATALOG, version=V10),
 )
-@cluster_wide_from(V10)
 def keep(ctx: Context, argv: Argv) -> Reply:
     history, prefix = find_history(ctx), argv[1]
     options = _parse_numbers(argv[2:], {b"AGE": (1, AGE_MS_MAX // 1000), b"BYTES": (BYTES_MIN, BYTES_MAX)})
@@ -87,8 +87,8 @@ def keep(ctx: Context, argv: Argv) -> Reply:
     acl_categories="admin",
     key_prefixes=lambda argv: [KeyPrefix(argv[1], "access delete")],
     events=no_events,
+    routing=Routing(Route.CATALOG, version=V10),
 )
-@cluster_wide_from(V10)
 def drop(ctx: Context, argv: Argv) -> Reply:
     history = find_history(ctx)
     return int(history is not None and history.drop(ctx.db_index, argv[1]))
@@ -119,6 +119,7 @@ def _describe_rule(rule: Rule) -> Reply:
     summary="List the history rules of the database, each with its size and the oldest point that can be read.",
     reads_any_key=always,
     script_cost=costs.fixed(500, per_item=300),
+    routing=THIS_SHARD,
 )
 def info(ctx: Context, _argv: Argv) -> Reply:
     history = find_history(ctx)

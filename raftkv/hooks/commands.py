@@ -9,10 +9,9 @@ from typing import Any, Final
 
 from raftkv.access.scripts import ALL_RULES, no_rights_error
 from raftkv.commands.args import parse_int, printable_arg, syntax_error
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import TABLE, Argv, Context, command
-from raftkv.commands.routing import all_shards
+from raftkv.commands.routing import CATALOG, all_shards
 from raftkv.commands.scripts.function_index import Function, get_function_index
 from raftkv.commands.traits import Growth, KeyPrefix, always
 from raftkv.errors import CommandError
@@ -84,9 +83,9 @@ def _creator_rules(ctx: Context) -> bytes | None:
     key_prefixes=lambda argv: pattern_access(argv[2]) + _ANY_PATTERN * _replaces(argv),
     events=no_events,
     growth=Growth.PROPORTIONAL,
+    routing=CATALOG,
     **_COMMON,
 )
-@cluster_wide
 def hook_add(ctx: Context, argv: Argv) -> Reply:
     _, name, pattern, phase_name, function_name = argv[:5]
     old = find_hook(ctx, LUA, name)
@@ -112,9 +111,9 @@ def hook_add(ctx: Context, argv: Argv) -> Reply:
     acl_categories="admin scripting",
     key_prefixes=lambda _argv: _ANY_PATTERN,
     events=no_events,
+    routing=CATALOG,
     **_COMMON,
 )
-@cluster_wide
 def hook_del(ctx: Context, argv: Argv) -> Reply:
     return int(remove_hook(ctx, LUA, argv[1]))
 

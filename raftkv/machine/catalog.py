@@ -23,7 +23,7 @@ from raftkv.access.scripts import RestrictedCaller, unwrap_script
 from raftkv.access.users import User
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv, Context, lookup
-from raftkv.commands.scripts.runtime import digest_of
+from raftkv.commands.scripts.runtime import digest_of, get_runtime
 from raftkv.documents.paths import parse_path
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
 from raftkv.history.state import History
@@ -51,6 +51,7 @@ SCRIPT_BYTES: Final = 1 << 20
 """The size at which a piece of scripts ends."""
 DELETED_MAX: Final = 256
 """How many names of deleted libraries are remembered, so that a repeated FUNCTION DELETE succeeds."""
+_UNREADABLE: Final = "this change of the catalog cannot be read"
 
 
 class Run(Struct, frozen=True, tag=True, omit_defaults=True):
@@ -67,6 +68,14 @@ class AddScripts(Struct, frozen=True, tag=True):
 
     generation: Natural
     scripts: list[bytes]
+
+
+class CacheScript(Struct, frozen=True, tag=True):
+    """Caches a script on any shard as EVAL would, outside the catalog. It needs cluster version 10."""
+
+    text: bytes
+    generation: Natural | None = None
+    """That of the shard from which it was copied. A shard that has seen a later SCRIPT FLUSH ignores the order."""
 
 
 class Copy(Struct, frozen=True, tag=True):
@@ -94,7 +103,7 @@ class Version10Copy(ExtendedCopy, frozen=True, tag=True):
     """A copy with definitions that earlier releases would misread. They refuse this type."""
 
 
-Order: TypeAlias = Run | AddScripts | Copy | ExtendedCopy | Version10Copy
+Order: TypeAlias = Run | AddScripts | CacheScript | Copy | ExtendedCopy | Version10Copy
 _DECODER: Final = msgspec.msgpack.Decoder(Order)
 
 
@@ -211,7 +220,9 @@ class Catalog:
         try:
             order: Order = _DECODER.decode(args[0] if len(args) == 1 else b"")
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            raise CommandError("this change of the catalog cannot be read") from None
+            raise CommandError(_UNREADABLE) from None
+        if isinstance(order, CacheScript):
+            return self._cache_script(context, order)
         number = self._host.shards.number
         if number is None or isinstance(order, Run) != (number == 0):
             raise CommandError("only shard 0 changes the catalog, and only other shards copy it")
@@ -222,6 +233,17 @@ class Catalog:
         elif self._is_next(order):
             self._copy(context, order)
         return self.revision
+
+    def _cache_script(self, context: Context, order: CacheScript) -> Reply:
+        if context.version < V10:
+            raise CommandError(_UNREADABLE)
+        if (refusal := self._host.runner.refusal) is not None:
+            raise CommandError(refusal.message, code=refusal.code)
+        library = context.keyspace.library
+        if order.generation is None or order.generation >= self.generation:
+            script = get_runtime(library, context.version).scripts[order.text]  # raises if it does not compile
+            library.cache_transient(script.program.digest, order.text)
+        return OK
 
     # ------------------------------------------------------------ shard 0
     def _run(self, context: Context, order: Run) -> Reply:

@@ -6,11 +6,10 @@ from typing import Any, Final, NamedTuple
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, printable_arg, syntax_error
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob, literal_prefix
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import ANY_SHARD, Route, Routing
+from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
 from raftkv.commands.scan_args import parse_cursor
 from raftkv.commands.traits import Growth, KeyPrefix
 from raftkv.errors import CommandError
@@ -55,9 +54,9 @@ def _all_keys(_argv: Argv) -> list[KeyPrefix]:
     key_prefixes=_all_keys,
     events=no_events,
     growth=Growth.PROPORTIONAL,
+    routing=CATALOG,
     **_COMMON,
 )
-@cluster_wide
 def schema_set(ctx: Context, argv: Argv) -> Reply:
     name, pattern, source = argv[1:]
     if ctx.version >= V10:
@@ -80,9 +79,9 @@ def schema_set(ctx: Context, argv: Argv) -> Reply:
     acl_categories="admin",
     key_prefixes=_all_keys,
     events=no_events,
+    routing=CATALOG,
     **_COMMON,
 )
-@cluster_wide
 def schema_del(ctx: Context, argv: Argv) -> Reply:
     return int(remove_hook(ctx, KIND, argv[1]))
 

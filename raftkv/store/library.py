@@ -68,6 +68,10 @@ class Library:
         self.scripts[name] = text
         self._sum += 2 * _number(name)
 
+    def is_loaded(self, name: bytes) -> bool:
+        """Return whether a script is cached for good, as by SCRIPT LOAD."""
+        return name in self.scripts and name not in self._transient
+
     def cache_transient(self, name: bytes, text: bytes) -> None:
         """Cache a script that arrived through EVAL, evicting the oldest such scripts if the cache is full."""
         if name in self.scripts:

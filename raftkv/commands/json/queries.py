@@ -12,12 +12,11 @@ from itertools import chain, islice
 from typing import Any
 
 from raftkv.commands.args import INT64_MAX, parse_int, printable_arg, syntax_error
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.help import data_help
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.json.reads import text_at
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import ANY_SHARD, add_up, all_shards
+from raftkv.commands.routing import ANY_SHARD, CATALOG, add_up, all_shards
 from raftkv.commands.traits import Growth, always
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.evaluator import PathEvaluator
@@ -50,8 +49,8 @@ def _collections(ctx: Context) -> Collections:
     summary="Index a path in the documents whose keys start with the prefix (by default the collection name and a colon). Returns 1 if the index is new.",
     reads_any_key=always,
     growth=Growth.AMPLIFYING,
+    routing=CATALOG,
 )
-@cluster_wide
 def json_index_add(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4 and (len(argv) != 6 or argv[4].upper() != b"PREFIX"):
         raise syntax_error()
@@ -75,8 +74,8 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N entries",
     summary="Drop one or all indexes of a collection, keeping the documents. Returns the number dropped.",
     reads_any_key=always,
+    routing=CATALOG,
 )
-@cluster_wide
 def json_index_del(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4:
         raise syntax_error()

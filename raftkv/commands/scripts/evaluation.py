@@ -5,12 +5,11 @@ as reads.
 from __future__ import annotations
 
 from raftkv.commands import costs
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
 from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import ANY_SHARD
+from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS, is_built_in, run_natively
 from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys
 from raftkv.commands.traits import Growth
@@ -164,8 +163,8 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
     syntax="script",
     complexity="O(N) in the length of the script",
     summary="Load a script into the cache of all nodes. Returns its SHA-1.",
+    routing=CATALOG,
 )
-@cluster_wide
 def script_load(ctx: Context, argv: Argv) -> Reply:
     library = ctx.keyspace.library
     name = digest_of(argv[2])
@@ -188,6 +187,7 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
     syntax="sha1 [sha1 ...]",
     complexity="O(N)",
     summary="Check whether scripts are in the cache. Returns 1 or 0 for each SHA-1.",
+    routing=Routing(Route.SCRIPT_CACHE),
 )
 def script_exists(ctx: Context, argv: Argv) -> Reply:
     if ctx.native_locks:
@@ -211,8 +211,8 @@ def check_flush(argv: Argv, message: str) -> None:
     syntax="[ASYNC | SYNC]",
     complexity="O(N) with N the number of scripts",
     summary="Empty the script cache on all nodes.",
+    routing=CATALOG,
 )
-@cluster_wide
 def script_flush(ctx: Context, argv: Argv) -> Reply:
     check_flush(argv, "SCRIPT FLUSH only support SYNC|ASYNC option")
     ctx.keyspace.library.flush()

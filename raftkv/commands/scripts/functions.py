@@ -9,13 +9,12 @@ from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.help import data_help
 from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import ANY_SHARD
+from raftkv.commands.routing import ANY_SHARD, CATALOG
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries
 from raftkv.commands.scripts.runtime import keys_of_script, number_of_keys
@@ -113,8 +112,8 @@ def _listed_flags(flags: list[bytes], version: int) -> Reply:
     syntax="[REPLACE] function-code",
     complexity="O(1)",
     summary="Load a function library on all nodes. Returns the library name.",
+    routing=CATALOG,
 )
-@cluster_wide
 def function_load(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     for word in argv[2:-1]:
@@ -141,8 +140,8 @@ def function_load(ctx: Context, argv: Argv) -> Reply:
     version=2,
     syntax="library-name",
     summary="Delete a library and its functions, on all nodes.",
+    routing=CATALOG,
 )
-@cluster_wide
 def function_delete(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     if argv[2] not in library.functions:
@@ -163,8 +162,8 @@ def function_delete(ctx: Context, argv: Argv) -> Reply:
     syntax="[ASYNC | SYNC]",
     complexity="O(N) with N the number of functions",
     summary="Delete all libraries, on all nodes.",
+    routing=CATALOG,
 )
-@cluster_wide
 def function_flush(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 3 and ctx.version >= V8:
         raise _too_many_arguments(argv)
@@ -269,8 +268,8 @@ def function_dump(ctx: Context, _argv: Argv) -> Reply:
     syntax="serialized-value [FLUSH | APPEND | REPLACE]",
     complexity="O(N) with N the number of functions",
     summary="Load libraries from a FUNCTION DUMP payload of raftkv or Redis.",
+    routing=CATALOG,
 )
-@cluster_wide
 def function_restore(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     if len(argv) > 4:

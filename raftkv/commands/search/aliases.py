@@ -7,9 +7,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.commands import costs
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import ANY_SHARD
+from raftkv.commands.routing import ANY_SHARD, CATALOG
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, index_with_alias, search_indexes
 from raftkv.commands.traits import Growth, always
 from raftkv.errors import CommandError, module_error
@@ -59,8 +58,8 @@ def _move_alias(ctx: Context, alias: bytes, target: SearchIndex | None) -> Reply
     reads_any_key=always,
     script_cost=costs.fixed(300_000),
     growth=Growth.PROPORTIONAL,
+    routing=CATALOG,
 )
-@cluster_wide
 def ft_aliasadd(ctx: Context, argv: Argv) -> Reply:
     target = _alias_target(ctx, argv[1], argv[2])
     if index_with_alias(ctx, argv[1]) is not None:
@@ -81,8 +80,8 @@ def ft_aliasadd(ctx: Context, argv: Argv) -> Reply:
     reads_any_key=always,
     script_cost=costs.fixed(300_000),
     growth=Growth.PROPORTIONAL,
+    routing=CATALOG,
 )
-@cluster_wide
 def ft_aliasupdate(ctx: Context, argv: Argv) -> Reply:
     return _move_alias(ctx, argv[1], _alias_target(ctx, argv[1], argv[2]))
 
@@ -99,8 +98,8 @@ def ft_aliasupdate(ctx: Context, argv: Argv) -> Reply:
     summary="Remove an alias of a search index.",
     reads_any_key=always,
     script_cost=costs.fixed(300_000),
+    routing=CATALOG,
 )
-@cluster_wide
 def ft_aliasdel(ctx: Context, argv: Argv) -> Reply:
     if index_with_alias(ctx, argv[1]) is None:
         raise module_error("Alias does not exist")
@@ -120,8 +119,8 @@ def ft_aliasdel(ctx: Context, argv: Argv) -> Reply:
     reads_any_key=always,
     script_cost=costs.fixed(300_000),
     growth=Growth.AMPLIFYING,
+    routing=CATALOG,
 )
-@cluster_wide
 def ft_synupdate(ctx: Context, argv: Argv) -> Reply:
     index, group, terms = find_index(ctx, argv[1]), argv[2], argv[3:]
     too_many = CommandError(f"a search index has at most {SYNONYMS_MAX} synonyms, counting a term once per group")

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from raftkv.commands import costs
 from raftkv.commands.args import printable_arg
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import GENERIC, emits
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import CATALOG
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, open_index, search_indexes
 from raftkv.commands.traits import Growth, KeyPrefix, always
 from raftkv.commands.write_sets import KeyWrite, check_writes
@@ -42,8 +42,8 @@ _FIELD_SYNTAX: Final = "field [AS alias] (TAG | TEXT | NUMERIC | GEO | GEOSHAPE 
     reads_any_key=always,
     script_cost=costs.fixed(300_000),
     growth=Growth.AMPLIFYING,
+    routing=CATALOG,
 )
-@cluster_wide
 def ft_create(ctx: Context, argv: Argv) -> Reply:
     if argv[1] in search_indexes(ctx):
         raise (module_error if ctx.version >= V10 else CommandError)("Index already exists")
@@ -67,8 +67,8 @@ def ft_create(ctx: Context, argv: Argv) -> Reply:
     reads_any_key=always,
     script_cost=costs.fixed(300_000),
     growth=Growth.AMPLIFYING,
+    routing=CATALOG,
 )
-@cluster_wide
 def ft_alter(ctx: Context, argv: Argv) -> Reply:
     index = find_index(ctx, argv[1])
     skips_scan = argv[2].upper() == b"SKIPINITIALSCAN"
@@ -106,8 +106,8 @@ def _deleted_documents(argv: Argv) -> list[KeyPrefix]:
     checks_writes=True,
     events=emits(b"del", GENERIC),
     script_cost=costs.fixed(300_000),
+    routing=CATALOG,
 )
-@cluster_wide
 def ft_dropindex(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[2:] if word]  # some clients send "" in place of DD
     if options not in ([], [b"DD"]):
@@ -134,8 +134,8 @@ def _documents_not_kept(argv: Argv) -> list[KeyPrefix]:
     checks_writes=True,
     events=emits(b"del", GENERIC),
     script_cost=costs.fixed(300_000),
+    routing=CATALOG,
 )
-@cluster_wide
 def ft_drop(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[2:] if word]  # some clients send "" in place of KEEPDOCS
     if options not in ([], [b"KEEPDOCS"]):

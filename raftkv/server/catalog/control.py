@@ -89,9 +89,17 @@ class CatalogControl:
     # ------------------------------------------------------------ on the client's node
     async def run(self, database: int, argv: Argv) -> bytes:
         """Run a cluster-wide command, and return its encoded reply once every shard has its effect."""
-        reply = await self._call(0, _RUN, Run(database, argv))
+        reply = await self.commit(database, argv)
         await self.publish(users=False)
         return reply
+
+    async def commit(self, database: int, argv: Argv, timeout_s: float = CALL_S) -> bytes:
+        """Run a cluster-wide command on shard 0 alone, and return its encoded reply."""
+        return await self._call(0, _RUN, Run(database, argv), timeout_s)
+
+    async def publish_to(self, shard: int, timeout_s: float) -> None:
+        """Wait until one shard has the changes so far."""
+        await self._rpc.request(0, _PUBLISH, _Publish(only=shard), timeout_s)
 
     async def read_users(self) -> UserTable:
         """Return the current users of shard 0."""
@@ -117,7 +125,7 @@ class CatalogControl:
         """Make sure that keys never move to a shard whose catalog is older than this shard's."""
         revision = self._catalog.revision
         if target and self._prepared.get(target, -1) < revision:
-            await self._rpc.request(0, _PUBLISH, _Publish(only=target), CALL_S)
+            await self.publish_to(target, CALL_S)
             self._prepared[target] = revision
 
     async def _call(self, shard: int, method: Method[Q, R], request: Q, timeout_s: float = CALL_S) -> R:

@@ -13,6 +13,7 @@ from raftkv.machine.users import UserTable
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import AclReplicator
 from raftkv.server.catalog.control import CatalogControl
+from raftkv.server.catalog.scripts import ScriptSharing
 from raftkv.server.client_state import completed
 from raftkv.server.runtime import Component
 from raftkv.server.shards import Done, ShardService, Steps, Task
@@ -27,6 +28,7 @@ class CatalogService(Component):
         self._shards = shards
         self._acl = acl
         self._control = CatalogControl(shards.control, self._confirm_users)
+        self._scripts = ScriptSharing(shards.control, self._control)
         self._confirmations: set[asyncio.Task[None]] = set()
         acl.cluster = self
 
@@ -35,8 +37,16 @@ class CatalogService(Component):
         return self._shards.enabled
 
     async def run(self, database: int, argv: Argv) -> Reply:
-        """Run a cluster-wide command, and return its reply once every shard has its effect. Raises RaftKVError."""
-        return Raw(await self._result_of(self._control.run(database, argv)))
+        """Run a cluster-wide command, and return its reply once every shard has its effect. Raises RaftKVError.
+
+        SCRIPT LOAD does not need the shards that are down.
+        """
+        run = self._scripts.load if [*map(bytes.upper, argv[:2])] == [b"SCRIPT", b"LOAD"] else self._control.run
+        return Raw(await self._result_of(run(database, argv)))
+
+    async def share_scripts(self, digests: list[bytes], texts: Mapping[bytes, bytes]) -> set[bytes]:
+        """See :meth:`ScriptSharing.share`."""
+        return await self._result_of(self._scripts.share(digests, texts))
 
     async def read_users(self) -> UserTable:
         return await self._result_of(self._control.read_users())

@@ -45,6 +45,7 @@ Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
 _NO_KIND: Final = -1
 """A kind that no request has, so that every new request waits for those in flight."""
 _ENDS: Final = frozenset({"EXEC", "RAFT.ONCE"})
+_SCRIPT_LOAD: Final = "SCRIPT LOAD"
 _UNBLOCKED: Final = CommandError("client unblocked via CLIENT UNBLOCK", code="UNBLOCKED")
 
 
@@ -175,6 +176,8 @@ class ProxiedConnection(Connection):
         command = resolved.command
         if self.client.transaction is not None:
             return command.name in _ENDS and self._is_transaction_remote(resolved)
+        if command.full_name == _SCRIPT_LOAD:
+            return True
         return command.scope == "data" and not is_cluster_wide(self.node, self.client, command)
 
     def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
@@ -260,6 +263,8 @@ class ProxiedConnection(Connection):
             case "SUBSCRIBE" | "PSUBSCRIBE":
                 notifies = partial(may_notify, _kind_of(resolved))
                 return self._subscribe if any(map(notifies, resolved.argv[1:])) else None
+            case name if name == _SCRIPT_LOAD:
+                return self._load_script
             case "CLIENT UNBLOCK":
                 return self._unblock_other
             case name if handler := spanning_handler(name, eventual=client.eventual):
@@ -307,6 +312,11 @@ class ProxiedConnection(Connection):
         work = handler(self._router, self._sender, resolved.argv)
         is_wait = resolved.command.name.startswith("WAIT")
         return while_blocked(self.context, work) if is_wait and self.context.may_block else work
+
+    async def _load_script(self, resolved: ResolvedCommand) -> Reply:
+        """Leave SCRIPT LOAD to a shard with a leader, which can check the user's permissions. Repeating it is harmless."""
+        shard = self._router.healthy_shard()
+        return Raw((await self._router.ask(shard, self._sender, [resolved.argv], writes=False, patient=True))[0])
 
     async def _relay(self, resolved: ResolvedCommand) -> Reply:
         """Run a server command on the shard that has its key, or the eventual databases."""

@@ -76,7 +76,7 @@ class Scatter:
         router, request, sender = self._router, self._request, self._sender
         raw = request.raw or encode_commands(request.commands)
         found = split_by_shard(raw, request.count, router.owners, key_positions())
-        if found is None:
+        if found is None or not router.scripts.are_shared(raw):
             self._start_rows()
             return
         if router.is_eventual(sender.context.db):
@@ -94,7 +94,9 @@ class Scatter:
                 router.spawn(self._connect(index, destination))
 
     def _start_rows(self) -> None:
-        """Handle a request with a command whose key only its declaration can find, or that has none."""
+        """Handle a request with a command whose key only its declaration can find, or that has none, or with a script
+        that must be copied first.
+        """
         if self._request.rows is None:
             self._finish_later(self._request, run_parsed(self._router, self._sender, self._request.commands))
             return
@@ -205,7 +207,8 @@ class _Row:
 
 async def run_parsed(router: Router, sender: Sender, commands: list[Argv]) -> list[bytes]:
     """Run any data commands. One without a key waits for those before it, and those after it wait for it."""
-    eventual = router.is_eventual(sender.context.db)
+    if not (eventual := router.is_eventual(sender.context.db)):
+        await router.scripts.share(commands)
     # The shard attaches the user's permissions to a script itself.
     steps = [_Step(unwrap_script(argv), eventual=eventual) for argv in commands]
     replies: list[bytes] = []

@@ -19,6 +19,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.pool import Pool
+from raftkv.server.proxy.scripts import SharedScripts
 from raftkv.server.proxy.upstream import Destination, Upstream
 from raftkv.store.keyspace import DATABASES
 from raftkv.store.slots import SLOTS, key_slot
@@ -46,6 +47,7 @@ class Router:
     def __init__(self, node: ConnectionHost) -> None:
         self.node = node
         self.pool = Pool(node)
+        self.scripts = SharedScripts(node)
         self.owners = array("H")
         """The presumed owner of each slot. It is empty until the cluster is sharded."""
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -84,6 +86,13 @@ class Router:
     def shards(self) -> list[int]:
         """Return the shards that may hold keys."""
         return [shard.number for shard in self.node.shards.shards()]
+
+    def healthy_shard(self) -> int:
+        """Return a shard for a command that any shard can run: this node's, unless only others seem to have a leader."""
+        if self.node.replicator.status().leader_id:
+            return self.home
+        others = (shard.number for shard in self.node.shards.shards() if shard.leader and shard.number != self.home)
+        return next(others, self.home)
 
     def is_eventual(self, db: int) -> bool:
         """Return whether a database is eventual."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from functools import cache, partial
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -60,6 +61,8 @@ def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaita
             run = _query if command.version >= V10 else _query_of_any_version
         case Route.REPORT, _:
             run = _report
+        case Route.SCRIPT_CACHE, _:
+            run = _find_scripts
         case Route.TOKEN, _:
             run = _token
         case _, Merge.RANDOM:
@@ -160,6 +163,18 @@ async def _query_of_any_version(routing: Routing, router: Router, sender: Sender
     query, options = version9_request.parse_request(argv)
     parts = await _read_all_slots(router, sender, [*argv, version9_request.PARTIAL])
     return version9_results.merge([*parts.values()], query, options)
+
+
+# ------------------------------------------------------------------ scripts
+async def _find_scripts(_routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Answer SCRIPT EXISTS. Clients expect to run such a script with any key, so the shards that lack it get a copy."""
+    digests = [*map(bytes.lower, argv[2:])]
+    (own,) = await _ask_all(router, sender, argv, [router.healthy_shard()])
+    found = {digest for digest, exists in zip(digests, own, strict=True) if exists}
+    if wanted := [digest for digest in digests if digest not in found or not router.scripts.is_shared(digest)]:
+        with suppress(RaftKVError):  # shards of earlier releases cannot be searched
+            found |= await router.scripts.find(wanted, {})
+    return [int(digest in found) for digest in digests]
 
 
 # ------------------------------------------------------------------ server commands
