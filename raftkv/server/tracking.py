@@ -113,6 +113,10 @@ class Tracking:
         for key in keys:
             self._invalidate(client.id, key)
 
+    def covers(self, client: Client, key: bytes) -> bool:
+        """Return whether ``client`` would be told of a change to ``key``."""
+        return key.startswith(self._broadcast.get(client.id, ())) or client.id in self._readers.get(key, ())
+
     # ------------------------------------------------------------ invalidation
     def attach(self, events: GroupEvents) -> None:
         """Subscribe to leader changes in the Raft group whose keys are tracked."""
@@ -150,6 +154,10 @@ class Tracking:
         """
         self._readers.clear()
         self._invalidate_all(self.clients)
+
+    def flush(self, client: Client) -> None:
+        """Tell one client to invalidate its whole cache, if it is tracking."""
+        self._invalidate_all({client.id} & self.clients.keys())
 
     def slots_given(self, slots: range) -> None:
         """Invalidate the keys of slots that now belong to another shard, whose changes this node will not see."""

@@ -88,7 +88,7 @@ SERVER_MAY_IMPORT: Final = {
     "connections": "runtime telemetry tls client_state writes reads access blocking context commands",
     "monitoring": "telemetry client_state writes disk context commands shards tier",
     "console": "",
-    "proxy": "runtime telemetry client_state shards commands connections",
+    "proxy": "runtime telemetry client_state tracking watch shards commands connections",
     "http_api": "proxy telemetry client_state commands connections monitoring console",
     "grpc": "proxy telemetry monitoring http_api",
     "process": "runtime telemetry tls analytics client_state access",

@@ -6,7 +6,6 @@ from typing import Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
-from raftkv.commands.routing import refused
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply, SetReply
 from raftkv.server.client_state import ClientRegistry, TrackingOptions
@@ -66,7 +65,6 @@ def _check(options: TrackingOptions, known: list[bytes]) -> None:
     scope="server",
     syntax="<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
     summary="Send invalidations when keys that this connection has read change. NOLOOP leaves out its own changes.",
-    routing=refused("use a cluster client on the client port"),
 )
 def client_tracking(context: ServerContext, argv: Argv) -> Reply:
     client = context.client

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command, lookup
 from raftkv.commands.traits import KeyPrefix
@@ -9,22 +11,58 @@ from raftkv.errors import CommandError
 from raftkv.machine.changes import Interest
 from raftkv.machine.shards.state import ShardState
 from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import completed
+from raftkv.protocol.tokens import parse_token
+from raftkv.server.client_state import Client, completed
 from raftkv.server.context import ServerContext
 from raftkv.server.watch import ShardedError
 from raftkv.store.slots import key_slot
 
 _SINCE = "raftkv 0.1.0"
-_SYNTAX = "<KEY key | PREFIX prefix> [KEY key | PREFIX prefix ...] [FROM index] [MOVES]"
+_SYNTAX = "<KEY key | PREFIX prefix> [KEY key | PREFIX prefix ...] [FROM index | AFTER position] [MOVES]"
 
 
-def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
+class WatchRequest(NamedTuple):
+    """The arguments of RAFT.WATCH."""
+
+    interests: list[Interest]
+    after: dict[int, int] | None
+    """By shard, the log index after which to start. None stands for now."""
+    follows_moves: bool
+
+
+def parse_watch(argv: Argv, database: int, shard: int) -> WatchRequest:
+    """Parse RAFT.WATCH. The index of FROM belongs to the log of ``shard``. Raises CommandError."""
+    follows_moves = len(argv) % 2 == 0 and argv[-1].upper() == b"MOVES"
     options = [(word.upper(), value) for word, value in zip(argv[1::2], argv[2::2], strict=False)]
     interests = [Interest(database, name, word == b"PREFIX") for word, name in options if word in {b"KEY", b"PREFIX"}]
-    starts = [value for word, value in options if word == b"FROM"][:1]
-    if not interests or 1 + 2 * (len(interests) + len(starts)) != len(argv):
+    starts = [(word, value) for word, value in options if word in {b"FROM", b"AFTER"}][:1]
+    if not interests or 1 + 2 * (len(interests) + len(starts)) + follows_moves != len(argv):
         raise CommandError(f"syntax error: RAFT.WATCH {_SYNTAX}")
-    return interests, parse_int(starts[0], "FROM requires a log index of 1 or more", low=1) if starts else None
+    return WatchRequest(interests, _parse_start(*starts[0], shard) if starts else None, follows_moves)
+
+
+def _parse_start(word: bytes, value: bytes, shard: int) -> dict[int, int]:
+    if word == b"FROM":
+        return {shard: parse_int(value, "FROM requires a log index of 1 or more", low=1) - 1}
+    try:
+        return parse_token(value)
+    except ValueError:
+        raise CommandError("AFTER requires a log index, or shard:index pairs joined by commas") from None
+
+
+def check_may_watch(client: Client) -> None:
+    """Raise CommandError unless the state of the connection allows a RAFT.WATCH."""
+    if client.proto != 3:
+        raise CommandError("RAFT.WATCH requires RESP3 push messages: send HELLO 3 first")
+    if client.eventual:
+        raise CommandError(
+            f"database {client.db} is eventual: its changes have no total order. Watch a linearizable database"
+        )
+    if client.is_watcher:
+        raise CommandError(
+            "this connection already has a RAFT.WATCH: send RAFT.UNWATCH, then watch all keys and prefixes in one "
+            "command"
+        )
 
 
 @command(
@@ -37,24 +75,17 @@ def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
     scope="server",
     syntax=_SYNTAX,
     summary="Push every change to these keys, in order and with its log index. Returns the index after which the stream "
-    "starts. With MOVES, stream this shard's keys with a marker for each move of slots. Requires RESP3.",
+    "starts, or on the proxy port a position with one index per shard. "
+    "With MOVES, stream this shard's keys with a marker for each move of slots. Requires RESP3.",
     complexity="O(1); replaying history is O(N + M) in a separate process, for N keys and M commands since a snapshot",
 )
 async def watch(context: ServerContext, argv: Argv) -> Reply:
-    client = context.client
-    follows_moves = len(argv) % 2 == 0 and argv[-1].upper() == b"MOVES"
-    interests, first = _parse(argv[:-1] if follows_moves else argv, client.db)
-    if client.proto != 3:
-        raise CommandError("RAFT.WATCH requires RESP3 push messages: send HELLO 3 first")
-    if client.eventual:
-        raise CommandError(
-            f"database {client.db} is eventual: its changes have no total order. Watch a linearizable database"
-        )
-    if client.is_watcher:
-        raise CommandError(
-            "this connection already has a RAFT.WATCH: send RAFT.UNWATCH, then watch all keys and prefixes in one "
-            "command"
-        )
+    client, number = context.client, context.node.machine.shards.number or 0
+    interests, after, follows_moves = parse_watch(argv, client.db, number)
+    check_may_watch(client)
+    if after is not None and number not in after:
+        raise CommandError(f"the position has no index for shard {number}, which this node belongs to")
+    first = None if after is None else after[number] + 1
     await completed(context.node.replicator.read_barrier)
     client.watch_command = argv
     context.node.access.check(client, lookup(argv), argv)  # its permissions may have changed during the barrier

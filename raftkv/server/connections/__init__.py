@@ -8,7 +8,7 @@ from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReade
 from raftkv.server.connections.listener import ClientListener
 from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.relayed import RelayedConnection, connect_as, identity_of
-from raftkv.server.connections.reply_sequencer import ReplySequencer
+from raftkv.server.connections.reply_sequencer import PendingPipeline, ReplySequencer
 from raftkv.server.connections.routing import MovedError, Routing
 from raftkv.server.connections.state import SUSPENDED, ConnectionState
 
@@ -20,6 +20,7 @@ __all__ = [
     "ConnectionHost",
     "ConnectionState",
     "MovedError",
+    "PendingPipeline",
     "ReadPath",
     "Redirector",
     "RelayedConnection",

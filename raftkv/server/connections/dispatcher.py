@@ -262,7 +262,8 @@ class Dispatcher(ReplySequencer):
             if client.rights is not None and not SCRIPTS.isdisjoint(map(bytes.upper, counts)):
                 caller, raw = self.node.access.caller_name(client), None
                 batch[1:] = [wrap_script(argv, client.rights, caller) for argv in batch[1:]]
-        is_tracked = client.tracking is not None and client.tracking.should_track_next() and kind == READ
+        tracking = None if self.is_tracked_by_proxy else client.tracking
+        is_tracked = tracking is not None and tracking.should_track_next() and kind == READ
         request_type = PendingTrackedRead if is_tracked else PendingResolvedPipeline
         self._submit(kind, request_type(self, first, batch, raw, counts, mute=self._muted()))
 

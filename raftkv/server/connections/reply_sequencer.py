@@ -74,6 +74,7 @@ class ReplySequencer(ReplyWriter):
         "_wrapper",
         "context",
         "fast_path",
+        "is_tracked_by_proxy",
         "pops_at_once",
         "reader",
         "reading",
@@ -105,6 +106,8 @@ class ReplySequencer(ReplyWriter):
         """The cached key for joining shared batches, used while nothing is in flight."""
         self.fast_path = True
         """Whether this client's pipelines may take the fast path."""
+        self.is_tracked_by_proxy = False
+        """Whether the proxy serves this client's CLIENT TRACKING, in place of the node's own table."""
         self.pops_at_once = False
         """Whether the last blocking command did not have to wait, so that the next may join a pop batch."""
         self.tried_since: float | None = None
@@ -181,6 +184,7 @@ class ReplySequencer(ReplyWriter):
             self.reader = self.writer = eventual
         else:
             self._select_raft_paths()
+        tracking = None if self.is_tracked_by_proxy else client.tracking
         self.fast_path = (
             client.authenticated
             and client.transaction is None
@@ -189,7 +193,7 @@ class ReplySequencer(ReplyWriter):
             and not client.in_subscribed_mode
             and not client.script_debug
             and not client.deselected
-            and (client.tracking is None or (client.tracking.broadcast and not client.tracking.no_loop))
+            and (tracking is None or (tracking.broadcast and not tracking.no_loop))
             and (self.node.access.up_to_date or client.eventual)
             and not (self.redirects and self.node.routing.redirects)
         )
@@ -207,8 +211,9 @@ class ReplySequencer(ReplyWriter):
 
     def _select_raft_paths(self) -> None:
         client = self.client
-        # What is read between WATCH and EXEC must not be older than the watch.
-        consistency = LINEARIZABLE if client.watches else client.consistency
+        # What is read between WATCH and EXEC must not be older than the watch. Nor may a cached value be older than
+        # the invalidations, which the proxy can get from another member than the value.
+        consistency = LINEARIZABLE if client.watches or self.is_tracked_by_proxy else client.consistency
         # The eventual databases also read at the level LOCAL, so the level alone does not identify the path.
         if consistency is not self.reader.consistency or self.reader is self.node.eventual:
             self.reader = self.node.readers.of(consistency)

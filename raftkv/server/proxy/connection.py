@@ -147,7 +147,7 @@ class ProxiedConnection(Connection):
         for item in client.transaction or ():  # these were queued under the rules of an unsharded cluster
             if self._refusal(item) is not None or is_cluster_wide(self.node, client, item.command):
                 client.transaction_failed = True
-        if client.tracking is not None or client.is_monitor or client.is_watcher or client.replica is not None:
+        if client.is_monitor or client.is_watcher or client.replica is not None:
             self.close()  # it would miss the other shards without noticing
         elif client.subscriptions is not None:
             self._remote_subscriptions.adopt_shard_channels()

@@ -17,7 +17,7 @@ def connect_in_process(near: asyncio.Protocol, far: asyncio.Protocol) -> None:
 class _PipeEnd(asyncio.Transport):
     """Delivers writes in the next loop iteration, so that neither protocol is reentered.
 
-    It needs no flow control: an exchange is in memory already, and its replies are consumed as they arrive.
+    What is written while the other end has paused reading stays here, and counts as the write buffer.
     """
 
     other: _PipeEnd
@@ -27,13 +27,18 @@ class _PipeEnd(asyncio.Transport):
         self._receiver = receiver
         self._call_soon = asyncio.get_running_loop().call_soon
         self._is_closing = False
+        self._held: bytearray | None = None
+        """The output since the other end paused reading."""
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not self._is_closing:
+        if self._held is not None:
+            self._held += data
+        elif not self._is_closing:
             self._call_soon(self._receiver.data_received, bytes(data))
 
     def close(self) -> None:
         if not self._is_closing:
+            self.other.resume_reading()
             self._is_closing = True
             self._call_soon(self._receiver.connection_lost, None)
             self.other.close()
@@ -47,12 +52,16 @@ class _PipeEnd(asyncio.Transport):
         return default
 
     def get_write_buffer_size(self) -> int:
-        return 0
+        return len(self._held or b"")
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Do nothing."""
 
     def pause_reading(self) -> None:
-        """Do nothing."""
+        if self.other._held is None:
+            self.other._held = bytearray()
 
-    resume_reading = pause_reading
+    def resume_reading(self) -> None:
+        held, self.other._held = self.other._held, None
+        if held:
+            self.other.write(held)

@@ -8,10 +8,12 @@ from typing import Any, Final, Protocol
 
 from raftkv.server.client_state import LINEARIZABLE, Client
 from raftkv.server.connections import Connection, ConnectionHost
-from raftkv.server.proxy.connection import Clients, ProxiedConnection, RelayedProxiedConnection, StandaloneConnection
+from raftkv.server.proxy.connection import Clients, ProxiedConnection, RelayedProxiedConnection
 from raftkv.server.proxy.context import REQUEST_KEY, sender_of
+from raftkv.server.proxy.proxy_port import ProxyPortConnection
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.router import Router, decode
+from raftkv.server.proxy.tracking import ProxyTracking
 from raftkv.server.runtime import Component
 from raftkv.store.slots import FOREIGN
 
@@ -26,6 +28,7 @@ class Proxy(Component):
         self._node = node
         self.router = Router(node)
         self._clients = Clients(self.router)
+        self._tracking = ProxyTracking(self.router)
         self._seen: object = None
         self._is_stale = True
         self._has_all_slots = True
@@ -63,6 +66,7 @@ class Proxy(Component):
     def step(self) -> None:
         if self._clients.by_id:  # a change may have come between accepting the first connection and its start
             self._reload()
+        self._tracking.step()
         self.router.pool.sweep()
         self.router.pool.heartbeats.step()
 
@@ -74,12 +78,13 @@ class Proxy(Component):
         await self.router.finish(FINISH_S)
 
     async def stop(self) -> None:
+        self._tracking.close()
         self.router.close()
 
     def accept(self, previous: Client | None) -> Connection:
         """Return the protocol for a connection on the proxy port."""
         self._reload()
-        return StandaloneConnection(self._clients, previous)
+        return ProxyPortConnection(self._clients, self._tracking, previous)
 
     def connect(self) -> Connection:
         """Return the protocol for a connection with one keyspace that has yet to log in."""

@@ -4,6 +4,6 @@ returns the values that keys had at such an index.
 
 from raftkv.server.watch.log_replayer import LogReplayer
 from raftkv.server.watch.past import PastReader
-from raftkv.server.watch.service import ShardedError, WatchService
+from raftkv.server.watch.service import PROGRESS_S, ShardedError, WatchService
 
-__all__ = ["LogReplayer", "PastReader", "ShardedError", "WatchService"]
+__all__ = ["PROGRESS_S", "LogReplayer", "PastReader", "ShardedError", "WatchService"]

@@ -50,7 +50,7 @@ class ShardedError(CommandError):
     code = "SHARDED"
 
     def __init__(self, cause: str) -> None:
-        super().__init__(f"{cause}; watch every shard with RAFT.WATCH ... MOVES, as changes() of raftkv's client does")
+        super().__init__(f"{cause}; use the proxy port, or RAFT.WATCH ... MOVES on every shard, as changes() does")
 
 
 @dataclass(slots=True, eq=False)
@@ -135,6 +135,12 @@ class WatchService(Component):
     def is_live(self, client: Client) -> bool:
         """Return whether the client's watch has caught up with the state machine."""
         return self._watchers[client.id].is_live
+
+    def hand_over(self, client: Client) -> Watcher | None:
+        """Remove and return the client's watch, if it has one here, for the proxy to continue."""
+        watcher = self._watchers.get(client.id)
+        self.forget(client)
+        return watcher
 
     def forget(self, client: Client) -> bool:
         """Remove the client's watch. Return whether it had one."""

@@ -9,7 +9,7 @@ import pytest
 
 from chaos.cluster import wait_until
 from raftkv.client import AsyncRaftKV, RaftKV
-from raftkv.client.change_subscription import ENDED
+from raftkv.protocol.change_merge import ENDED
 
 
 def wander(cluster, client, key, shards):

@@ -95,7 +95,7 @@ def test_it_presents_itself_as_a_single_master(proxy):
     assert proxy.request("WAIT", 1, 100) == 0
 
 
-@pytest.mark.parametrize("command", ["MONITOR", "CLIENT TRACKING on", "RAFT.SESSION OPEN", "RAFT.WATCH KEY k", "SYNC"])
+@pytest.mark.parametrize("command", ["MONITOR", "RAFT.SESSION OPEN", "SYNC"])
 def test_what_cannot_work_is_refused_by_name(proxy, command):
     reply = proxy.call(*command.split())
     assert reply.startswith(f"ERR {command.split()[0]}")

@@ -9,13 +9,13 @@ import pytest
 
 from raftkv.client import BusyError, ConnectionLostError, CrossSlotError, PartialError, ResponseError, TlsError
 from raftkv.client.base import single_request
-from raftkv.client.change_subscription import _started_before_a_move
 from raftkv.client.effects import Exchanges, Outcome
 from raftkv.client.key_slots import keys_of, slots_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import RequestKind, Session
 from raftkv.client.spanning import Part, merger_of
 from raftkv.commands.registry import lookup
+from raftkv.protocol.change_merge import _started_before_a_move
 from raftkv.protocol.slots import key_slot
 from raftkv.server.commands.docs import load_all
 from tests.unit.client.policy_driver import PolicyDriver, commands_of, read, write

@@ -1,0 +1,229 @@
+"""CLIENT TRACKING across shards.
+
+The proxy has its own tracking table, and learns every changed key from one BCAST connection to each shard. So it does
+not matter by which path or connection a key was read. These rules keep stale values out of a cache:
+
+- A tracking client's reads are linearizable, so a change that a reply lacks is reported after the command has started.
+- Such a report can overtake the reply. A key that changes while its command is in flight is invalidated after the reply.
+- All caches are flushed when a shard's connection is lost, and again when it is back. Meanwhile, that shard's keys are
+  invalidated after each reply. A member that cannot pass a read barrier may be missing changes, and counts as lost.
+- A shard flushes its BCAST clients when it gives slots away, since their new owner may have no connection yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import Argv
+from raftkv.errors import BusyError, RaftKVError
+from raftkv.machine.authors import NO_AUTHOR
+from raftkv.protocol.replies import Push
+from raftkv.server.client_state import LINEARIZABLE, Client, PendingRequest, ResolvedCommand, resolve
+from raftkv.server.proxy.context import Context, Sender
+from raftkv.server.proxy.feed import Feed, open_feed
+from raftkv.server.proxy.router import Router, keys_in
+from raftkv.server.telemetry import contain
+from raftkv.server.tracking import Tracking
+from raftkv.store.slots import key_slot
+
+BARRIER_EVERY_S: Final = 0.5
+ANSWER_S: Final = 1.5
+"""How long a member may take to answer. With BARRIER_EVERY_S, it bounds how long a silent member keeps a cache stale."""
+RETRY_S: Final = 0.1
+LINGER_S: Final = 2 * ANSWER_S
+"""How long the connections stay open without a tracking client."""
+CLIENT_NAME: Final = "proxy-tracking"
+"""The client name under which a shard sees the connection."""
+
+
+@dataclass(slots=True, eq=False)
+class InFlight:
+    """Commands of one client whose replies have not been sent."""
+
+    client: Client
+    keys: set[bytes]
+    """The keys whose values the client may cache."""
+    flushes: int
+    """The number of flushes before the commands started."""
+    changed: set[bytes] = field(default_factory=set)
+
+
+class ProxyTracking:
+    """Serves the tracking clients of a node's proxy port, once the cluster is sharded."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+        self._table = Tracking(self, router.node.clients, asyncio.get_running_loop().call_soon)
+        self._followers: dict[int, asyncio.Task[None]] = {}
+        self._live: set[int] = set()
+        """The shards whose changes are arriving."""
+        self._went_live = asyncio.Event()
+        self._flushes = 0
+        self._in_flight: dict[bytes, list[InFlight]] = {}
+        self._early: dict[int, Client] = {}
+        """The clients that may still get replies to commands from before the cluster was sharded."""
+        self._user = ""
+        self._wanted_until = 0.0
+
+    # ------------------------------------------------------------ clients
+    async def connect(self, user: str) -> None:
+        """Give the shards some time to start reporting, so that a new client is not greeted with a flush."""
+        self._user, self._wanted_until = user, self._router.node.now + LINGER_S
+        self.step()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                while not self._live.issuperset(self._followers):
+                    self._went_live.clear()
+                    await self._went_live.wait()
+
+    def adopt(self, client: Client, *, has_cache: bool) -> None:
+        """Take a client over from the node's own table, or drop it if its tracking is off.
+
+        CLIENT TRACKING acts on the node's table, also within a transaction, so call this after every command.
+        """
+        options, local = client.tracking, self._router.node.tracking
+        if options is None:
+            self._table.stop(client)
+        elif client.id in local.clients:
+            local.stop(client)
+            self._table.start(client, options)
+            if has_cache:
+                self._early[client.id] = client
+                self._table.flush(client)
+
+    def cached_keys(self, client: Client, commands: Iterable[Argv], *, is_tracked: bool) -> set[bytes]:
+        """Return the keys whose values the client may cache from these commands. With NOLOOP, it caches its writes."""
+        options, keys = client.tracking, set()
+        assert options is not None
+        for argv in commands:
+            if isinstance(resolved := resolve(unwrap_script(argv)), ResolvedCommand):
+                found, writes = keys_in(resolved.command, resolved.argv), resolved.command.write
+                if is_tracked and not writes:
+                    keys.update(found)
+                elif options.no_loop if writes else options.broadcast:
+                    keys.update(key for key in found if self._table.covers(client, key))
+        return keys
+
+    def begin(self, client: Client, keys: set[bytes]) -> InFlight:
+        """Record that commands have started. The client has no other commands in flight."""
+        if self._early.pop(client.id, None) is not None:
+            self._table.flush(client)
+        commands = InFlight(client, keys, self._flushes)
+        for key in keys:
+            self._in_flight.setdefault(key, []).append(commands)
+        return commands
+
+    def end(self, commands: InFlight) -> None:
+        """Record that the replies have been sent: invalidate the keys that may be stale already, and track the rest."""
+        client, keys, owners = commands.client, commands.keys, self._router.owners
+        for key in keys:
+            self._in_flight[key].remove(commands)
+            if not self._in_flight[key]:
+                del self._in_flight[key]
+        if client.tracking is None:
+            return
+        stale = keys
+        if commands.flushes == self._flushes and not client.eventual:
+            stale = commands.changed | {key for key in keys if owners[key_slot(key)] not in self._live}
+        self._table.read_elsewhere(client, stale)
+        if not client.tracking.broadcast:
+            self._table.read(client, keys - stale)
+
+    # ------------------------------------------------------------ the table's source of changes
+    def listen(self, _listener: Any, *, wanted: bool) -> None:
+        """Do nothing, because :meth:`step` opens and closes the connections."""
+
+    def find_authors(self, _of_request: Callable[[PendingRequest], int] | None) -> None:
+        """Do nothing. A shard does not know the proxy's clients, so NOLOOP hides no change."""
+
+    def author(self) -> int:
+        return NO_AUTHOR
+
+    def _on_invalidation(self, keys: list[bytes] | None) -> None:
+        if keys is None:
+            self._flush()
+        for key in keys or ():
+            self._table.changed(0, key)
+            for commands in self._in_flight.get(key, ()):
+                commands.changed.add(key)
+
+    def _flush(self) -> None:
+        self._flushes += 1
+        self._table.replaced()
+
+    # ------------------------------------------------------------ shards
+    def step(self) -> None:
+        """Follow every shard while there are tracking clients. Called periodically."""
+        now = self._router.node.now
+        if client := next(iter(self._table.clients.values()), None):
+            self._user, self._wanted_until = client.user, now + LINGER_S
+        elif not self._followers and now >= self._wanted_until:
+            return
+        shards = {*self._router.shards()} if now < self._wanted_until else set()
+        for shard, task in list(self._followers.items()):
+            if shard not in shards or task.done():
+                self._followers.pop(shard).cancel()
+                self._on_lost(shard)
+        for shard in shards - self._followers.keys():
+            self._followers[shard] = asyncio.create_task(self._follow(shard))
+        for client in [client for client in self._early.values() if client.closing or not client.has_pending_replies()]:
+            self._table.flush(self._early.pop(client.id))
+
+    def close(self) -> None:
+        """Stop following the shards."""
+        for task in self._followers.values():
+            task.cancel()
+
+    def _on_lost(self, shard: int) -> None:
+        if shard in self._live:
+            self._live.remove(shard)
+            self._flush()
+
+    async def _follow(self, shard: int) -> None:
+        router = self._router
+        # The client's own node checks its permissions. The user only has to exist.
+        address = router.node.settings.proxy_listen
+        context = Context(router.sharded_database(0), 3, LINEARIZABLE, CLIENT_NAME, address, unrestricted=True)
+        with contain("listener"):
+            while True:
+                with suppress(RaftKVError):
+                    async with open_feed(router, shard, Sender(self._user, context)) as feed:
+                        await self._stay_live(shard, feed)
+                self._on_lost(shard)
+                router.node.shards.refresh(shard)
+                await asyncio.sleep(RETRY_S)
+
+    async def _stay_live(self, shard: int, feed: Feed) -> None:
+        await self._ask(feed, [b"CLIENT", b"TRACKING", b"ON", b"BCAST"])
+        await self._ask(feed, [b"RAFT.TOKEN"])
+        self._flush()
+        self._live.add(shard)
+        self._went_live.set()
+        while True:
+            await self._listen(feed, BARRIER_EVERY_S)
+            await self._ask(feed, [b"RAFT.TOKEN"])
+
+    async def _ask(self, feed: Feed, argv: Argv) -> None:
+        feed.send(argv)
+        if not await self._listen(feed, ANSWER_S):
+            raise BusyError("the member does not answer")
+
+    async def _listen(self, feed: Feed, timeout_s: float) -> bool:
+        """Handle invalidations until a reply arrives, and return whether one did in time. Raises an error reply."""
+        is_answered = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while not is_answered:
+                    for message in await feed.receive():
+                        if isinstance(message, RaftKVError):
+                            raise message
+                        if isinstance(message, Push):
+                            self._on_invalidation(message[1])
+                        else:
+                            is_answered = True
+        return is_answered
