@@ -192,6 +192,8 @@ class Context:
     """Receives the code of each command error that a script catches, for this node's statistics."""
     meter: GrowthMeter | None = None
     """Set while a script runs whose writes count against ``maxmemory``."""
+    refused_slots: frozenset[int] = frozenset()
+    """The slots in which a lock has refused a command."""
 
     @property
     def db(self) -> Database:

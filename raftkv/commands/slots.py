@@ -68,6 +68,8 @@ def writes_all_shards(command: Command) -> bool:
 
 def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:
     """Refuse, with the error ``code``, a command that would miss or be undone by keys on their way between shards."""
+    if keyspace.locked_slots and command is not None and writes_all_shards(command):
+        raise CommandError(f"{command.name} cannot run in a script while transactions across shards hold locks")
     if keyspace.rebalancing and command is not None and writes_all_shards(command):
         raise CommandError(
             f"{command.name} cannot run while slots are moving; wait for the rebalance to end", code=code

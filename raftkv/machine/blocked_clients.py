@@ -330,7 +330,7 @@ class BlockedClients:
         batch.reply = encode_msgpack(outcome), b""
         self._toggle_checksum(batch)
         for undo in pops:
-            self._put_back(context, batch.database, undo)
+            self.put_back(context, batch.database, undo)
         self.serve(context)
         self._resend_reply(batch)
         return 1
@@ -443,31 +443,34 @@ class BlockedClients:
         """
         if blocked.is_batch:
             for undo in blocked.batch_undo():
-                self._put_back(context, blocked.database, undo)
+                self.put_back(context, blocked.database, undo)
             return
-        is_undone = self._put_back(context, blocked.database, blocked.undo) and (
+        is_undone = self.put_back(context, blocked.database, blocked.undo) and (
             bool(blocked.undo) or (_is_nil_or_error(blocked.reply) and not _is_redirect(blocked.reply))
         )
         if blocked.run is not None and (is_undone or context.version < V5):
             self._sessions.discard_reply(blocked.run)
 
-    def _put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
+    def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
         """Run the commands that undo one pop, and return whether all had an effect."""
+        guard = self._runner.guard
+        if guard is not None and context.keyspace.locked_slots and guard.defer_put_back(database, undo):
+            return True
         before, context.db_index = context.db_index, database
         context.is_undo = True
         full, context.out_of_memory = context.out_of_memory, False  # an element must not be lost for lack of memory,
         refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
         if refusal is not None:
             self._runner.set_refusal(None)
-        is_undone = True
+        is_undone, refused, context.refused_slots = True, context.refused_slots, frozenset()
         for argv in undo:
-            if self._runner.guard is not None:
-                self._runner.guard.thaw(key_slot(argv[1]))
+            if guard is not None:
+                guard.thaw(key_slot(argv[1]))
             (reply,) = self._runner.run_atomically(context, (argv,))
             if not reply or isinstance(reply, CommandError):
                 is_undone = False
                 break  # the key now holds something else
-        context.db_index, context.out_of_memory, context.is_undo = before, full, False
+        context.db_index, context.out_of_memory, context.is_undo, context.refused_slots = before, full, False, refused
         if refusal is not None:
             self._runner.set_refusal(refusal)
         return is_undone

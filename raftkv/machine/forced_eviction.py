@@ -3,7 +3,7 @@
 Every replica must choose the same keys, so the choice uses only replicated state. LRU and LFU statistics are local to
 each node; only the ordinary evictions, which the leader proposes, can use them. Under a ``volatile-`` policy this
 module picks the keys that expire soonest. Otherwise it picks the keys of consecutive hash slots, starting at a random
-slot. Keys that are being copied to another shard are never evicted.
+slot. Keys that are locked, or being copied to another shard, are never evicted.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def in_common_order(
 def _by_slot(databases: list[Database], rng: Random) -> Iterator[tuple[int, bytes]]:
     used = [(number, database) for number, database in enumerate(databases) if database.size and database.evictable]
     first = draw(rng, SLOTS)
-    for slot in filterfalse(databases[0].frozen_slots.__contains__, chain(range(first, SLOTS), range(first))):
+    for slot in filterfalse(databases[0].pinned_slots.__contains__, chain(range(first, SLOTS), range(first))):
         for number, database in used:
             for key in database.bucket(slot):
                 yield number, key
@@ -56,9 +56,9 @@ def _by_slot(databases: list[Database], rng: Random) -> Iterator[tuple[int, byte
 def _by_deadline(databases: list[Database], limit: int) -> Iterator[tuple[int, bytes]]:
     def soonest(number: int) -> Iterator[tuple[int, int, bytes]]:
         database = databases[number]
-        frozen = database.frozen_slots if database.expires_count else range(0)
-        keys = database.soonest_keys(limit + sum(len(database.bucket(slot)) for slot in frozen))
-        return ((database.expiries[key], number, key) for key in keys if not (frozen and key_slot(key) in frozen))
+        pinned = database.pinned_slots if database.expires_count else range(0)
+        keys = database.soonest_keys(limit + sum(len(database.bucket(slot)) for slot in pinned))
+        return ((database.expiries[key], number, key) for key in keys if not (pinned and key_slot(key) in pinned))
 
     evictable = [number for number, database in enumerate(databases) if database.evictable]
     return ((number, key) for _, number, key in merge(*map(soonest, evictable)))

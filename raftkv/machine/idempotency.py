@@ -119,11 +119,8 @@ class IdempotencyCache:
             raise CommandError("an order for a receipt takes name, fingerprint, protocol, window, room and commands")
         name, fingerprint = args[:2]
         proto, window_ms = parse_int(args[2], low=2, high=3), parse_int(args[3], low=0, high=AGE_MS_MAX)
-        known = self.by_name.get(name)
-        if known is not None:
-            if _head(known).fingerprint != fingerprint:
-                raise CommandError("this idempotency key was used for another request; take a new one", code="REUSED")
-            return [_head(known).entry, 1, Raw(known[_HEAD.size :])]
+        if (known := self.find(name, fingerprint)) is not None:
+            return [known[0], 1, Raw(known[1])]
         try:
             commands = parse_commands(args[5])
         except ProtocolError as error:
@@ -131,7 +128,7 @@ class IdempotencyCache:
         if not commands:
             return None
         now_ms = context.keyspace.now_ms
-        self._make_space(parse_int(args[4], low=1), now_ms)
+        self.make_space(parse_int(args[4], low=1), now_ms)
         replies = self._transact(context, Group(TXN, context.db_index, len(commands), args[5]), commands)
         if isinstance(replies, CommandError):
             return replies  # refused as a whole: the next attempt may run
@@ -144,6 +141,23 @@ class IdempotencyCache:
         head = _HEAD.pack(fingerprint, context.index, now_ms, window_ms, place, OVERHEAD_BYTES + size)
         self._store(name, head + encoded)
         return [context.index, 0, Raw(encoded)]
+
+    def find(self, name: bytes, fingerprint: bytes) -> tuple[int, bytes] | None:
+        """Return the log index and the encoded replies of a cached result. Raises CommandError if the idempotency key
+        belongs to another request.
+        """
+        known = self.by_name.get(name)
+        if known is not None and _head(known).fingerprint != fingerprint:
+            raise reused_key_error()
+        return None if known is None else (_head(known).entry, known[_HEAD.size :])
+
+    def add(
+        self, name: bytes, fingerprint: bytes, window_ms: int, slot: int, replies: bytes, index: int, now_ms: int
+    ) -> None:
+        """Cache the encoded result of a transaction across slots, which will move with ``slot``."""
+        if name not in self.by_name:
+            place, size = _FIRST_SLOT + slot, OVERHEAD_BYTES + len(replies)
+            self._store(name, _HEAD.pack(fingerprint, index, now_ms, min(window_ms, AGE_MS_MAX), place, size) + replies)
 
     def collect(self, now_ms: int) -> None:
         """Remove a bounded number of cached results that are more than a day old."""
@@ -172,7 +186,8 @@ class IdempotencyCache:
     def _names_in(self, slots: range) -> list[bytes]:
         return [name for slot in slots for name in self._by_slot.get(slot, ())] if self._by_slot else []
 
-    def _make_space(self, capacity: int, now_ms: int) -> None:
+    def make_space(self, capacity: int, now_ms: int) -> None:
+        """Evict results until another may be added. Raises CommandError if all are still within their window."""
         while self.size >= capacity:
             oldest = self._oldest()
             if oldest.stamp_ms + oldest.window_ms > now_ms:
@@ -224,6 +239,11 @@ class IdempotencyCache:
                 self._store(name, record)
         except (msgspec.DecodeError, struct.error) as error:
             raise InvariantError(f"the idempotency cache of the snapshot is damaged: {error}") from error
+
+
+def reused_key_error() -> CommandError:
+    """Return the error for an idempotency key that is known with another fingerprint."""
+    return CommandError("this idempotency key was used for another request; take a new one", code="REUSED")
 
 
 def belongs_to(record: bytes, slots: range) -> bool:

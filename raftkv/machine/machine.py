@@ -71,6 +71,8 @@ from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
 from raftkv.machine.sessions import REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.machine.shards.state import ShardState
+from raftkv.machine.shards.transaction_orders import TRANSACTIONS
+from raftkv.machine.shards.transactions import TransactionState
 from raftkv.machine.snapshot import VERSION, SnapshotHeader, StagedSnapshot, encode_header
 from raftkv.machine.stepper import HOUSEKEEPING_COMMAND, Stepper
 from raftkv.machine.tier import Tier
@@ -179,6 +181,7 @@ class StateMachine:
         self.components[PLUGINS] = self.plugins = Plugins()
         self.components[SHARDS] = self.shards = ShardState(self)
         self.components[SESSIONS] = SessionControl(lambda: self.sessions)
+        self.components[TRANSACTIONS] = self.transactions = TransactionState(self)  # it is restored after the slots
         self.components[CATALOG] = self.catalog = Catalog(self)
         self._group: Group | None = None
         self._ordinal = -1
@@ -440,6 +443,8 @@ class StateMachine:
             self.sessions.collect(now_ms)
         if self.idempotency.by_name:
             self.idempotency.collect(now_ms)
+        if self.transactions.outcomes.by_origin:
+            self.transactions.outcomes.collect(now_ms)
         if self.watches.by_key:
             self.watches.collect(now_ms)
         if self.blocked.by_origin and self.blocked.next_expiry_ms is not None:
@@ -609,7 +614,12 @@ class StateMachine:
         if not self.quarantine.refuses(HOUSEKEEPING_COMMAND):
             due += [self.blocked.next_expiry_ms, *(database.next_expiry_ms for database in keyspace.expiring())]
             due += [extension.next_due_ms for extension in extensions_of(keyspace)]
-        return min((item for item in due if item is not None), default=None)
+        soonest = min((item for item in due if item is not None), default=None)
+        if (
+            soonest is not None and keyspace.locked_slots
+        ):  # a locked key stays due, and must not keep the leader ticking
+            return max(soonest, self.stamp_ms + 1)
+        return soonest
 
     def digest(self) -> tuple[str, int]:
         """Return the hex digest of the whole state and its log index. The cost depends on what changed since the last

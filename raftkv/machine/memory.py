@@ -161,8 +161,8 @@ class MemoryState:
                     return 0
                 if which == b"EXPIRING":
                     keys = list(filter(context.db.expiries.__contains__, keys))
-                if frozen := context.keyspace.frozen_slots:  # the keys may have been chosen before the move began
-                    keys = [key for key in keys if key_slot(key) not in frozen]
+                if pinned := context.db.pinned_slots:  # the keys may have been chosen before the move or the lock
+                    keys = [key for key in keys if key_slot(key) not in pinned]
                 return self._evict(context, keys) if revision == b"%d" % self.revision else 0
             case [b"RECLAIM", wanted] if context.version >= V9:
                 reclaim(context.keyspace, parse_int(wanted, low=0))

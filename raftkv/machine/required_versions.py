@@ -27,6 +27,7 @@ from raftkv.machine.plugins import PLUGINS
 from raftkv.machine.quarantine import QUARANTINE
 from raftkv.machine.sessions import SESSIONS
 from raftkv.machine.shards.orders import SHARDS
+from raftkv.machine.shards.transaction_orders import TRANSACTIONS
 from raftkv.protocol.parser import parse_commands
 from raftkv.versions import V1, V2, V3, V4, V7, V8, V9, V10
 
@@ -54,6 +55,7 @@ _PROXY_SESSIONS: Final = VersionRequirement(V10, "a session of the proxy")
 _COMPONENTS: Final = {
     **dict.fromkeys((SHARDS, CATALOG), VersionRequirement(V7, "sharding")),
     SESSIONS: _PROXY_SESSIONS,
+    TRANSACTIONS: VersionRequirement(V10, "a transaction across slots"),
     PLUGINS: VersionRequirement(V9, "a plugin"),
     DATABASE_USE: VersionRequirement(V10, "more than 16 databases, or a claim of one"),
 }

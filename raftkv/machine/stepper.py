@@ -79,16 +79,17 @@ class Stepper:
             command = None  # applying the group fails, unless it is aborted
         return self._refusal([(self.position, command)])
 
-    def admit(self, commands: Sequence[Argv]) -> AbortedError | None:
+    def admit(self, commands: Sequence[Argv], *, quarantines: bool = True) -> AbortedError | None:
         """Advance to the next command, or to all commands of a transaction. Return None if they may run.
 
         Otherwise return the error to reply with. A command may not run if it was aborted after failing to apply, or is
-        quarantined because it resembles an aborted command.
+        quarantined because it resembles an aborted command. Pass ``quarantines=False`` if it is too late for that.
         """
         group, self._first = self.position.group, self._next
         self._next += len(commands)
         self.enter(0)
-        return self._refusal([(Position(group, at), argv) for at, argv in enumerate(commands, self._first)])
+        steps = [(Position(group, at), argv) for at, argv in enumerate(commands, self._first)]
+        return self._refusal(steps if quarantines else [step for step in steps if step[0] in self._aborted])
 
     def enter(self, offset: int) -> None:
         """Set the current position to the command at ``offset`` among the commands last passed to :meth:`admit`."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
-from raftkv.machine.batch import Group
+from raftkv.machine.batch import Group, WatchedKey
 from raftkv.machine.runner import Runner
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
@@ -16,6 +16,11 @@ from raftkv.protocol.string_pool import StringPool
 from raftkv.store.keyspace import Keyspace
 from raftkv.versions import V4, V10
 
+if TYPE_CHECKING:
+    from raftkv.fast.plain import Buffer
+
+DISCARDED: Final = "Transaction discarded because of: "
+"""The start of the message of EXECABORT. The error that caused it follows."""
 ALL_OR_NOTHING: Final = b"RAFT.ALLORNOTHING"
 """Follows the writes of a transaction of which none may run if a hook refuses one, such as a plugin call. It has no
 reply, and clients cannot send it.
@@ -47,35 +52,54 @@ def run_transaction(host: Host, context: Context, group: Group, commands: Sequen
         except CommandError as error:
             return error
     runner.growth.admit(context, commands)
-    aborted = runner.transaction_refusal(commands)
-    if aborted is not None:
-        return aborted
-    if group.watches and not all(map(host.watches.unchanged, group.watches)):
-        return NIL_ARRAY
-    if (gate := host.keyspace.write_gate) is not None:
-        try:
-            gate.check_transaction(context, commands, all_or_nothing=all_or_nothing)
-        except CommandError as error:
-            return CommandError(f"Transaction discarded because of: {error}", code="EXECABORT")
-    runner.growth.begin_transaction()
-    try:
-        if gate is not None and all_or_nothing:
-            with gate.postponing(context) as react:  # or a reaction could overturn a verdict of the check
-                replies = _run_commands(runner, context, group, commands)
-            runner.run_postponed(context, commands[-1], react)
-        else:
-            replies = _run_commands(runner, context, group, commands)
-    finally:
-        runner.growth.end_transaction()
+    if (
+        refusal := admit_transaction(host, context, commands, group.watches, all_or_nothing=all_or_nothing)
+    ) is not None:
+        return refusal
+    replies = run_admitted(host, context, commands, group.data, all_or_nothing=all_or_nothing)
     runner.growth.settle(context, commands)
     if runner.serve_blocked is not None:
         runner.serve_blocked(context)
     return replies
 
 
-def _run_commands(runner: Runner, context: Context, group: Group, commands: Sequence[Argv]) -> list[Reply]:
+def admit_transaction(
+    host: Host, context: Context, commands: Sequence[Argv], watches: Sequence[WatchedKey], *, all_or_nothing: bool
+) -> Reply:
+    """Return None if memory, watches and hooks let a transaction run, and otherwise its reply."""
+    aborted = host.runner.transaction_refusal(commands)
+    if aborted is not None:
+        return aborted
+    if watches and not all(map(host.watches.unchanged, watches)):
+        return NIL_ARRAY
+    if (gate := host.keyspace.write_gate) is not None:
+        try:
+            gate.check_transaction(context, commands, all_or_nothing=all_or_nothing)
+        except CommandError as error:
+            return CommandError(f"{DISCARDED}{error}", code="EXECABORT")
+    return None
+
+
+def run_admitted(
+    host: Host, context: Context, commands: Sequence[Argv], raw: Buffer, *, all_or_nothing: bool
+) -> list[Reply]:
+    """Run the commands of a transaction, whose RESP form is ``raw``, and return their replies."""
+    runner, gate = host.runner, host.keyspace.write_gate
+    runner.growth.begin_transaction()
+    try:
+        if gate is None or not (all_or_nothing and commands):
+            return _run_commands(runner, context, raw, commands)
+        with gate.postponing(context) as react:  # or a reaction could overturn a verdict of the check
+            replies = _run_commands(runner, context, raw, commands)
+        runner.run_postponed(context, commands[-1], react)
+        return replies
+    finally:
+        runner.growth.end_transaction()
+
+
+def _run_commands(runner: Runner, context: Context, raw: Buffer, commands: Sequence[Argv]) -> list[Reply]:
     stepper, share = runner.stepper, StringPool().share
-    replies = runner.run_scalars(context, group.data, commands)
+    replies = runner.run_scalars(context, raw, commands)
     for argv in commands[len(replies) :]:
         if stepper is not None:
             stepper.enter(len(replies))

@@ -100,6 +100,7 @@ class ShardNode(SimMember):
                 status=self._status,
                 send=partial(self.group.tunnels.request, self),
                 log=_TracedLog(self),
+                run_id=f"{self._status().cluster_id}/{self.node_id}/{self.incarnation}".encode(),
             )
         )
         self.catalog = CatalogControl(self.control, lambda done: done(None, None))  # no node has connections to close

@@ -1,4 +1,6 @@
-"""Confines a script to one hash slot on a sharded cluster: that of its declared keys, or else the first that it touches.
+"""Confines a script on a sharded cluster to the hash slots of its declared keys, or else to the first that it touches.
+
+The guard lets a script declare keys of several slots only in a transaction across slots.
 
 A script may already have written when it touches another slot. So it gets an ordinary error, and never one that makes
 a node or client run the script again.
@@ -6,6 +8,7 @@ a node or client run the script again.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from raftkv.commands.registry import Argv
@@ -27,45 +30,45 @@ _REDIRECTS: Final = (b"-WRONGSHARD", b"-MOVED ", b"-ASK ")
 
 
 class ScriptSlot:
-    """The slot of the running script."""
+    """The slots of the running script."""
 
     def __init__(self) -> None:
-        self._slot: int | None = None
+        self._slots: list[int] = []
         self._via_proxy = False
         self._single_key = single_key_commands()
         self.states = bytearray([FOREIGN]) * SLOTS
-        """Slot states in which only that slot is served, so that the fast path leaves all others to :meth:`check`."""
+        """Slot states in which only those slots are served, so that the fast path leaves all others to :meth:`check`."""
 
-    def begin(self, key: bytes | None, *, via_proxy: bool) -> None:
-        """Start a script whose declared keys the shard has accepted. ``key`` is the first of them, if any."""
-        self._via_proxy = via_proxy
-        if self._slot is not None:
-            self.states[self._slot], self._slot = FOREIGN, None
-        if key is not None:
-            self._slot = slot = key_slot(key)
-            self.states[slot] = OWNED
+    def begin(self, keys: Sequence[bytes], *, via_proxy: bool) -> None:
+        """Start a script whose declared keys the shard has accepted."""
+        self._via_proxy, states = via_proxy, self.states
+        for slot in self._slots:
+            states[slot] = FOREIGN
+        self._slots = [*map(key_slot, keys)]
+        for slot in self._slots:
+            states[slot] = OWNED
 
     def check(self, keyspace: Keyspace, argv: Argv, version: int) -> None:
         """Raise CommandError unless the script may call ``argv`` in cluster version ``version``."""
-        if argv[0] in self._single_key and len(argv) > 1 and key_slot(argv[1]) == self._slot:
+        if argv[0] in self._single_key and len(argv) > 1 and self.states[key_slot(argv[1])] == OWNED:
             return
         command = data_command(argv, version)
         check_flush(keyspace, command, CommandError.code)
-        slots = [key_slot(key) for key in slot_keys(command, argv)]
+        slots = {key_slot(key) for key in slot_keys(command, argv)}
         if not slots:
             if self._via_proxy and command is not None:
-                check_sees_all_keys(keyspace, command, argv, self._slot)
+                check_sees_all_keys(keyspace, command, argv, self._slots[0] if self._slots else None)
             return
-        wanted = slots[0] if self._slot is None else self._slot
-        if slots.count(wanted) != len(slots):
-            raise CommandError(f"Script attempted to access keys that do not hash to the same slot; {HASH_TAG_ADVICE}")
-        if self._slot is None:
-            if not is_served(keyspace, wanted):
+        if not self._slots and len(slots) == 1:
+            if not is_served(keyspace, slot := min(slots)):
                 raise CommandError(
                     "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
                     "the script is sent to its shard"
                 )
-            self._slot, self.states[wanted] = wanted, OWNED
+            self._slots, self.states[slot] = [slot], OWNED
+        if any(self.states[slot] != OWNED for slot in slots):
+            remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
+            raise CommandError(f"Script attempted to access keys that do not hash to the same slot; {remedy}")
 
 
 def without_redirect(error: CommandError) -> CommandError:

@@ -1,4 +1,4 @@
-"""Refuses commands for slots that this shard does not serve, before they change anything.
+"""Refuses commands for slots that this shard does not serve, or for locked keys, before they change anything.
 
 The check runs where a command runs: in apply, or after the read barrier. A check on arrival could be out of date by
 then. The fast path reads the same state bytes, and leaves every command that it would refuse to this module.
@@ -7,18 +7,28 @@ then. The fast path reads the same state bytes, and leaves every command that it
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
+from typing import Protocol
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Context
-from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, single_key_commands, slot_keys
+from raftkv.commands.slots import (
+    HASH_TAG_ADVICE,
+    check_flush,
+    data_command,
+    is_served,
+    single_key_commands,
+    slot_keys,
+    writes_all_shards,
+)
 from raftkv.errors import CommandError
 from raftkv.machine.modes import RemoteDatabase
-from raftkv.store.slots import OWNED, key_slot
+from raftkv.machine.shards.locks import Locks, claim_of
+from raftkv.store.slots import LOCKED, OWNED, key_slot
 
 
 class SlotError(CommandError):
-    """The slot is frozen or belongs to another shard. The client's node turns this into a redirect."""
+    """The slot is frozen, locked or on another shard. The client's node waits, and then retries or redirects."""
 
     code = "WRONGSHARD"
 
@@ -35,16 +45,29 @@ class CrossSlotError(CommandError):
         super().__init__(f"Keys in request don't hash to the same slot; {HASH_TAG_ADVICE}")
 
 
+class LockHolders(Protocol):
+    """The prepared transactions of a shard."""
+
+    locks: Locks
+
+    def uses(self, slots: range) -> bool: ...
+    def defer_put_back(self, database: int, undo: Sequence[Argv]) -> bool: ...
+
+
 class SlotGuard:
     """Checks the keys of commands against the state of their slot. The checks raise CommandError."""
 
-    def __init__(self, states: bytearray, remote: Container[int], thaw: Callable[[int], None]) -> None:
+    def __init__(
+        self, states: bytearray, remote: Container[int], thaw: Callable[[int], None], holders: LockHolders
+    ) -> None:
         """``remote`` holds the numbers of the databases that exist only on shard 0."""
         self._states = states
         self._remote = remote
         self._single_key = single_key_commands()
         self.thaw = thaw
         """Aborts the move that has frozen the given slot, if any, for a write that can neither wait nor be refused."""
+        self.defer_put_back = holders.defer_put_back
+        self._locks = holders.locks
 
     def check(self, context: Context, argv: Argv) -> None:
         """Check one command. A malformed one passes, and fails when it runs. The common cases pass without a look-up."""
@@ -54,20 +77,25 @@ class SlotGuard:
         elif name in SCRIPTS and count > 3 and argv[2] == b"1":
             key = argv[3]
         else:
-            self.check_keys(context, _checked_keys(context, argv))
+            self.check_keys(context, _checked_keys(context, argv), (argv,))
             return
         if self._states[key_slot(key)] != OWNED or context.db_index in self._remote:
-            self.check_keys(context, _checked_keys(context, argv))
+            self.check_keys(context, _checked_keys(context, argv), (argv,))
 
     def check_transaction(self, context: Context, commands: Sequence[Argv], watched: Iterable[bytes]) -> None:
         """Check a transaction as a whole."""
         keys = [*watched]
+        watched_keys = keys[:] if context.keyspace.locked_slots else ()
         for argv in commands:
             keys += argv[1:2] if argv[0] in self._single_key else _checked_keys(context, argv)
-        self.check_keys(context, keys)
+        self.check_keys(context, keys, commands, watched_keys)
 
-    def check_keys(self, context: Context, keys: Sequence[bytes]) -> None:
-        """Check that the keys share a slot, and that this shard serves it."""
+    def check_keys(
+        self, context: Context, keys: Sequence[bytes], commands: Sequence[Argv] = (), watched: Sequence[bytes] = ()
+    ) -> None:
+        """Check that the keys share a slot, that this shard serves it, and that no lock is in the way of the
+        ``commands`` that use them, or of those that are ``watched``.
+        """
         if not keys:
             return
         if context.db_index in self._remote:
@@ -76,12 +104,21 @@ class SlotGuard:
         for key in keys[1:]:
             if key_slot(key) != slot:
                 raise CrossSlotError
-        if not is_served(context.keyspace, slot):
-            raise SlotError(slot)
+        if self._states[slot] != LOCKED:
+            if not is_served(context.keyspace, slot):
+                raise SlotError(slot)
+        elif commands:
+            claim = claim_of(context.keyspace, commands, context.version, watched)
+            # A command for another key of the slot must not overtake a refused one, which may be its client's.
+            if slot in context.refused_slots or self._locks.refuses(context.keyspace, claim):
+                context.refused_slots |= {slot}
+                raise SlotError(slot)
 
 
 def _checked_keys(context: Context, argv: Argv) -> list[bytes]:
     argv = unwrap_script(argv)
     command = data_command(argv, context.version)
+    if (locked := context.keyspace.locked_slots) and command is not None and writes_all_shards(command):
+        raise SlotError(min(locked))
     check_flush(context.keyspace, command, "TRYAGAIN")
     return slot_keys(command, argv)

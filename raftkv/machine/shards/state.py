@@ -21,7 +21,7 @@ from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.runner import Runner
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Natural, ShardNumber, Slot
-from raftkv.machine.shards.guard import SlotGuard
+from raftkv.machine.shards.guard import LockHolders, SlotGuard
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.transfer import (
     SlotData,
@@ -102,6 +102,8 @@ class Host(SlotData, Protocol):
     stamp_ms: int
     expired_keys: int
 
+    @property
+    def transactions(self) -> LockHolders: ...
     def sharding_veto(self) -> str | None: ...
 
 
@@ -226,6 +228,7 @@ class ShardState:
             raise CommandError(f"move {self.outgoing.id} is still open")
         if order.target == self.number or self.directory.shard(order.target) is None:
             raise CommandError(f"shard {order.target} cannot receive slots from shard {self.number}")
+        self._check_unlocked(order.first, order.last)
         if not self._all_are(OWNED, order.first, order.last):
             raise CommandError(f"shard {self.number} does not own the slots {order.first}-{order.last}")
         if max(self.map.epochs[order.first : order.last + 1]) >= _EPOCH_MAX:
@@ -303,6 +306,7 @@ class ShardState:
             raise CommandError(f"part {len(known.parts)} of move {order.move} must be staged first")
         if not self._all_are(FOREIGN, known.first, known.last):
             raise CommandError(f"shard {self.number} already owns some of the slots {known.first}-{known.last}")
+        self._check_unlocked(known.first, known.last)  # a command for whole databases locks all slots
         runner = self._host.runner
         if runner.refusal is not None:
             raise CommandError(runner.refusal.message, code=runner.refusal.code)
@@ -338,6 +342,10 @@ class ShardState:
             self.incoming[order.source] = Incoming(order.move)  # also refuses a Stage that is still on its way
 
     # ------------------------------------------------------------ slot states
+    def _check_unlocked(self, first: int, last: int) -> None:
+        if self._host.transactions.uses(range(first, last + 1)):
+            raise CommandError(f"a transaction across shards is using the slots {first}-{last}", code="TRYAGAIN")
+
     def _all_are(self, state: int, first: int, last: int) -> bool:
         return first <= last and self._states.count(state, first, last + 1) == last + 1 - first
 
@@ -355,7 +363,7 @@ class ShardState:
         keyspace.grow(max(remote, default=0) + 1)
         for number in remote:
             keyspace.databases[number] = RemoteDatabase(keyspace)
-        self._host.runner.guard = SlotGuard(self._states, remote, self._thaw)
+        self._host.runner.guard = SlotGuard(self._states, remote, self._thaw, self._host.transactions)
 
     def _changed(self) -> None:
         keyspace, move = self._host.keyspace, self.outgoing

@@ -7,14 +7,15 @@ the answer to ``Resolve`` may cause. Orders name their transaction, so each may 
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias
+from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from raftkv.errors import CommandError
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey
 from raftkv.machine.components import control_group
+from raftkv.machine.idempotency import DIGEST_BYTES
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.orders import Timestamp
 from raftkv.serialization import encode_msgpack
@@ -23,6 +24,7 @@ TRANSACTIONS: Final = b"transactions"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
 KEEP_MS: Final = 60_000
 """A shard accepts a transaction for this long after its start, and remembers its outcome at least as long."""
+Digest: TypeAlias = Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
 
 class TransactionId(Struct, frozen=True, array_like=True):
@@ -41,7 +43,7 @@ class Part(Struct, frozen=True, array_like=True):
     """What one shard does for a transaction. It locks the keys of ``commands`` and ``watches``, and ``keys``."""
 
     database: Natural
-    commands: list[list[bytes]] = []
+    commands: list[Annotated[list[bytes], Meta(min_length=1)]] = []
     """Data commands, SELECT, PUBLISH and SPUBLISH."""
     keys: list[bytes] = []
     """The keys of the commands that are known only in the second round."""
@@ -55,8 +57,8 @@ class Part(Struct, frozen=True, array_like=True):
 class Once(Struct, frozen=True, array_like=True):
     """An idempotency key (:mod:`raftkv.machine.idempotency`). The owner of ``slot`` keeps the result."""
 
-    name: bytes
-    fingerprint: bytes
+    name: Digest
+    fingerprint: Digest
     window_ms: Natural
     capacity: Natural
     slot: Slot

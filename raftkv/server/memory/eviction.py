@@ -131,11 +131,11 @@ class EvictionSelector:
         """
         count = int(share * self._candidates(usage) + self._rng.random())
         database = usage.database
-        frozen = database.frozen_slots
-        if not (frozen or database.family):
+        pinned = database.pinned_slots
+        if not (pinned or database.family):
             return self._sample(usage, count, most)
         rows = self._sample(usage, count, count)
-        return [row for row in rows if key_slot(row[2]) not in frozen and not database.is_shared(row[2])]
+        return [row for row in rows if key_slot(row[2]) not in pinned and not database.is_shared(row[2])]
 
     def _sample(self, usage: MemoryUsage, count: int, most: int) -> list[Row]:
         database, ledger = usage.database, usage.ledger

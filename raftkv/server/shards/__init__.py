@@ -9,6 +9,7 @@ identity        checks that this node is in the shard that a caller expects
 administration  checks and plans an operator's changes, with ``planner`` and ``sizes``
 coordinator     takes a plan through its stages
 mover           moves slots
+transactions    two-phase commit across slots and shards
 spreading       spreads the leaders over the hosts
 status          ``RAFT.SHARDS STATUS``
 statistics      the figures for INFO and the metrics
@@ -22,6 +23,7 @@ from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replic
 from raftkv.server.shards.service import ShardService
 from raftkv.server.shards.statistics import ShardStatistics
 from raftkv.server.shards.tasks import Done, Signal, Steps, Task, gather
+from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
 
@@ -30,6 +32,7 @@ __all__ = [
     "ELECTION_S",
     "SERVICE",
     "Add",
+    "Caller",
     "Cancel",
     "Change",
     "Done",
@@ -50,5 +53,7 @@ __all__ = [
     "Signal",
     "Steps",
     "Task",
+    "Transaction",
+    "Watch",
     "gather",
 ]

@@ -18,6 +18,10 @@ from raftkv.server.shards.sizes import total_size
 from raftkv.server.shards.spreading import LeaderSpreader
 from raftkv.server.shards.status import cluster_status
 from raftkv.server.shards.tasks import Done, Steps, Task
+from raftkv.server.shards.transactions.completion import Completion
+from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
+from raftkv.server.shards.transactions.participant import Participant
+from raftkv.server.shards.transactions.recovery import Recovery
 from raftkv.server.shards.view import ClusterView
 
 ELECTION_S: Final = 3.0
@@ -40,7 +44,11 @@ class ShardControl:
         self.view = view = ClusterView(replica)
         self.rpc = rpc = Rpc(replica, view)
         self.gossip = Gossip(replica, view, rpc, self._report)
-        self.mover = Mover(replica, view, rpc)
+        completion = Completion(replica, view, rpc)
+        self.recovery = Recovery(replica, completion)
+        self.participant = Participant(replica, rpc, self.recovery.is_in_doubt)
+        self.transactions = TransactionCoordinator(replica, view, rpc, self.gossip, completion)
+        self.mover = Mover(replica, view, rpc, self.participant.queue)
         self.coordinator = Coordinator(replica, view, rpc)
         self.administration = Administration(replica, rpc, self.gossip)
         self.spreader = LeaderSpreader(replica, view, rpc)
@@ -72,7 +80,7 @@ class ShardControl:
         if self._role != (role := (number, status.term, status.leader_id)):
             self._cancel()
             self._role = role
-        loops: list[_Loop] = [self.gossip.poll]
+        loops: list[_Loop] = [self.gossip.poll, self.recovery.run]
         if status.is_leader:
             loops += [self.gossip.log_updates, self.mover.run, self.gossip.report]
             loops += [self.coordinator.run, self.spreader.run] if number == 0 else []
@@ -150,7 +158,9 @@ class ShardControl:
         await self._replica.barrier()
         state = self._replica.state
         keys, size = total_size(self._replica.machine.keyspace)
-        return Description(self._report(), keys, size, state.directory if state.number == 0 else None)
+        return Description(
+            self._report(), keys, size, state.directory if state.number == 0 else None, self.recovery.in_doubt()
+        )
 
 
 def _shard_status(number: int, status: GroupStatus) -> ShardStatus:

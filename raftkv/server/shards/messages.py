@@ -61,6 +61,19 @@ class ShardReport(Struct, frozen=True, array_like=True):
     incarnation: str = ""
 
 
+class InDoubt(Struct, frozen=True):
+    """A transaction that holds locks on a shard for longer than it should."""
+
+    id: str
+    decider: int
+    age_ms: int
+    slots: int
+    keys: list[str]
+    """The first of the locked keys. Empty if whole slots are locked."""
+    error: str
+    """Why the decider's answer is missing."""
+
+
 class Description(Struct, frozen=True):
     """A report that was confirmed by a read barrier. Only shard 0 includes the directory."""
 
@@ -68,6 +81,7 @@ class Description(Struct, frozen=True):
     keys: int
     bytes: int
     directory: Directory | None
+    in_doubt: list[InDoubt] = []
 
 
 class Cursor(Struct, frozen=True, array_like=True):

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Transfer
+from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.state import Move, ShardState
 from raftkv.machine.shards.transfer import unread_parts
@@ -24,6 +25,7 @@ from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
 from raftkv.server.shards.sizes import SLOT_BYTES_MAX, slot_size, too_large, used_databases
 from raftkv.server.shards.tasks import Done, Operation
+from raftkv.server.shards.transactions.lock_queue import LockQueue
 from raftkv.server.shards.view import ClusterView
 from raftkv.server.writes import SLEW
 from raftkv.store.extensions import extension_slot_bytes
@@ -37,6 +39,9 @@ STAGE_BYTES_PER_S: Final = 2 * 1024 * 1024
 """The slowest transfer that the timeout of a part allows for."""
 GIVE_WITHIN_S: Final = 1.0
 """How long a move waits for replies to blocked clients to be confirmed, before it is aborted."""
+TRANSACTIONS_S: Final = 0.5
+"""How long a move holds back new transactions across shards, while it waits for those that use its slots."""
+CONFIRMED_POLL_S: Final = 0.005
 RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 2.0
 LARGE_RETRY_S: Final = 60.0
@@ -100,7 +105,8 @@ def _unconfirmed(node_id: str) -> CommandError:
 class Mover:
     """Drives the moves of which this shard is the source, and takes part in those of which it is the target."""
 
-    def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc) -> None:
+    def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc, queue: LockQueue) -> None:
+        self._queue = queue
         self._replica = replica
         self._view = view
         self._rpc = rpc
@@ -181,10 +187,9 @@ class Mover:
         replica = self._replica
         try:
             await self._prepare(batch)
-            if not (self._is_planned(batch) and self.may_start_move()):
+            began = replica.clock.monotonic()
+            if (move := await self._freeze(batch)) is None:
                 return
-            self.moving, began = True, replica.clock.monotonic()
-            move = await replica.commit(orders.Freeze(batch.first, batch.last, batch.target))
             if (staged := await self._stage(move, batch)) is not None and self._is_planned(batch):
                 parts, size = staged
                 await self._give(move, parts)
@@ -193,6 +198,22 @@ class Mover:
             self._fail(batch.target, error)
         finally:
             self.moving = False
+
+    async def _freeze(self, batch: Batch) -> int | None:
+        """Freeze the slots once transactions have left them. Return the move's id, or None if it is no longer wanted."""
+        replica, slots = self._replica, range(batch.first, batch.last + 1)
+        deadline = replica.clock.monotonic() + TRANSACTIONS_S
+        release = await self._queue.turn(Claim(frozenset(slots)), TRANSACTIONS_S)
+        try:
+            while replica.machine.transactions.uses(slots) and replica.clock.monotonic() < deadline:
+                await replica.sleep(CONFIRMED_POLL_S)
+            if not (self._is_planned(batch) and self.may_start_move()):
+                return None
+            self.moving = True
+            move: int = await replica.commit(orders.Freeze(batch.first, batch.last, batch.target))
+            return move
+        finally:
+            release()
 
     def _is_planned(self, batch: Batch) -> bool:
         directory = self._replica.state.directory

@@ -88,6 +88,8 @@ class Replica:
     status: Callable[[], GroupStatus]
     send: Send
     log: Report
+    run_id: bytes
+    """Differs between all processes, and from one start of a node to the next."""
     free_bytes: Callable[[], int | None] = lambda: None
     """Returns how much more data fits under ``maxmemory``, or None if there is no limit or room can be made."""
     memory: Callable[[], Memory] = Memory

@@ -24,6 +24,7 @@ from raftkv.server.shards.view import ClusterView
 TIMEOUT_S: Final = 2.0
 SERVING_MAX: Final = 4096
 """The maximum number of requests that a node works on at once. Further requests are refused."""
+_UNSUPPORTED: Final = "does not support"
 
 Handler: TypeAlias = Callable[[Q, Done], object]
 
@@ -46,6 +47,11 @@ class _Response(msgspec.Struct, array_like=True):
     """(code, message, definite)."""
     refusal: str = ""
     """Why this member did nothing, if another may be able to answer."""
+
+
+def is_unsupported(error: RaftKVError) -> bool:
+    """Return whether a call has failed because its recipient runs a release without the method."""
+    return error.code == RaftKVError.code and f" {_UNSUPPORTED} '" in error.message
 
 
 def _decode(data: bytes | msgspec.Raw, kind: Any) -> Any:
@@ -157,7 +163,7 @@ class Rpc:
         try:
             request: _Request = _decode(data, _Request)
             if request.method not in self._handlers:
-                raise RaftKVError(f"{self._replica.status().node_id} does not support '{request.method}'; upgrade it")
+                raise RaftKVError(f"{self._replica.status().node_id} {_UNSUPPORTED} '{request.method}'; upgrade it")
             method, handler = self._handlers[request.method]
             body = _decode(request.body, method.request)
             if self._serving >= SERVING_MAX:

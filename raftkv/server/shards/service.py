@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import secrets
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -26,7 +27,8 @@ from raftkv.server.shards.messages import Method, PinLeader, Q
 from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Handler
 from raftkv.server.shards.statistics import ShardStatistics, read_statistics
-from raftkv.server.shards.tasks import Done, Task
+from raftkv.server.shards.tasks import Done, Steps, T, Task
+from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.transport import TunnelTransport
 from raftkv.server.shards.view import ShardView
 from raftkv.server.telemetry import Logger, contain
@@ -75,6 +77,7 @@ class ShardService(Component):
                 status=self._status,
                 send=lambda target, *rest: self.transport.send(self._routed(target), *rest),
                 log=log,
+                run_id=secrets.token_bytes(16),
                 free_bytes=free_bytes,
                 memory=memory,
                 transfer_leadership=raft.transfer_leadership,
@@ -188,6 +191,30 @@ class ShardService(Component):
         """Call one node. ``done`` gets the response or an error."""
         Task(self._call_later, self.control.rpc.request_group([target], method, request), done)
 
+    def transact(self, transaction: Transaction) -> asyncio.Future[bytes]:
+        """Run a transaction with keys in any slots, and return its encoded reply. Cancelling does not stop it."""
+        return self.spawn(self.control.transactions.run(transaction))
+
+    def watch(self, database: int, keys: Sequence[bytes], caller: Caller | None = None) -> asyncio.Future[list[Watch]]:
+        """Register keys in any slots for a later transaction."""
+        timeout_s = self._settings.request_timeout_ms / 1000
+        return self.spawn(self.control.transactions.watch(database, keys, timeout_s, caller))
+
+    def spawn(self, steps: Steps[T]) -> asyncio.Future[T]:
+        """Run a coroutine of :mod:`raftkv.server.shards.tasks`, and return its result as a future."""
+        future: asyncio.Future[T] = self._loop.create_future()
+
+        def done(result: T, error: RaftKVError | None) -> None:
+            if future.cancelled():
+                return
+            if error is None:
+                future.set_result(result)
+            else:
+                future.set_exception(error)
+
+        Task(self._call_later, steps, done)
+        return future
+
     def pin_leader(self, node_id: str) -> None:
         """Record that an operator has made ``node_id`` the leader, so that leader spreading leaves it alone."""
 
@@ -237,7 +264,10 @@ class ShardService(Component):
 
     # ------------------------------------------------------------ the replica
     def _call_later(self, delay_s: float, function: Callable[[], object]) -> None:
-        self._loop.call_later(delay_s, _run, function)
+        if delay_s:
+            self._loop.call_later(delay_s, _run, function)
+        else:
+            self._loop.call_soon(_run, function)
 
     def _routed(self, target: TunnelTarget) -> TunnelTarget:
         return target._replace(address=self._settings.peer_routes.get(target.node_id, target.address))

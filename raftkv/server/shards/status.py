@@ -91,6 +91,7 @@ def _shard(
         "keys": description.keys if description else 0,
         "bytes": description.bytes if description else 0,
         "sessions": description.report.sessions if description else 0,
+        "in_doubt": [asdict(item) for item in description.in_doubt] if description else [],
         "error": answer.message if isinstance(answer, RaftKVError) else "",
         "zone_warning": zone_warning({m.node_id: m.zone for m in shard.members if m.voter}) if owned else "",
     }

@@ -19,6 +19,7 @@ class KeyspaceContext:
         "frozen_slots",
         "loads",
         "local",
+        "locked_slots",
         "now_ms",
         "observed_expiry_ms",
         "reads_only",
@@ -63,6 +64,8 @@ class KeyspaceContext:
         """The state of each slot (:mod:`raftkv.store.slots`), or None if the cluster is not sharded."""
         self.frozen_slots = range(0)
         """The slots that are being copied to another shard. Only expiry may change their keys."""
+        self.locked_slots: Collection[int] = ()
+        """The slots in which prepared transactions hold locks. Expiry leaves their keys alone."""
 
     def mark_used(self, value_type: ValueType[Any]) -> None:
         """Record that a value of ``value_type`` was created, by raising the keyspace's snapshot version to the one that

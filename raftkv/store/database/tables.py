@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain, compress, starmap
 from random import Random
 from typing import Any, ClassVar, Final
@@ -137,9 +137,10 @@ class Tables:
         return compress(range(SLOTS), self._buckets)
 
     @property
-    def frozen_slots(self) -> range:
-        """The slots whose keys must not be evicted, because they are being copied to another shard."""
-        return self._keyspace.frozen_slots
+    def pinned_slots(self) -> Collection[int]:
+        """The slots whose keys must not be evicted, because they are frozen or locked."""
+        frozen, locked = self._keyspace.frozen_slots, self._keyspace.locked_slots
+        return {*frozen, *locked} if locked else frozen
 
     def take_dirty(self) -> list[int]:
         """Return the slots that changed since the last call, and mark them clean."""

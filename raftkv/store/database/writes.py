@@ -165,9 +165,9 @@ class WritableDatabase(ReadableDatabase):
 
     def expire_due_fields(self, limit: int) -> int:
         """Remove up to ``limit`` expired fields, starting with the hash that has the oldest. Return their number."""
-        removed = 0
-        for key in self._by_field_deadline.due(self.now_ms, limit):
-            if removed < limit:
+        removed, locked = 0, self._keyspace.locked_slots
+        for key in self._by_field_deadline.due(self.now_ms, limit + len(locked)):
+            if removed < limit and not (locked and key_slot(key) in locked):
                 removed += self.expire_fields(key, limit - removed)
         return removed
 

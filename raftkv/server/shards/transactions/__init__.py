@@ -1,1 +1,11 @@
-"""Transactions across slots and shards, by two-phase commit."""
+"""Transactions across slots and shards, by two-phase commit. :mod:`raftkv.machine.shards.transactions` has their state.
+
+request       what a client asks for
+coordinator   takes a transaction through the protocol, on the client's node
+plan          divides it into one part per shard; ``replies`` joins their replies, and ``values`` reads for it
+messages      the calls to the participants
+participant   logs the orders, on each shard's leader
+lock_queue    lets them wait for locks in the order of their arrival
+completion    commits the other parts of a decided transaction, and confirms it
+recovery      ends the transactions whose coordinator has fallen silent
+"""

@@ -33,6 +33,7 @@ class Node:
                 ),
                 send=world.send,
                 log=SimpleNamespace(info=world.record, warning=world.record, error=world.record),
+                run_id=f"{group.cluster_id}/{node_id}/{world.now}".encode(),
                 free_bytes=lambda: group.free_bytes,
                 memory=lambda: group.memory,
                 transfer_leadership=lambda target, done: (group.elect(target), done(None)),

@@ -1,0 +1,129 @@
+"""The locks that prepared transactions hold on a shard's keys.
+
+A slot with any lock has the state LOCKED, which sends its commands from the fast path to the guard. There, a command
+is refused only if its own claim conflicts with a lock. Locks go by key name, whatever the database.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import Argv, Command
+from raftkv.commands.slots import data_command, slot_keys, writes_all_shards
+from raftkv.errors import CommandError
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import LOCKED, OWNED, SLOTS, key_slot
+
+_LINKING_GROUPS: Final = frozenset({"scripting", "timeseries"})
+"""The commands that may use other keys in the slots of their own, such as the compactions of a time series."""
+
+
+class Claim(NamedTuple):
+    """What a command or transaction may use. Claims that only read are compatible."""
+
+    slots: frozenset[int]
+    keys: frozenset[bytes] | None = None
+    """None stands for all keys of the slots."""
+    writes: bool = True
+
+    def conflicts_with(self, other: Claim) -> bool:
+        if not (self.writes or other.writes) or self.slots.isdisjoint(other.slots):
+            return False
+        return self.keys is None or other.keys is None or not self.keys.isdisjoint(other.keys)
+
+    def union(self, other: Claim) -> Claim:
+        keys = None if self.keys is None or other.keys is None else self.keys | other.keys
+        return Claim(self.slots | other.slots, keys, self.writes or other.writes)
+
+    @property
+    def is_everything(self) -> bool:
+        return len(self.slots) == SLOTS
+
+
+EVERYTHING: Final = Claim(frozenset(range(SLOTS)))
+
+
+def claim_of(
+    keyspace: Keyspace, commands: Sequence[Argv], version: int, keys: Iterable[bytes] = (), *, writes: bool = False
+) -> Claim:
+    """Return the claim of ``commands``, and of further ``keys``, which may be written if ``writes`` is set."""
+    names, is_exact = {*keys}, True
+    for argv in map(unwrap_script, commands):
+        command = data_command(argv, version)
+        if command is not None and writes_all_shards(command):
+            return EVERYTHING
+        try:
+            names.update(slot_keys(command, argv))
+        except CommandError:
+            continue  # it will fail without using a key
+        if command is not None:
+            writes |= command.write
+            is_exact = is_exact and not _may_use_other_keys(command, argv)
+    if writes and keyspace.write_gate is not None:  # a hook may use any key of the slot
+        is_exact = False
+    return Claim(frozenset(map(key_slot, names)), frozenset(names) if is_exact else None, writes)
+
+
+def _may_use_other_keys(command: Command, argv: Argv) -> bool:
+    return command.group in _LINKING_GROUPS or command.key_prefixes is not None or command.reads_any_key(argv)
+
+
+class Locks:
+    """The claims that are held, by slot and holder."""
+
+    def __init__(self) -> None:
+        self.by_slot: dict[int, dict[Hashable, Claim]] = {}
+
+    def acquire(self, keyspace: Keyspace, holder: Hashable, claim: Claim) -> None:
+        """Lock a claim, which may extend an earlier one of the same holder."""
+        states = keyspace.slot_states
+        assert states is not None
+        keyspace.locked_slots = self.by_slot.keys()
+        for slot in claim.slots:
+            self.by_slot.setdefault(slot, {})[holder] = claim
+            if states[slot] == OWNED:
+                states[slot] = LOCKED
+
+    def release(self, keyspace: Keyspace, holder: Hashable, claim: Claim) -> None:
+        states = keyspace.slot_states
+        assert states is not None
+        for slot in claim.slots:
+            holders = self.by_slot[slot]
+            del holders[holder]
+            if not holders:
+                del self.by_slot[slot]
+                if states[slot] == LOCKED:
+                    states[slot] = OWNED
+
+    def blockers(self, claim: Claim) -> Iterator[Hashable]:
+        """Yield each holder whose lock conflicts with ``claim``, in no particular order."""
+        return (holder for holder, held in self._near(claim).items() if held.conflicts_with(claim))
+
+    def refuses(self, keyspace: Keyspace, claim: Claim, own: Hashable = None) -> bool:
+        """Return whether ``claim`` must wait for a holder other than ``own``.
+
+        A locked key does not expire for its transaction. So no reader may see it as expired either, and go on to
+        write something that the transaction then reads on another shard.
+        """
+        near = [held for holder, held in self._near(claim).items() if holder != own]
+        if not near or any(held.conflicts_with(claim) for held in near):
+            return bool(near)
+        as_write = claim._replace(writes=True)
+        return any(held.conflicts_with(as_write) for held in near) and _has_expired_keys(keyspace, claim)
+
+    def _near(self, claim: Claim) -> dict[Hashable, Claim]:
+        found: dict[Hashable, Claim] = {}
+        for slot in self.by_slot.keys() & claim.slots:
+            found |= self.by_slot[slot]
+        return found
+
+
+def _has_expired_keys(keyspace: Keyspace, claim: Claim) -> bool:
+    never = keyspace.now_ms + 1
+    for database in keyspace.overdue():
+        keys = (key for slot in claim.slots for key in database.bucket(slot)) if claim.keys is None else claim.keys
+        if any(database.expiries.get(key, never) < never or database.has_expired_fields(key) for key in keys):
+            return True
+    return False

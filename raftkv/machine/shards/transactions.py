@@ -1,0 +1,391 @@
+"""A shard's part in transactions across slots: two-phase commit, with the decision in one participant's log.
+
+``Prepare`` settles everything that could refuse a part, and locks its keys. ``Commit`` then runs the part as of the time
+of ``Prepare``. Nothing has changed or seen the keys in between, so that equals running it at the moment of the decision.
+The decider keeps a decision until every participant has committed. So if it has none, the transaction was never decided,
+and ``Resolve`` ensures that it never will be.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from itertools import chain
+from typing import Final, Protocol
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import Argv, Context
+from raftkv.commands.slots import data_command
+from raftkv.errors import CommandError, InvariantError, MissingDatabaseError
+from raftkv.machine.batch import SessionRequest
+from raftkv.machine.blocked_clients import BlockedClients
+from raftkv.machine.idempotency import IdempotencyCache, reused_key_error
+from raftkv.machine.modes import RemoteDatabase
+from raftkv.machine.runner import Runner
+from raftkv.machine.sessions import Sessions
+from raftkv.machine.shards import transaction_orders as orders
+from raftkv.machine.shards.locks import EVERYTHING, Claim, Locks, claim_of
+from raftkv.machine.shards.outcomes import Origin, Outcomes
+from raftkv.machine.shards.state import ShardState
+from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
+from raftkv.machine.transactions import admit_transaction, run_admitted
+from raftkv.machine.watches import Watches
+from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.replies import NIL_ARRAY, Reply
+from raftkv.protocol.sizes import exceeds
+from raftkv.serialization import encode_msgpack
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import FOREIGN, FROZEN
+from raftkv.versions import LATEST, V10
+
+REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The most that the replies of one part may take, as every replica encodes and keeps them."""
+
+
+class Prepared(msgspec.Struct, array_like=True):
+    """A part that waits for its decision."""
+
+    order: orders.Prepare
+    time_ms: int
+    """The time at which it runs."""
+    out_of_memory: bool
+    slots: list[int] | None
+    """With the next two fields, the :class:`Claim`. None stands for all slots."""
+    keys: list[bytes] | None
+    writes: bool
+    put_backs: list[tuple[int, list[Argv]]] = []
+    """The undelivered elements that return to its keys afterwards: a database, and the commands that undo one pop."""
+
+
+class _Packed(msgspec.Struct, array_like=True):
+    prepared: list[Prepared] = []
+    decisions: list[Decision] = []
+    origins: dict[bytes, Origin] = {}
+
+
+class Host(Protocol):
+    """The parts of the state machine that a transaction across slots uses."""
+
+    keyspace: Keyspace
+    runner: Runner
+    watches: Watches
+    sessions: Sessions
+    blocked: BlockedClients
+    idempotency: IdempotencyCache
+    shards: ShardState
+
+
+def claim_of_part(keyspace: Keyspace, part: Part, version: int = LATEST) -> Claim:
+    """Return what a part locks."""
+    keys = [*part.keys, *(watched.key for watched in part.watches)]
+    return claim_of(keyspace, part.commands, version, keys, writes=part.writes)
+
+
+class TransactionState:
+    """Implements :class:`raftkv.machine.components.Component`. An order's result is an encoded :class:`Outcome`."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self.locks = Locks()
+        self.prepared: dict[TransactionId, Prepared] = {}
+        self.decisions: dict[TransactionId, Decision] = {}
+        """The transactions that this shard has decided, until they are confirmed."""
+        self.outcomes = Outcomes()
+        self._claims: dict[Hashable, Claim] = {}
+        self._by_request: dict[Hashable, Decision] = {}
+        self.listeners: list[Callable[[], None]] = []
+        """Called after locks were released or decisions confirmed. They must not change replicated state."""
+
+    def uses(self, slots: range) -> bool:
+        """Return whether a lock or an unconfirmed decision keeps any of ``slots`` from moving."""
+        decided = (decision.slots for decision in self.decisions.values())
+        return any(slot in slots for slot in chain(self.locks.by_slot, *decided))
+
+    def defer_put_back(self, database: int, undo: Sequence[Argv]) -> bool:
+        """If a transaction has locked a key of ``undo``, keep the commands until it ends, and return True."""
+        blockers = {*self.locks.blockers(claim_of(self._host.keyspace, undo, V10))}
+        first = next((item for transaction, item in self.prepared.items() if transaction in blockers), None)
+        if first is not None:
+            first.put_backs.append((database, [*undo]))
+        return first is not None
+
+    # ------------------------------------------------------------ orders
+    def apply(self, context: Context, args: Argv) -> Reply:
+        order = orders.decode_order(args[0] if len(args) == 1 else b"")
+        if self._host.shards.number is None or context.version < V10:
+            raise CommandError("a transaction across slots needs a shard of cluster version 10; upgrade this shard")
+        match order:
+            case orders.Prepare():
+                outcome = self._prepare(context, order)
+            case orders.Decide():
+                outcome = self._decide(context, order)
+            case orders.Commit():
+                outcome = self._commit(context, order.id)
+            case orders.Abort():
+                outcome = self._abort(context, order.id)
+            case orders.Resolve():
+                outcome = self._ending_of(context, order.id) or self._abort(context, order.id)
+            case orders.Confirm():
+                outcome = self._confirm(context, order)
+        return encode_msgpack(outcome)
+
+    def _ending_of(self, context: Context, transaction: TransactionId) -> Outcome | None:
+        if (decision := self.decisions.get(transaction)) is not None:
+            return Outcome("committed", decision.replies, context.now_ms, decision.index)
+        return None if transaction in self.prepared else self.outcomes.find(transaction, context.now_ms)
+
+    def _prepare(self, context: Context, order: orders.Prepare) -> Outcome:
+        self.outcomes.acknowledge(order.id, order.finished_below, context.now_ms)
+        known = self.prepared.get(order.id)
+        if known is not None and order.round <= known.order.round:
+            return Outcome("prepared", time_ms=known.time_ms)
+        if (ending := self._ending_of(context, order.id)) is not None:
+            return ending
+        if known is None and order.round > 1:
+            return Outcome("aborted")
+        claim, time_ms = self._claim(context, order), order.at_ms or context.now_ms
+        if (refusal := self._admit(context, order, claim, time_ms)) is not None:
+            return refusal
+        slots = None if claim.is_everything else sorted(claim.slots)
+        keys = None if claim.keys is None else sorted(claim.keys)
+        put_backs = [] if known is None else known.put_backs
+        self._lock(Prepared(order, time_ms, context.out_of_memory, slots, keys, claim.writes, put_backs), claim)
+        return Outcome("prepared", time_ms=time_ms)
+
+    def _decide(self, context: Context, order: orders.Decide) -> Outcome:
+        self.outcomes.acknowledge(order.id, order.finished_below, context.now_ms)
+        if (ending := self._ending_of(context, order.id)) is not None:
+            return ending
+        try:
+            return self._try_decide(context, order)
+        except CommandError:
+            self._abort(context, order.id)
+            raise
+
+    def _try_decide(self, context: Context, order: orders.Decide) -> Outcome:
+        """Commit the transaction, or else abort it, so that no copy of the order can commit it later."""
+        claim, time_ms, once = self._claim(context, order), order.at_ms or context.now_ms, order.once
+        refusal = self._earlier_attempt(context, order)
+        is_lookup = once is not None and not (order.others or order.part.commands)
+        if refusal is None and (is_lookup or order.is_prepared != (order.id in self.prepared)):
+            refusal = Outcome("aborted")
+        if (refusal := refusal or self._admit(context, order, claim, time_ms)) is not None:
+            self._abort(context, order.id)
+            return refusal
+        if once is not None:
+            self._host.idempotency.make_space(once.capacity, context.now_ms)
+        if (aborted := self._aborted_command(order.part)) is not None:
+            raise aborted
+        replies = self._run(context, order, time_ms, out_of_memory=context.out_of_memory)
+        if order.others or order.session or once:
+            slots = tuple(sorted(claim.slots if once is None else claim.slots | {once.slot}))
+            self._keep(
+                Decision(order.id, order.others, order.layout, order.session, once, slots, context.index, replies)
+            )
+        return Outcome("committed", replies, context.now_ms, context.index)
+
+    def _earlier_attempt(self, context: Context, order: orders.Decide) -> Outcome | None:
+        """Look for another attempt at the client's request. Raises CommandError."""
+        session, once = order.session, order.once
+        stored = None if session is None else self._host.sessions.find(session, context.now_ms)
+        if (decision := self._by_request.get(_request_of(order))) is not None:
+            if once is not None and decision.once is not None and once.fingerprint != decision.once.fingerprint:
+                raise reused_key_error()
+            return Outcome("repeated", index=decision.index, decision=decision)
+        if stored is not None:
+            return Outcome("repeated", [stored[order.proto - 2]])
+        if once is None:
+            return None
+        if (found := self._host.idempotency.find(once.name, once.fingerprint)) is not None:
+            return Outcome("repeated", [found[1]], index=found[0])
+        return self._unserved(context, frozenset({once.slot}))
+
+    def _commit(self, context: Context, transaction: TransactionId) -> Outcome:
+        prepared = self.prepared.get(transaction)
+        if prepared is None:
+            ending = self._ending_of(context, transaction)
+            return Outcome("committed", None if ending is None else ending.replies, context.now_ms)
+        order = prepared.order
+        if (aborted := self._aborted_command(order.part)) is not None:  # the locks must not outlive it
+            replies = [encode(aborted, 2)] * len(order.part.commands)
+            self._end(context, transaction, replies)
+        else:
+            replies = self._run(context, order, prepared.time_ms, out_of_memory=prepared.out_of_memory)
+        return Outcome("committed", replies, context.now_ms, context.index)
+
+    def _abort(self, context: Context, transaction: TransactionId) -> Outcome:
+        if transaction not in self.decisions:
+            self._end(context, transaction, None)
+        return Outcome("aborted", time_ms=context.now_ms)
+
+    def _confirm(self, context: Context, order: orders.Confirm) -> Outcome:
+        host, now_ms = self._host, context.now_ms
+        for transaction, reply in order.finished:
+            if (decision := self.decisions.pop(transaction, None)) is None:
+                continue
+            self._by_request.pop(_request_of(decision), None)
+            if decision.session is not None:
+                host.sessions.store_late_reply(decision.session, (reply, reply), now_ms)
+            if (once := decision.once) is not None:
+                host.idempotency.add(
+                    once.name, once.fingerprint, once.window_ms, once.slot, reply, decision.index, now_ms
+                )
+        self._notify()
+        return Outcome("committed", time_ms=now_ms)
+
+    # ------------------------------------------------------------ parts
+    def _claim(self, context: Context, order: orders.Prepare | orders.Decide) -> Claim:
+        claim, held = claim_of_part(context.keyspace, order.part, context.version), self._claims.get(order.id)
+        return claim if held is None else claim.union(held)
+
+    def _admit(
+        self, context: Context, order: orders.Prepare | orders.Decide, claim: Claim, time_ms: int
+    ) -> Outcome | None:
+        """Return or raise whatever keeps a part from running at ``time_ms``."""
+        host, keyspace, part = self._host, context.keyspace, order.part
+        for number in (part.database, *(watched.database for watched in part.watches)):
+            if not 0 <= number < len(keyspace.databases):
+                raise MissingDatabaseError(number)
+            if isinstance(keyspace.databases[number], RemoteDatabase) and claim.slots:
+                raise RemoteDatabase.refusal()
+        if not claim.is_everything:
+            if (unserved := self._unserved(context, claim.slots)) is not None:
+                return unserved
+        elif keyspace.rebalancing:
+            raise CommandError(
+                "a command for whole databases cannot run while slots are moving; wait for the rebalance to end",
+                code="TRYAGAIN",
+            )
+        elif order.revision != host.shards.directory.revision:  # the coordinator may have left out a shard
+            return Outcome("locked")
+        if self.locks.refuses(keyspace, claim, order.id):
+            return Outcome("locked")
+        # Memory is freed first, because that may evict keys and so is no part of the transaction.
+        host.runner.growth.admit(context, part.commands)
+        now_ms, keyspace.now_ms, context.db_index = keyspace.now_ms, time_ms, part.database
+        try:
+            refusal = admit_transaction(host, context, part.commands, part.watches, all_or_nothing=part.all_or_nothing)
+        finally:
+            keyspace.now_ms = now_ms
+        if isinstance(refusal, CommandError):
+            raise refusal
+        return Outcome("changed") if refusal is NIL_ARRAY else None
+
+    def _unserved(self, context: Context, slots: frozenset[int]) -> Outcome | None:
+        states, shards = context.keyspace.slot_states, self._host.shards
+        assert states is not None
+        slot = min((slot for slot in slots if states[slot] in (FROZEN, FOREIGN)), default=None)
+        if slot is None:
+            return None
+        return Outcome("locked" if shards.is_moving(slot) else "moved", slot=slot, shard=shards.map.owner(slot))
+
+    def _aborted_command(self, part: Part) -> CommandError | None:
+        """Return the error if a command of the part has failed on every replica, and must be skipped this time."""
+        stepper = self._host.runner.stepper
+        return None if stepper is None or not part.commands else stepper.admit(part.commands, quarantines=False)
+
+    def _run(
+        self, context: Context, order: orders.Prepare | orders.Decide, time_ms: int, *, out_of_memory: bool
+    ) -> list[bytes]:
+        """Run a part under the conditions in which it was admitted, end the transaction, and return the replies."""
+        keyspace, runner, part = context.keyspace, self._host.runner, order.part
+        before = keyspace.now_ms, context.out_of_memory, runner.guard, runner.refusal
+        keyspace.now_ms, context.out_of_memory, runner.guard = time_ms, out_of_memory, None
+        context.db_index = part.database
+        if lifts_refusal := runner.refusal is not None and order.id in self.prepared:
+            runner.set_refusal(None)
+        try:
+            raw = encode_commands(part.commands)
+            found = run_admitted(self._host, context, part.commands, raw, all_or_nothing=part.all_or_nothing)
+        finally:
+            keyspace.now_ms, context.out_of_memory, runner.guard, refusal = before
+            if lifts_refusal:
+                runner.set_refusal(refusal)
+        if exceeds(found, REPLY_BYTES_MAX):
+            lost = f"the command was applied, but its replies from one shard exceed {REPLY_BYTES_MAX} bytes"
+            found = [CommandError(f"{lost}; use fewer keys at once")] * len(found)
+        replies = [encode(reply, order.proto) for reply in found]
+        self._end(context, order.id, replies)
+        runner.growth.settle(context, part.commands)
+        if runner.serve_blocked is not None:
+            runner.serve_blocked(context)
+        return replies
+
+    def _end(self, context: Context, transaction: TransactionId, replies: list[bytes] | None) -> None:
+        self.outcomes.record(transaction, replies, context.now_ms)
+        if (prepared := self.prepared.pop(transaction, None)) is not None:
+            self.locks.release(context.keyspace, transaction, self._claims.pop(transaction))
+            if prepared.put_backs:
+                for database, undo in prepared.put_backs:
+                    self._host.blocked.put_back(context, database, undo)
+                self._host.blocked.serve(context)
+            self._notify()
+
+    def _lock(self, prepared: Prepared, claim: Claim) -> None:
+        transaction = prepared.order.id
+        self.prepared[transaction], self._claims[transaction] = prepared, claim
+        self.locks.acquire(self._host.keyspace, transaction, claim)
+
+    def _keep(self, decision: Decision) -> None:
+        self.decisions[decision.id] = decision
+        if (request := _request_of(decision)) is not None:
+            self._by_request[request] = decision
+
+    def _notify(self) -> None:
+        for listener in self.listeners:
+            listener()
+
+    def needed_keys(self, args: Argv) -> Iterator[tuple[int, bytes]]:
+        """Implement :class:`raftkv.machine.components.ReadsKeys`."""
+        try:
+            order = orders.decode_order(args[0] if len(args) == 1 else b"")
+            if isinstance(order, orders.Commit) and order.id in self.prepared:
+                order = self.prepared[order.id].order
+            if isinstance(order, orders.Prepare | orders.Decide) and order.part.database < self._database_count:
+                for argv in map(unwrap_script, order.part.commands):
+                    command = data_command(argv)
+                    yield from ((order.part.database, key) for key in (command.values_read(argv) if command else ()))
+        except CommandError:
+            return
+
+    @property
+    def _database_count(self) -> int:
+        return len(self._host.keyspace.databases)
+
+    # ------------------------------------------------------------ snapshots
+    @property
+    def checksum(self) -> int:
+        """It leaves out the replies, because the wording of errors may differ between releases."""
+        if not (self.prepared or self.decisions):
+            return 0
+        return xxh3_64_intdigest(encode_msgpack(([*self.prepared.values()], [*self.decisions])))
+
+    def packed(self) -> bytes:
+        state = _Packed([*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin)
+        return b"" if state == _Packed() else encode_msgpack(state)
+
+    def restore(self, packed: bytes, keyspace: Keyspace) -> None:
+        try:
+            state = msgspec.msgpack.decode(packed, type=_Packed) if packed else _Packed()
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise InvariantError(f"the transactions of the snapshot are damaged: {error}") from error
+        if state.prepared and keyspace.slot_states is None:
+            raise InvariantError("the snapshot has prepared transactions, but is not that of a shard")
+        for table in (self.locks.by_slot, self.prepared, self.decisions, self._claims, self._by_request):
+            table.clear()
+        self.outcomes = Outcomes(state.origins)
+        for item in state.prepared:
+            slots = EVERYTHING.slots if item.slots is None else frozenset(item.slots)
+            self._lock(item, Claim(slots, None if item.keys is None else frozenset(item.keys), item.writes))
+        for decision in state.decisions:
+            self._keep(decision)
+        self._notify()
+
+
+def _request_of(item: orders.Decide | Decision) -> Hashable:
+    session: SessionRequest | None = item.session
+    if session is not None:
+        return session.session, session.sequence
+    return None if item.once is None else item.once.name

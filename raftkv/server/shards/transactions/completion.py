@@ -1,0 +1,91 @@
+"""Finishes a decided transaction: commits the other parts, builds the client's reply, and confirms the decision.
+
+Any node may do this, and several at once. The coordinator does it first, and the decider's leader if that takes too long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.machine.shards import transaction_orders as orders
+from raftkv.machine.shards.transaction_orders import Decision, Outcome, TransactionId
+from raftkv.protocol.encoder import encode
+from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.rpc import Rpc
+from raftkv.server.shards.tasks import Task, gather
+from raftkv.server.shards.transactions.messages import CALL_S, SUBMIT, Submission
+from raftkv.server.shards.transactions.replies import assemble
+from raftkv.server.shards.view import ClusterView
+
+RETRY_S: Final = 0.05
+CONFIRM_S: Final = 0.02
+"""How long confirmations are collected for one log entry."""
+CONFIRM_BYTES_MAX: Final = 1024 * 1024
+LOST: Final = encode(UnknownOutcomeError("the transaction was committed, but a shard no longer has its replies"), 2)
+
+
+class Completion:
+    """Sends the orders that may be repeated until they are answered."""
+
+    def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc) -> None:
+        self._replica, self._view, self._rpc = replica, view, rpc
+        self._unconfirmed: dict[int, list[tuple[TransactionId, bytes, Callable[[bool], None]]]] = {}
+
+    async def insist(
+        self, shard: int, order: orders.TransactionOrder, deadline: float, call_s: float = CALL_S
+    ) -> Outcome:
+        """Send an order until it is answered. Raises the last error once the deadline has passed."""
+        while True:
+            listed = self._view.directory.shard(shard)
+            if listed is not None and listed.state == "retired":  # it had no slots left, so no locks or decisions
+                return Outcome("forgotten")
+            try:
+                return (await self._rpc.request(shard, SUBMIT, Submission(order), call_s)).outcome
+            except RaftKVError:
+                if self._replica.clock.monotonic() >= deadline:
+                    raise
+            await self._replica.sleep(RETRY_S)
+
+    async def commit(self, decider: int, decision: Decision, deadline: float, call_s: float = CALL_S) -> bytes:
+        """Commit the other parts, and return the client's reply. Raises UnknownOutcomeError."""
+        order, others = orders.Commit(decision.id), decision.others
+        found: list[Outcome | RaftKVError]
+        try:
+            if len(others) == 1:  # this only saves time
+                found = [await self.insist(others[0], order, deadline, call_s)]
+            else:
+                steps = (self.insist(shard, order, deadline, call_s) for shard in others)
+                found = await gather(self._replica.call_later, steps)
+        except RaftKVError as error:
+            found = [error]
+        replies: dict[int, list[bytes] | None] = {decider: decision.replies}
+        for shard, outcome in zip(others, found, strict=True):
+            if isinstance(outcome, RaftKVError):
+                cause = outcome.message if outcome.code == NoLeaderError.code else f"shard {shard}: {outcome.message}"
+                raise UnknownOutcomeError(f"the transaction is committed and will take effect, but {cause}")
+            replies[shard] = outcome.replies
+        complete = {shard: part for shard, part in replies.items() if part is not None}
+        return assemble(decision.layout, complete) if len(complete) == len(replies) else LOST
+
+    def confirm(self, decider: int, decision: Decision, reply: bytes, done: Callable[[bool], None]) -> None:
+        """Tell the decider that all parts are committed. ``done`` learns whether that has succeeded."""
+        if decider not in self._unconfirmed:
+            self._replica.call_later(CONFIRM_S, partial(self._flush, decider))
+        waiting = self._unconfirmed.setdefault(decider, [])
+        waiting.append((decision.id, reply if decision.session or decision.once else b"", done))
+        if len(waiting[-1][1]) * len(waiting) > CONFIRM_BYTES_MAX:
+            self._flush(decider)
+
+    def _flush(self, decider: int) -> None:
+        if not (waiting := self._unconfirmed.pop(decider, None)):
+            return
+
+        def confirmed(_outcome: object, error: RaftKVError | None) -> None:
+            for _, _, done in waiting:
+                done(error is None)
+
+        order = orders.Confirm([(transaction, reply) for transaction, reply, _ in waiting])
+        Task(self._replica.call_later, self.insist(decider, order, 0), confirmed)

@@ -1,0 +1,434 @@
+"""Takes a client's transaction through two-phase commit. Any node can, and its failure loses nothing.
+
+Shards are locked in ascending order, so transactions cannot deadlock. The last one is normally the decider, and needs no
+lock: it runs its part in the entry that decides. ``Decide`` is sent again only after it was certainly refused. If its
+answer is lost, ``Resolve`` gives the outcome. An attempt that has aborted is followed by another, under a new ID.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+from xxhash import xxh3_64_digest
+
+from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.machine.batch import WatchedKey
+from raftkv.machine.shards import transaction_orders as orders
+from raftkv.machine.shards.guard import SlotError
+from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
+from raftkv.machine.shards.transactions import claim_of_part
+from raftkv.machine.transactions import DISCARDED
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import NIL_ARRAY
+from raftkv.server.shards.gossip import Gossip
+from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.rpc import Rpc, is_unsupported
+from raftkv.server.shards.tasks import Task, gather
+from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
+from raftkv.server.shards.transactions.messages import CALL_S, SUBMIT, WATCH_KEYS, Answer, Registration, Submission
+from raftkv.server.shards.transactions.plan import TransactionPlan
+from raftkv.server.shards.transactions.recovery import PATIENCE_MS
+from raftkv.server.shards.transactions.replies import assemble, constant_layout
+from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
+from raftkv.server.shards.view import ClusterView
+from raftkv.store.slots import key_slot
+
+BYTES_PER_S: Final = 4 * 1024 * 1024
+WORD_BYTES: Final = 100
+"""The slowest progress that the timeouts allow for, and what each word of a command counts besides its bytes."""
+BACKOFF_S: Final = 0.002
+HINTS_MAX: Final = 1024
+_TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
+_BUSY: Final = (
+    "the keys stayed locked or moving until request_timeout_ms had passed; nothing was done, try again. RAFT.SHARDS "
+    "STATUS lists the open moves and the transactions in doubt"
+)
+
+
+class _RetryError(BusyError):
+    """The attempt has aborted, and another may succeed."""
+
+
+class _ChangedError(RaftKVError):
+    """A watched key has changed, or has left the shard that was watching it."""
+
+
+@dataclass(slots=True)
+class _Origin:
+    """Numbers the attempts, and knows which of them still need their outcomes."""
+
+    name: bytes
+    last: int = 0
+    open: dict[int, None] = field(default_factory=dict)
+
+    @property
+    def finished_below(self) -> int:
+        return next(iter(self.open), self.last + 1)
+
+
+@dataclass(slots=True)
+class _Attempt:
+    transaction: Transaction
+    origin: _Origin
+    id: TransactionId
+    deadline: float
+    extra_s: float
+    """What the timeouts allow for its size."""
+    decider: int = 0
+    locked: list[int] = field(default_factory=list)
+    """The shards that may hold locks, for as long as the attempt may be aborted."""
+    keeps_outcomes: bool = False
+
+
+@dataclass(slots=True)
+class TransactionCounters:
+    """What this process has coordinated."""
+
+    one_shard: int = 0
+    several_shards: int = 0
+    retries: int = 0
+    unknown: int = 0
+
+
+class TransactionCoordinator:
+    """Runs the transactions of one node's clients."""
+
+    def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc, gossip: Gossip, completion: Completion) -> None:
+        self._replica, self._view, self._rpc, self._gossip, self._completion = replica, view, rpc, gossip, completion
+        self._origin = _Origin(xxh3_64_digest(replica.run_id))
+        self._offset_ms = 0
+        """The latest time of any shard, minus this node's monotonic time. Its own wall clock may be wrong."""
+        self.counters = TransactionCounters()
+
+    async def run(self, transaction: Transaction) -> bytes:
+        """Return the encoded reply. Raises RaftKVError, which is definite unless the transaction may have committed."""
+        size = sum(WORD_BYTES * len(argv) + sum(map(len, argv)) for argv in transaction.commands)
+        clock, extra_s = self._replica.clock, size / BYTES_PER_S
+        deadline, hints, number = clock.monotonic() + transaction.timeout_s + 2 * extra_s, dict[int, int](), 0
+        is_lookup = transaction.once is not None and not transaction.commands
+        refusal: RaftKVError | None = _ChangedError("") if is_lookup else None
+        while True:
+            attempt = self._begin(transaction, deadline, extra_s)
+            try:
+                return await (
+                    self._attempt(attempt, hints) if refusal is None else self._refuse(attempt, refusal, hints)
+                )
+            except _RetryError as error:
+                if clock.monotonic() >= deadline:
+                    raise BusyError(error.message) from None
+            except RaftKVError as error:
+                if not error.definite or error.code in _TRANSIENT or refusal is not None:
+                    self.counters.unknown += not error.definite
+                    raise
+                refusal = error
+                if transaction.session is None and transaction.once is None:
+                    return _reply_for(transaction, refusal)
+            finally:
+                self._end(attempt)
+            self.counters.retries += 1
+            await self._replica.sleep(min(BACKOFF_S * number, RETRY_S))
+            number += 1
+
+    # ------------------------------------------------------------ attempts
+    def _begin(self, transaction: Transaction, deadline: float, extra_s: float) -> _Attempt:
+        origin = self._origin
+        origin.last += 1
+        origin.open[origin.last] = None
+        self._learn_time(self._replica.machine.stamp_ms)
+        started_ms = int(1000 * self._replica.clock.monotonic()) + self._offset_ms
+        return _Attempt(transaction, origin, TransactionId(origin.name, origin.last, started_ms), deadline, extra_s)
+
+    def _learn_time(self, time_ms: int) -> None:
+        if time_ms:
+            offset_ms = time_ms - int(1000 * self._replica.clock.monotonic())
+            self._offset_ms = max(self._offset_ms, offset_ms) if self._offset_ms else offset_ms
+
+    def _abort(self, attempt: _Attempt) -> None:
+        while attempt.locked:  # if this fails, the shard's leader resolves the transaction
+            Task(self._replica.call_later, self._completion.insist(attempt.locked.pop(), orders.Abort(attempt.id), 0))
+
+    def _end(self, attempt: _Attempt) -> None:
+        self._abort(attempt)
+        if not attempt.keeps_outcomes:
+            del attempt.origin.open[attempt.id.sequence]
+
+    def _let_go(self, attempt: _Attempt, is_confirmed: bool) -> None:
+        """End an attempt whose replies a retry may need until its decision is confirmed."""
+        if is_confirmed:
+            del attempt.origin.open[attempt.id.sequence]
+        elif attempt.origin is self._origin:  # the shards keep the old origin's outcomes until they expire
+            self._origin = _Origin(xxh3_64_digest(self._origin.name))
+
+    def _owner(self, hints: dict[int, int], slot: int) -> int:
+        listed = self._view.directory.shard(hints[slot]) if slot in hints else None
+        return self._view.owner(slot) if listed is None or listed.state == "retired" else listed.number
+
+    def _plan(self, transaction: Transaction, hints: dict[int, int]) -> TransactionPlan:
+        owner, watches = partial(self._owner, hints) if hints else self._view.owner, transaction.watches
+        home = watches[-1].shard if watches else self._replica.state.number or 0
+        shards = [shard.number for shard in self._view.directory.live_shards]
+        return TransactionPlan(transaction, owner, shards, home, self._replica.machine)
+
+    def _decider(self, transaction: Transaction, hints: dict[int, int]) -> int | None:
+        """Return the shard that knows the client's request, if it has one."""
+        if transaction.once is not None:
+            return self._owner(hints, transaction.once.slot)
+        return None if transaction.session is None else self._replica.state.number or 0
+
+    async def _attempt(self, attempt: _Attempt, hints: dict[int, int]) -> bytes:
+        transaction = attempt.transaction
+        plan = self._plan(transaction, hints)
+        parts = _with_watches(plan.parts, transaction)
+        fixed = self._decider(transaction, hints)
+        attempt.decider = decider = max(parts) if fixed is None else fixed
+        if decider not in parts and transaction.session is not None:
+            raise SlotError(min(claim_of_part(self._replica.machine.keyspace, parts[max(parts)]).slots, default=0))
+        values, at_ms = {}, 0
+        for shard in sorted(parts):
+            if plan.queries or shard != decider or shard != max(parts):
+                answer = await self._prepare(attempt, shard, parts[shard], hints, plan.queries.get(shard, b""))
+                values[shard], at_ms = answer.values, max(at_ms, answer.outcome.time_ms)
+        if plan.queries:
+            plan.complete({shard: values[shard] for shard in plan.queries}, at_ms)
+            parts = _with_watches(plan.parts, transaction)
+            steps = (
+                self._prepare(attempt, shard, parts[shard], hints, at_ms=at_ms) for shard in parts if shard != decider
+            )
+            for result in await gather(self._replica.call_later, steps):
+                if isinstance(result, RaftKVError):
+                    raise result
+        else:
+            at_ms = 0
+        others = tuple(shard for shard in sorted(parts) if shard != decider)
+        own = parts.get(decider) or Part(transaction.database)
+        return await self._decide(attempt, own, others, plan.layout(), at_ms, hints)
+
+    async def _refuse(self, attempt: _Attempt, refusal: RaftKVError, hints: dict[int, int]) -> bytes:
+        """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
+        transaction = attempt.transaction
+        attempt.decider = self._decider(transaction, hints) or 0
+        return await self._decide(attempt, Part(0), (), constant_layout(_reply_for(transaction, refusal)), 0, hints)
+
+    # ------------------------------------------------------------ phase one
+    async def _prepare(
+        self, attempt: _Attempt, shard: int, part: Part, hints: dict[int, int], query: bytes = b"", at_ms: int = 0
+    ) -> Answer:
+        transaction = attempt.transaction
+        order = orders.Prepare(
+            attempt.id,
+            attempt.origin.finished_below,
+            part,
+            transaction.proto,
+            attempt.decider,
+            PATIENCE_MS + int(3000 * attempt.extra_s),
+            2 if at_ms else 1,
+            at_ms,
+            self._view.directory.revision,
+        )
+        if shard not in attempt.locked:
+            attempt.locked.append(shard)
+        try:
+            answer = await self._submit(attempt, shard, Submission(order, query, transaction.caller))
+        except RaftKVError as error:
+            raise error if error.definite else _RetryError(f"{error.message}; nothing was done") from None
+        if answer.outcome.state != "prepared":
+            raise self._setback(attempt, shard, answer.outcome, hints)
+        return answer
+
+    async def _submit(self, attempt: _Attempt, shard: int, submission: Submission) -> Answer:
+        try:
+            answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
+        except RaftKVError as error:
+            if is_unsupported(error):
+                raise _too_old(shard) from None
+            if not error.definite or error.code != NoLeaderError.code:
+                raise
+            self._abort(attempt)  # the other shards must not stay locked while this one is down
+            await self._await_leader(shard, attempt.deadline)
+            raise _RetryError(f"{error.message}; nothing was done") from None
+        self._learn_time(answer.outcome.time_ms)
+        return answer
+
+    async def _await_leader(self, shard: int, deadline: float) -> None:
+        while any(item.number == shard for item in self._view.directory.live_shards):
+            await self._replica.sleep(RETRY_S)
+            try:
+                await self._rpc.request(shard, WATCH_KEYS, [], CALL_S)
+            except RaftKVError as error:
+                if self._replica.clock.monotonic() >= deadline:
+                    raise NoLeaderError(f"{error.message}; nothing was done") from None
+            else:
+                return
+
+    def _setback(self, attempt: _Attempt, shard: int, outcome: Outcome, hints: dict[int, int]) -> RaftKVError:
+        if outcome.state == "changed":
+            return _ChangedError("")
+        if outcome.state == "moved":
+            self._redirect(shard, outcome, hints)
+            if any(
+                item.shard == shard and key_slot(item.key.key) == outcome.slot for item in attempt.transaction.watches
+            ):
+                return _ChangedError("")
+        return _RetryError(_BUSY)
+
+    def _redirect(self, shard: int, outcome: Outcome, hints: dict[int, int]) -> None:
+        if len(hints) >= HINTS_MAX:
+            hints.clear()
+        hints[outcome.slot] = outcome.shard
+        self._gossip.refresh(shard)
+        self._gossip.refresh(outcome.shard)
+
+    # ------------------------------------------------------------ the decision, and phase two
+    async def _decide(
+        self, attempt: _Attempt, part: Part, others: tuple[int, ...], layout: bytes, at_ms: int, hints: dict[int, int]
+    ) -> bytes:
+        transaction, decider = attempt.transaction, attempt.decider
+        session, once = transaction.session, transaction.once
+        order = orders.Decide(
+            attempt.id,
+            attempt.origin.finished_below,
+            part,
+            transaction.proto,
+            others,
+            layout,
+            decider in attempt.locked,
+            at_ms,
+            self._view.directory.revision,
+            session,
+            once,
+        )
+        is_answered = True
+        try:
+            outcome = (await self._submit(attempt, decider, Submission(order, b"", transaction.caller))).outcome
+        except RaftKVError as error:
+            if error.definite:
+                raise
+            outcome, is_answered = await self._resolve(attempt), False
+        if outcome.state == "committed":
+            decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, outcome.replies or [])
+            return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
+        if outcome.state == "repeated":
+            return _for_client(transaction, await self._repeat(attempt, outcome), outcome.index, is_cached=True)
+        if outcome.state == "aborted" and is_answered and once is not None and not (others or part.commands):
+            return assemble(layout, {})  # the idempotency key is unknown, and an error is not cached
+        raise self._setback(attempt, decider, outcome, hints)
+
+    async def _resolve(self, attempt: _Attempt) -> Outcome:
+        """Find the outcome of a ``Decide`` that was not answered. Until then, nothing may be aborted."""
+        locked, attempt.locked = attempt.locked, []
+        call_s = CALL_S + attempt.extra_s
+        try:
+            outcome = await self._completion.insist(
+                attempt.decider, orders.Resolve(attempt.id), attempt.deadline, call_s
+            )
+        except RaftKVError as error:
+            self._keep_outcomes(attempt)
+            raise UnknownOutcomeError(f"{error.message}; the transaction may have committed") from None
+        if outcome.state == "forgotten":
+            raise UnknownOutcomeError(f"shard {attempt.decider} no longer knows whether the transaction has committed")
+        attempt.locked = locked
+        return outcome
+
+    def _keep_outcomes(self, attempt: _Attempt) -> None:
+        if attempt.transaction.session or attempt.transaction.once:
+            attempt.keeps_outcomes = True
+            self._let_go(attempt, False)
+
+    async def _finish(self, attempt: _Attempt, decision: Decision) -> bytes:
+        attempt.locked, has_request = [], bool(decision.session or decision.once)
+        self.counters.several_shards += bool(decision.others)
+        self.counters.one_shard += not decision.others
+        try:
+            reply = await self._completion.commit(attempt.decider, decision, attempt.deadline, CALL_S + attempt.extra_s)
+        except RaftKVError:
+            self._keep_outcomes(attempt)
+            raise
+        attempt.keeps_outcomes = has_request
+        if decision.others or has_request:
+            done = partial(self._let_go, attempt) if has_request else _ignore
+            self._completion.confirm(attempt.decider, decision, reply, done)
+        return reply
+
+    async def _repeat(self, attempt: _Attempt, outcome: Outcome) -> bytes:
+        """Return the reply of an earlier attempt, whose coordinator may not have finished it."""
+        if (decision := outcome.decision) is None:
+            return b"".join(outcome.replies or ())
+        reply = await self._completion.commit(attempt.decider, decision, attempt.deadline, CALL_S + attempt.extra_s)
+        if reply is LOST:  # it has been confirmed meanwhile, so its reply is stored
+            raise _RetryError(_BUSY)
+        self._completion.confirm(attempt.decider, decision, reply, _ignore)
+        return reply
+
+    # ------------------------------------------------------------ WATCH
+    async def watch(
+        self, database: int, keys: Sequence[bytes], timeout_s: float = 5.0, caller: Caller | None = None
+    ) -> list[Watch]:
+        """Register keys in the logs of their shards. Raises a definite RaftKVError."""
+        missing: defaultdict[int, list[bytes]] = defaultdict(list)
+        for key in dict.fromkeys(keys):
+            missing[key_slot(key)].append(key)
+        replica, hints, watches = self._replica, dict[int, int](), list[Watch]()
+        deadline, problem = replica.clock.monotonic() + timeout_s, _BUSY
+        while True:
+            slots: defaultdict[int, list[int]] = defaultdict(list)
+            for slot in missing:
+                slots[self._owner(hints, slot)].append(slot)
+            asked = {shard: [Registration(database, missing[at], caller) for at in own] for shard, own in slots.items()}
+            calls = (self._rpc.request(shard, WATCH_KEYS, own, CALL_S) for shard, own in asked.items())
+            for (shard, own), result in zip(slots.items(), await gather(replica.call_later, calls), strict=True):
+                if isinstance(result, RaftKVError):
+                    if result.code not in _TRANSIENT:
+                        raise _too_old(shard) if is_unsupported(result) else result
+                    problem = result.message
+                    continue
+                for slot, outcome in zip(own, result, strict=True):
+                    if outcome.state == "committed":
+                        watches += (Watch(shard, WatchedKey(database, key, outcome.index)) for key in missing.pop(slot))
+                    elif outcome.state == "moved":
+                        self._redirect(shard, outcome, hints)
+            if not missing:
+                return watches
+            if replica.clock.monotonic() >= deadline:
+                raise BusyError(problem)
+            await replica.sleep(RETRY_S)
+
+
+def _with_watches(parts: dict[int, Part], transaction: Transaction) -> dict[int, Part]:
+    if not transaction.watches:
+        return parts
+    watched: defaultdict[int, list[WatchedKey]] = defaultdict(list)
+    for shard, key in transaction.watches:
+        watched[shard].append(key)
+    empty = Part(transaction.database)
+    return parts | {shard: replace(parts.get(shard, empty), watches=tuple(keys)) for shard, keys in watched.items()}
+
+
+def _reply_for(transaction: Transaction, refusal: RaftKVError) -> bytes:
+    """Return the reply to a transaction that did not run."""
+    if isinstance(refusal, _ChangedError):
+        return encode(NIL_ARRAY, transaction.proto)
+    if refusal.code == "EXECABORT" and not transaction.is_multi:
+        return b"-%b\r\n" % encode(refusal, 2)[:-2].partition(DISCARDED.encode())[2]
+    return encode(refusal, 2)
+
+
+def _for_client(transaction: Transaction, reply: bytes, index: int, *, is_cached: bool) -> bytes:
+    if transaction.once is None:
+        return reply
+    return b"*3\r\n:%d\r\n:%d\r\n%b" % (index, is_cached, reply)
+
+
+def _too_old(shard: int) -> CommandError:
+    return CommandError(
+        f"keys in several slots need cluster version 10, and shard {shard} runs an earlier release; upgrade it",
+        code="CROSSSLOT",
+    )
+
+
+def _ignore(_is_confirmed: bool) -> None:
+    pass

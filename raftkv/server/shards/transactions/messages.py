@@ -1,0 +1,50 @@
+"""The calls about transactions. Each goes to a shard's leader."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from raftkv.machine.shards.directory import Natural, Slot
+from raftkv.machine.shards.transaction_orders import Outcome, TransactionOrder
+from raftkv.server.shards.messages import Method
+from raftkv.server.shards.transactions.request import Caller
+
+QUEUE_S: Final = 0.4
+"""How long a leader lets an order wait for locks, before it answers that they are taken."""
+CALL_S: Final = 1.0
+"""The timeout of a small order, after which another member is asked."""
+
+
+class Submission(Struct, frozen=True, array_like=True):
+    """An order, and what to read once it has locked its keys."""
+
+    order: TransactionOrder
+    query: bytes = b""
+    caller: Caller | None = None
+
+
+class Answer(Struct, frozen=True, array_like=True):
+    """The result of an order, and of its query."""
+
+    outcome: Outcome
+    values: bytes = b""
+
+
+class Registration(Struct, frozen=True, array_like=True):
+    """Keys of one slot to watch."""
+
+    database: Natural
+    keys: list[bytes]
+    caller: Caller | None = None
+
+
+SUBMIT: Final = Method[Submission, Answer]("transaction", Submission, Answer, leader_only=True, repeatable=False)
+WATCH_KEYS: Final = Method[list[Registration], list[Outcome]](
+    "watch keys", list[Registration], list[Outcome], leader_only=True
+)
+"""Each outcome is ``committed``, with the log index of the registration, or else ``locked`` or ``moved``."""
+BEGIN_TURN: Final = Method[list[Slot], int]("begin turn", list[Slot], int, leader_only=True)
+"""Waits until the slots have no locks, and holds back new ones for a moment. The response is for END_TURN."""
+END_TURN: Final = Method[int, None]("end turn", int, None, leader_only=True)

@@ -1,0 +1,138 @@
+"""Serves the calls of coordinators on a shard's leader: it queues their orders for locks, and logs them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from typing import Any, Final
+
+import msgspec
+
+from raftkv.errors import AbortedError, CommandError, RaftKVError
+from raftkv.machine.batch import WATCH, Group
+from raftkv.machine.shards import transaction_orders as orders
+from raftkv.machine.shards.guard import SlotError
+from raftkv.machine.shards.locks import Claim
+from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, transaction_group
+from raftkv.machine.shards.transactions import claim_of_part
+from raftkv.machine.stepper import QUARANTINED
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode_command
+from raftkv.protocol.replies import Raw
+from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.rpc import Rpc
+from raftkv.server.shards.tasks import gather
+from raftkv.server.shards.transactions.lock_queue import LockQueue, Purpose, Release
+from raftkv.server.shards.transactions.messages import (
+    BEGIN_TURN,
+    END_TURN,
+    QUEUE_S,
+    SUBMIT,
+    WATCH_KEYS,
+    Answer,
+    Registration,
+    Submission,
+)
+from raftkv.server.shards.transactions.request import Caller
+from raftkv.server.shards.transactions.values import read_values
+from raftkv.store.slots import key_slot
+
+TURN_WAIT_S: Final = 0.25
+"""After this wait, a refused command runs again anyway: the locks in its slot may be for other keys."""
+TURN_S: Final = 0.25
+"""A turn ends by itself after this long, in case its node has failed."""
+_OUTCOME: Final = msgspec.msgpack.Decoder(Outcome)
+
+
+class Participant:
+    """This shard's end of the calls in :mod:`raftkv.server.shards.transactions.messages`."""
+
+    def __init__(self, replica: Replica, rpc: Rpc, is_in_doubt: Callable[[object], bool]) -> None:
+        self._replica = replica
+        self.queue = LockQueue(replica, is_in_doubt)
+        self.check_caller: Callable[[Caller], None] = lambda _caller: None
+        """Raises RaftKVError unless this shard has the same copy of a user."""
+        self._turns: dict[int, Release] = {}
+        self._numbers = count(1)
+        rpc.register_steps(SUBMIT, self._submit)
+        rpc.register_steps(WATCH_KEYS, self._watch)
+        rpc.register_steps(BEGIN_TURN, self._begin_turn)
+        rpc.register(END_TURN, lambda number, done: done(self._end_turn(number), None))
+
+    async def _submit(self, submission: Submission) -> Answer:
+        order, machine = submission.order, self._replica.machine
+        if not isinstance(order, orders.Prepare | orders.Decide):
+            return Answer(await self._commit(order))
+        if submission.caller is not None:
+            self.check_caller(submission.caller)
+        if machine.quarantine.strikes and any(map(machine.quarantine.refuses, order.part.commands)):
+            raise AbortedError(QUARANTINED)
+        if order.id in machine.transactions.prepared:  # it has its locks already
+            outcome = await self._commit(order)
+        else:
+            purpose = Purpose.LOCK if isinstance(order, orders.Prepare) else Purpose.RUN
+            release = await self.queue.acquire(claim_of_part(machine.keyspace, order.part), purpose, QUEUE_S)
+            if release is None:
+                return Answer(Outcome("locked"))
+            try:
+                outcome = await self._commit(order)
+            finally:
+                release()
+        if submission.query and outcome.state == "prepared":
+            return await self._read(order.id, submission.query, outcome)
+        return Answer(outcome)
+
+    async def _commit(self, order: orders.TransactionOrder) -> Outcome:
+        return _OUTCOME.decode(_decoded(await self._replica.commit_group(transaction_group(order))))
+
+    async def _read(self, transaction: TransactionId, query: bytes, outcome: Outcome) -> Answer:
+        """Read outside the log. While this replica has the locks, it has the values that they protect."""
+        machine = self._replica.machine
+        if transaction not in machine.transactions.prepared:  # a deposed leader gets the result before it applies
+            await self._replica.barrier()
+        if transaction not in machine.transactions.prepared or not machine.shards.is_valid:
+            return Answer(Outcome("aborted"))
+        return Answer(outcome, read_values(machine, query, outcome.time_ms))
+
+    # ------------------------------------------------------------ WATCH
+    async def _watch(self, registrations: list[Registration]) -> list[Outcome]:
+        found = await gather(self._replica.call_later, map(self._watch_slot, registrations))
+        if errors := [item for item in found if isinstance(item, RaftKVError)]:
+            raise errors[0]
+        return [item for item in found if isinstance(item, Outcome)]
+
+    async def _watch_slot(self, registration: Registration) -> Outcome:
+        replica, keys = self._replica, registration.keys
+        if not keys or registration.database >= replica.machine.database_count:
+            raise CommandError(f"database {registration.database} does not exist on shard {replica.state.number}")
+        if registration.caller is not None:
+            self.check_caller(registration.caller)
+        try:
+            index = _decoded(await replica.commit_group(Group(WATCH, registration.database, 1, encode_command(keys))))
+        except RaftKVError as error:
+            if error.code != SlotError.code:
+                raise
+            slot, state = key_slot(keys[0]), replica.state
+            return Outcome("locked" if state.is_moving(slot) else "moved", slot=slot, shard=state.map.owner(slot))
+        return Outcome("committed", index=index)
+
+    # ------------------------------------------------------------ turns for refused commands
+    async def _begin_turn(self, slots: list[int]) -> int:
+        release, number = await self.queue.turn(Claim(frozenset(slots)), TURN_WAIT_S), next(self._numbers)
+        self._turns[number] = release
+        self._replica.call_later(TURN_S, partial(self._end_turn, number))
+        return number
+
+    def _end_turn(self, number: int) -> None:
+        if (release := self._turns.pop(number, None)) is not None:
+            release()
+
+
+def _decoded(result: object) -> Any:
+    """Return the result of a record, which arrives encoded if this node has had to forward it. Raises its error."""
+    if type(result) is Raw:
+        (result,) = ReplyParser().feed(result)
+    if isinstance(result, RaftKVError):
+        raise result
+    return result
