@@ -9,12 +9,12 @@ from random import SystemRandom
 from typing import Any
 
 from raftkv.client.block_timeouts import blocking_timeout_s
+from raftkv.client.command_table import REFUSED_BY_ONE_SHARD
 from raftkv.client.conversion import Shape, Word, convert_reply, to_argv
 from raftkv.client.errors import ResponseError, typed_error
-from raftkv.client.kinds import ORDINARY, kind_of
+from raftkv.client.kinds import ORDINARY, SPANNING, full_name, kind_of
 from raftkv.client.policy import DEADLINE_S, Options, Policy
 from raftkv.client.requests import Request, RequestKind
-from raftkv.client.spanning import SPANNING
 from raftkv.client.tls import TlsArguments
 from raftkv.errors import RaftKVError
 
@@ -79,7 +79,9 @@ def single_request(words: Sequence[Word]) -> Request:
     name = argv[0].upper()
     if name in ORDINARY:
         return Request([argv], ORDINARY[name])
-    return Request([argv], kind_of(argv), block_s=blocking_timeout_s(argv), spans_shards=name in SPANNING)
+    request = Request([argv], kind_of(argv), block_s=blocking_timeout_s(argv))
+    request.spans_shards, request.is_refused_by_one_shard = full_name(argv) in SPANNING, name in REFUSED_BY_ONE_SHARD
+    return request
 
 
 @dataclass(slots=True)

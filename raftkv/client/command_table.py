@@ -164,3 +164,17 @@ NUMKEYS_AT: Final = {
     b"ZUNIONSTORE": 2,
 }
 """For each command with keys that follow their number, the index of that number."""
+_FOR_ALL_SHARDS: Final = b"""
+    ANOMALIES CLEAR DBSIZE FLUSHALL FLUSHDB FT.AGGREGATE FT.HYBRID FT.INFO FT.PROFILE FT.SEARCH FT.TAGVALS
+    HOOK.ERRORS HOOK.LIST HOTKEYS JSON.FIND JSON.INDEX|LIST KEYS PUBSUB|CHANNELS PUBSUB|NUMPAT PUBSUB|NUMSUB
+    PUBSUB|SHARDCHANNELS PUBSUB|SHARDNUMSUB RAFT.TOKEN RANDOMKEY SCAN SCHEMA.SCAN SCRIPT|EXISTS SWAPDB TS.MGET
+    TS.MRANGE TS.MREVRANGE TS.QUERYINDEX WAIT WAITAOF
+"""
+FOR_ALL_SHARDS: Final = frozenset(_FOR_ALL_SHARDS.split())
+"""The commands, and the subcommands as ``PARENT|NAME``, to which no single shard has the whole answer."""
+WRITE_ALL_SHARDS: Final = frozenset(b"CLEAR FLUSHALL FLUSHDB SWAPDB".split())
+"""Those of them that write."""
+REFUSED_BY_ONE_SHARD: Final = frozenset(
+    b"FT.AGGREGATE FT.HYBRID FT.PROFILE FT.SEARCH TS.MGET TS.MRANGE TS.MREVRANGE TS.QUERYINDEX".split()
+)
+"""Those of them that a shard refuses, rather than answer for its own keys."""

@@ -10,9 +10,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftkv.client.block_timeouts import BLOCKING
-from raftkv.client.command_table import DATA_READS, DATA_WRITES
+from raftkv.client.command_table import DATA_READS, DATA_WRITES, FOR_ALL_SHARDS
 from raftkv.client.requests import RequestKind
-from raftkv.client.spanning import SPANNING
 from raftkv.errors import CommandError
 
 
@@ -33,8 +32,21 @@ BOUND_TO_CONNECTION: Final = _names("""
 """)
 """Commands that change the connection's state, which would leak to the next user of a pooled connection."""
 _KINDS: Final = dict.fromkeys(WRITES, RequestKind.WRITE) | dict.fromkeys(READS, RequestKind.READ)
-ORDINARY: Final = {name: kind for name, kind in _KINDS.items() if name not in BLOCKING and name not in SPANNING}
+SPANNING: Final = FOR_ALL_SHARDS | {b"SCRIPT|LOAD"}
+"""The commands that a node runs for all shards. Any node can, so none of them depends on a particular shard."""
+_CONTAINERS: Final = frozenset(name.partition(b"|")[0] for name in SPANNING if b"|" in name)
+ORDINARY: Final = {
+    name: kind
+    for name, kind in _KINDS.items()
+    if name not in BLOCKING and name not in SPANNING and name not in _CONTAINERS
+}
 """The kinds of the commands that neither block nor span shards."""
+
+
+def full_name(argv: Sequence[bytes]) -> bytes:
+    """Return the name of a command as :data:`SPANNING` would list it."""
+    name = argv[0].upper()
+    return name + b"|" + argv[1].upper() if name in _CONTAINERS and len(argv) > 1 else name
 
 
 def kind_of(argv: Sequence[bytes]) -> RequestKind:

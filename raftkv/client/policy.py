@@ -51,7 +51,7 @@ from raftkv.client.nearest import Nearest
 from raftkv.client.nodes import STATUS, Nodes, can_serve, redirect_target
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
-from raftkv.client.router import Router, keep_key_order
+from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order
 from raftkv.client.tls import Contexts, TlsOptions
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
@@ -423,6 +423,11 @@ class Policy:
 
         Its reply is then treated as lost, so that this shard's part of a write is not repeated.
         """
+        if request.is_refused_by_one_shard:
+            if not isinstance(replies[-1], ResponseError) or "the proxy port" not in replies[-1].message:
+                return False
+            request.is_refused_by_one_shard = False  # so the next attempt asks for the status
+            return True
         if not isinstance(replies[-1], dict) or b"shard" not in replies[-1]:
             return False
         self.topology.learn(address, replies[-1])
@@ -628,7 +633,7 @@ class Policy:
         if self.topology.sharded and watched and not self.topology.eventual:
             slots = {*map(key_slot, watched)}
             if request.atomic and request.spans_shards:
-                request.finish(CrossSlotError("CROSSSLOT send commands for all keys outside the transaction"))
+                request.finish(CrossSlotError(NOT_IN_TRANSACTION))
                 return False
             if not request.atomic and (request.spans_shards or (request.slots and slots.isdisjoint(request.slots))):
                 yield from nested(self.run([request]))  # a read of keys that are not watched

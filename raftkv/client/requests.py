@@ -87,9 +87,13 @@ class Request:
     whole_keyspace: bool = False
     """Whether it is sent between RAFT.KEYSPACE ALL and SHARD, so that its node runs it on all shards that it needs."""
     spans_shards: bool = False
-    """Whether the command needs all shards, as DBSIZE does. No redirect would reveal that the cluster has become
-    sharded, so RAFT.STATUS follows it.
-    """
+    """Whether the command needs all shards, as DBSIZE does."""
+    is_refused_by_one_shard: bool = False
+
+    @property
+    def asks_status(self) -> bool:
+        """Whether RAFT.STATUS follows, because no redirect or error would reveal that the cluster has become sharded."""
+        return self.spans_shards and not self.is_refused_by_one_shard
 
     @property
     def slots(self) -> set[int]:
@@ -106,7 +110,8 @@ class Request:
     @property
     def replies(self) -> int:
         """How many replies the server sends."""
-        return (len(self.commands) + 2 if self.atomic else 1) + self.spans_shards + 2 * self.whole_keyspace
+        own = (len(self.commands) + 2 if self.atomic else 1) + 2 * self.whole_keyspace
+        return own + (self.spans_shards and self.asks_status)
 
     @property
     def exec_at(self) -> int:
@@ -115,7 +120,7 @@ class Request:
 
     def reply_among(self, replies: Sequence[Any]) -> Any:
         """Return the first error among the replies to one attempt, which is why EXEC failed, or else the result."""
-        own = replies[:-1] if self.spans_shards else replies
+        own = replies[:-1] if self.asks_status else replies
         mode, own = (own[0], own[1:-1]) if self.whole_keyspace else (None, own)
         reply = next((reply for reply in own if isinstance(reply, ResponseError)), own[-1])
         if isinstance(mode, ResponseError) and self.kind is RequestKind.READ and not isinstance(reply, ResponseError):
@@ -167,7 +172,7 @@ class Request:
             last = b"".join([_MULTI, *map(pack, map(tuple, self.commands)), last])
         if self.whole_keyspace:
             last = _WHOLE_KEYSPACE + last + _OWN_SHARD
-        return last + PACKED_STATUS if self.spans_shards else last
+        return last + PACKED_STATUS if self.spans_shards and self.asks_status else last
 
 
 def is_stored_refusal(reply: ResponseError) -> bool:

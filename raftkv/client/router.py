@@ -16,23 +16,27 @@ The shards of a pipeline work concurrently. Order is kept for each key, but not 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
-from itertools import chain
+from itertools import chain, count
 from random import Random
 from typing import Final, TypeAlias
 
+from raftkv.client.command_table import WRITE_ALL_SHARDS
 from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
-from raftkv.client.errors import CrossSlotError
+from raftkv.client.errors import CrossSlotError, ResponseError
 from raftkv.client.key_slots import keys_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import Request, RequestKind
-from raftkv.client.spanning import Part, merger_of
+from raftkv.client.spanning import MERGED, Part, merger_of
 from raftkv.client.topology import READ_MAP, Shard, Topology
 from raftkv.errors import BusyError, PartialError, RaftKVError
 
 Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outcome, list[Request]]]
 """Makes one exchange with a shard, and returns the requests that are not done. Fails them after the deadline."""
 
-_ANY_DATABASE: Final = frozenset({b"FLUSHALL", b"SWAPDB", b"PUBSUB", b"SPUBLISH", b"RAFT.TOKEN"})
+NOT_IN_TRANSACTION: Final = (
+    "CROSSSLOT a transaction can hold a command for all keys only when every shard has cluster version 10"
+)
+_ANY_DATABASE: Final = frozenset({b"PUBSUB", b"SPUBLISH", b"RAFT.TOKEN"})
 """The routed commands that do not depend on the selected database."""
 
 
@@ -48,8 +52,14 @@ class Router:
         self._attempt = attempt
         self._backoff_s = backoff_s
 
-    def run(self, waiting: Sequence[Request]) -> Flow:
+    def run(self, requests: Sequence[Request]) -> Flow:
         """Run the requests until each is done. One that may need several shards runs alone, after those before it."""
+        yield from self._run(requests)
+        last = requests[-1] if requests else None  # repeating an earlier one would change the order
+        if last is not None and isinstance(last.reply, ResponseError) and last.reply.code == "NOSCRIPT":
+            yield from self._find_script(last)
+
+    def _run(self, waiting: Sequence[Request]) -> Flow:
         while waiting:
             if (error := (yield from self.refresh())) is not None:
                 for request in waiting:
@@ -143,11 +153,43 @@ class Router:
         if self._is_eventual(request):
             request.spans_shards = False
         elif request.atomic:
-            request.reject(
-                CrossSlotError("CROSSSLOT a transaction runs on one shard; send commands for all keys on their own")
-            )
-        else:
+            request.reject(CrossSlotError(NOT_IN_TRANSACTION))
+        elif request.commands[0][0].upper() in WRITE_ALL_SHARDS:
             request.finish((yield from self._gather(request)))
+        else:
+            reply = yield from self._ask_any_shard(request.commands[0], request.kind)
+            if not (isinstance(reply, RaftKVError) and reply.code == "CROSSSLOT"):
+                request.finish(reply)
+            elif request.commands[0][0].upper() in MERGED:
+                request.finish((yield from self._gather(request)))
+            else:  # a node of an earlier release answers for its own shard
+                request.spans_shards = False
+
+    def _ask_any_shard(self, argv: Sequence[bytes], kind: RequestKind) -> Generator[Effect, Outcome, object]:
+        """Have a node run a command that is harmless to repeat as the proxy would, and return the reply or the error.
+
+        The home shard comes first. FT.CURSOR goes there too, so a search stays there.
+        """
+        topology = self._topology
+        request = Request([argv], RequestKind.READ if kind is RequestKind.WRITE else kind, whole_keyspace=True)
+        for turn in count():
+            others = [shard for shard in topology.active() if shard is not topology.home]
+            shards = [topology.home] if argv[0].upper().startswith(b"FT.") else [topology.home, *others]
+            yield from self._send(shards[turn % len(shards)], [request])
+            if request.done:
+                break
+            yield from self.refresh()
+        return request.reply
+
+    def _find_script(self, request: Request) -> Flow:
+        """Run an EVALSHA again if another shard has its script, of which SCRIPT EXISTS gives every shard a copy."""
+        argv = request.commands[0]
+        if argv[0].upper().startswith(b"EVALSHA") and not self._is_eventual(request):
+            exists = yield from self._ask_any_shard([b"SCRIPT", b"EXISTS", argv[1]], RequestKind.READ)
+            if exists == [1]:
+                request.leave_session()
+                request.done = False
+                yield from self._run([request])
 
     def _gather(self, request: Request) -> Generator[Effect, Outcome, object]:
         """Send parts of ``request`` to the shards until its merger has enough, and return the reply or the error."""

@@ -1,4 +1,6 @@
-"""Commands for all keys of a sharded cluster: which shards to ask, and how to merge their replies.
+"""Commands for all keys, on shards of a release before cluster version 10: which to ask, and how to merge their replies.
+
+Later releases run such commands for the client (RAFT.KEYSPACE), so no command is added here.
 
 Slots may move between the reads of two shards. Each part therefore reports the slots that its shard owned throughout,
 and the commands that return keys take every slot from exactly one part. Sets of slots are the bits of an integer.
@@ -21,9 +23,7 @@ from raftkv.protocol.tokens import format_token, parse_token
 
 _WRITES: Final = frozenset({b"CLEAR", b"FLUSHALL", b"FLUSHDB", b"SWAPDB"})
 _REPORTS: Final = frozenset({b"HOOK.ERRORS", b"HOOK.LIST", b"SCHEMA.SCAN"})
-SPANNING: Final = (
-    _WRITES | _REPORTS | {b"DBSIZE", b"JSON.FIND", b"KEYS", b"PUBSUB", b"RAFT.TOKEN", b"RANDOMKEY", b"SCAN"}
-)
+MERGED: Final = _WRITES | _REPORTS | {b"DBSIZE", b"JSON.FIND", b"KEYS", b"PUBSUB", b"RAFT.TOKEN", b"RANDOMKEY", b"SCAN"}
 _OWNED: Final = pack((b"RAFT.SLOTS", b"OWNED"))
 
 
@@ -226,7 +226,7 @@ class _ScanStep(Merger):
 
 
 def merger_of(argv: Sequence[bytes], rng: Random) -> Merger:
-    """Return the merger for a command in :data:`SPANNING`. Malformed arguments are left for the server to report."""
+    """Return the merger for a command in :data:`MERGED`. Malformed arguments are left for the server to report."""
     match [argv[0].upper(), *argv[1:]]:
         case [b"KEYS", *_]:
             return _Keys(argv)

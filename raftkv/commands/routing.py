@@ -92,6 +92,11 @@ class Routing(NamedTuple):
         """Whether the reply of a single shard would be incomplete, although the command has no keys."""
         return self.route in _SPANNING
 
+    @property
+    def is_refused_by_one_shard(self) -> bool:
+        """Whether the client port refuses the command, because no client could merge the shards' replies."""
+        return self.route is Route.QUERY or self.for_shard is not None
+
     def merged(self, argv: list[bytes], replies: list[Any]) -> Reply:
         """Return the reply to a call that all shards have run, given their decoded replies."""
         match self.merge:
@@ -113,7 +118,7 @@ class Routing(NamedTuple):
         none, and neither has one that the client port refuses.
         """
         request = _REQUEST_POLICIES.get(self.route)
-        if request is None or self.for_shard is not None:
+        if request is None or self.is_refused_by_one_shard:
             return []
         if self.merge in {Merge.UNION, Merge.KEY_ORDER}:  # what clients do by default
             return [b"request_policy:" + request]

@@ -131,7 +131,7 @@ class CatalogControl:
     async def _call(self, shard: int, method: Method[Q, R], request: Q, timeout_s: float = CALL_S) -> R:
         """Call a shard, and wait for an election if it has no leader."""
         clock = self._replica.clock
-        deadline = clock.monotonic() + ELECTION_S
+        deadline = clock.monotonic() + min(ELECTION_S, timeout_s)
         while True:
             try:
                 return await self._rpc.request(shard, method, request, timeout_s)

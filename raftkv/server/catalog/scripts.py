@@ -20,9 +20,9 @@ from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.shards import Method, ShardControl, gather
 from raftkv.versions import V10
 
-LOAD_S: Final = 3.0
-"""How long SCRIPT LOAD waits for shard 0."""
-COPY_S: Final = 1.5
+LOAD_S: Final = 1.5
+"""How long SCRIPT LOAD waits for shard 0. All waits together must be shorter than the timeouts of clients."""
+COPY_S: Final = 1.0
 """How long a client waits for a shard that it may not need."""
 _UNAVAILABLE: Final = frozenset({BusyError.code, NoLeaderError.code, UnknownOutcomeError.code})
 

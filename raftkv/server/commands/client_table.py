@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.commands.registry import Command
 from raftkv.server.commands.docs import load_all
+from raftkv.server.commands.introspection import subcommands
 
 TARGET: Final = Path(__file__).parents[2] / "client" / "command_table.py"
 
@@ -50,6 +51,17 @@ NUMKEYS_AT: Final = {{
 {counts}
 }}
 """For each command with keys that follow their number, the index of that number."""
+_FOR_ALL_SHARDS: Final = b"""
+{spanning}
+"""
+FOR_ALL_SHARDS: Final = frozenset(_FOR_ALL_SHARDS.split())
+"""The commands, and the subcommands as ``PARENT|NAME``, to which no single shard has the whole answer."""
+WRITE_ALL_SHARDS: Final = frozenset(b"{flushes}".split())
+"""Those of them that write."""
+REFUSED_BY_ONE_SHARD: Final = frozenset(
+    b"{queries}".split()
+)
+"""Those of them that a shard refuses, rather than answer for its own keys."""
 '''
 
 
@@ -78,12 +90,21 @@ def render(commands: Sequence[Command]) -> str:
     """Return the Python source code of a generated module for raftkv's client library.
 
     The module lists which data commands among ``commands`` are reads and which are writes, and gives the position of
-    each blocking command's timeout argument and of each command's keys.
+    each blocking command's timeout argument and of each command's keys. It also lists the commands for all shards.
     """
     data = [command for command in commands if command.scope == "data" or command.takes_session]
     firsts = {command.name: _first_key_index(command) for command in commands}
     counted = [command for command in data if "numkeys" in command.syntax.split()]
+    spanning = [
+        (item.wire_name.upper(), item.write, item.routing)
+        for command in commands
+        for item in (command, *subcommands(command))
+        if item.routing is not None and item.routing.spans_shards
+    ]
     return _TEMPLATE.format(
+        spanning=_wrap(name for name, _, _ in spanning),
+        flushes=" ".join(name for name, writes, _ in spanning if writes),
+        queries=" ".join(name for name, _, routing in spanning if routing.is_refused_by_one_shard),
         writes=_wrap(command.name for command in data if command.write),
         reads=_wrap(command.name for command in data if not command.write),
         timeouts=_entries({command.name: _timeout_index(command) for command in data}),
