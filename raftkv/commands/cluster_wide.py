@@ -8,24 +8,31 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
-if TYPE_CHECKING:
-    from raftkv.commands.registry import Argv, Command, Context
-
-Handler: TypeAlias = Callable[["Context", "Argv"], Reply]
+Handler: TypeAlias = Callable[[Any, list[bytes]], Reply]
 _UNGUARDED: Final[dict[Handler, Handler]] = {}
 
 
-def guarded_handler(command: Command, version: int) -> Handler:
+class _Declared(Protocol):
+    """The part of a command's declaration that is needed here. The command table imports this module."""
+
+    @property
+    def full_name(self) -> str: ...
+
+    @property
+    def function(self) -> Handler: ...
+
+
+def guarded_handler(command: _Declared, version: int) -> Handler:
     """Return the handler of a command routed to the catalog, which a shard refuses from cluster version ``version``."""
-    handler: Handler = command.function
+    handler = command.function
 
     @wraps(handler)
-    def guarded(ctx: Context, argv: Argv) -> Reply:
+    def guarded(ctx: Any, argv: list[bytes]) -> Reply:
         if ctx.keyspace.slot_states is not None and ctx.version >= version:
             raise not_alone_error(command)
         return handler(ctx, argv)
@@ -34,12 +41,12 @@ def guarded_handler(command: Command, version: int) -> Handler:
     return guarded
 
 
-def cluster_wide_handler(command: Command) -> Handler | None:
+def cluster_wide_handler(command: _Declared) -> Handler | None:
     """Return the handler with which shard 0 runs ``command``, or None if the command is not cluster-wide."""
     return _UNGUARDED.get(command.function)
 
 
-def not_alone_error(command: Command) -> CommandError:
+def not_alone_error(command: _Declared) -> CommandError:
     """Return the error for a cluster-wide command in a transaction or script."""
     return CommandError(
         f"{command.full_name} changes every shard, so it cannot be part of a transaction or script; send it on its own"
