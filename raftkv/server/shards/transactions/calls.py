@@ -10,7 +10,8 @@ from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import mark_proxied, unwrap_script
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, lookup
-from raftkv.commands.slots import HASH_TAG_ADVICE
+from raftkv.commands.routing import ANY_SHARD
+from raftkv.commands.slots import HASH_TAG_ADVICE, writes_all_shards
 from raftkv.errors import CommandError
 from raftkv.hooks.arguments import key_modes
 from raftkv.protocol.encoder import encode
@@ -20,10 +21,12 @@ from raftkv.server.shards.transactions.splitting import Split, split
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
 
-_WHOLE_DATABASES: Final = frozenset({"FLUSHDB", "FLUSHALL", "SWAPDB"})
-_SAME_ON_ALL_SHARDS: Final = frozenset({"BRANCH.LIST", "FT._LIST", "HELP", "PFSELFTEST", "SCHEMA.GET", "SCHEMA.LIST"})
 _ONE_SLOT: Final = frozenset({"TS.CREATERULE", "TS.DELETERULE"})
 _MESSAGES: Final = frozenset({b"PUBLISH", b"SPUBLISH"})
+
+
+class UnsupportedError(CommandError):
+    """A command cannot run across shards. The whole transaction is refused, and nothing is done."""
 
 
 @dataclass(slots=True)
@@ -105,36 +108,27 @@ class Resolver:
             shards = self._shards_without_keys(command)
             pieces = Split([(shard, argv) for shard in shards]) if shards else None
             return Call(database, argv, command, keys, shards, pieces)
-        if len(keys) > 1:
-            _check_keys(command, keys)
+        if command.name in _ONE_SLOT and key_slot(keys[0]) != key_slot(keys[1]):
+            raise UnsupportedError(
+                f"the series of a compaction rule must be in one slot, so nothing was done; {HASH_TAG_ADVICE}",
+                code="CROSSSLOT",
+            )
         owner = self._owner
         shards = [owner(key_slot(key)) for key in keys]
-        is_local = shards.count(shards[0]) == len(shards)
-        pieces = Split([(shards[0], argv)]) if is_local else split(command, argv, shards)
-        return Call(database, argv, command, keys, shards, pieces)
+        if shards.count(shards[0]) == len(shards):
+            return Call(database, argv, command, keys, shards, Split([(shards[0], argv)]))
+        if command.group == "stream" and len(set(keys)) < len(keys):  # splitting would evade the limit on repeats
+            raise UnsupportedError(
+                f"{command.name} cannot name a stream twice if its streams are on several shards; nothing was done"
+            )
+        return Call(database, argv, command, keys, shards, split(command, argv, shards))
 
     def _shards_without_keys(self, command: Command) -> list[int]:
-        if (command.alias_of or command.name) in _WHOLE_DATABASES:
+        if writes_all_shards(command):
             return sorted(self._shards)
-        if (command.key_finder is not None and command.group != "history") or command.name in _SAME_ON_ALL_SHARDS:
-            return []
+        if command.routing is ANY_SHARD or (command.key_finder is not None and command.group != "history"):
+            return []  # the latter is a script, or is malformed
         raise UnsupportedError(
-            f"{command.full_name} needs every shard, so it cannot be part of a transaction; send it on its own"
+            f"{command.full_name} cannot be part of a transaction in a sharded cluster, because it names no key; "
+            "nothing was done. Send it on its own"
         )
-
-
-def _check_keys(command: Command, keys: list[bytes]) -> None:
-    if command.name in _ONE_SLOT and key_slot(keys[0]) != key_slot(keys[1]):
-        raise UnsupportedError(
-            f"the series of a compaction rule must be in one slot, so nothing was done; {HASH_TAG_ADVICE}",
-            code="CROSSSLOT",
-        )
-    if command.group == "stream" and len(set(keys)) < len(keys):  # splitting would evade their limit on repeats
-        raise UnsupportedError(
-            f"{command.name} names a stream more than once in a transaction across slots, so nothing was done; name "
-            "each stream once"
-        )
-
-
-class UnsupportedError(CommandError):
-    """A command cannot run across shards. The whole transaction is refused, and nothing is done."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftkv.commands import routing
-from raftkv.commands.registry import Argv, Command
+from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError
 from raftkv.server.shards.transactions.replies import Merge
 
@@ -33,6 +33,10 @@ def split(command: Command, argv: Argv, shards: list[int]) -> Split | None:
     """
     if command.routing is not None and command.routing.route is routing.Route.MULTI_SHARD:
         return by_shard(command, argv, shards, _MERGES[command.routing.merge])
+    if command.wraps is not None:
+        inner = command.wraps(argv)
+        if (found := split(lookup(inner), inner, shards)) is not None:
+            return found._replace(pieces=[(shard, argv[: -len(inner)] + piece) for shard, piece in found.pieces])
     if command.name == "XREAD":
         return by_stream(argv, shards)
     if command.name == "MSETEX" and {b"NX", b"XX"}.isdisjoint(map(bytes.upper, argv[2 + 2 * len(shards) :])):
