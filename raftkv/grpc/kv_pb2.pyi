@@ -171,21 +171,25 @@ class SetResponse(_message.Message):
     def __init__(self, stored: bool = ..., token: _Optional[str] = ..., replayed: bool = ...) -> None: ...
 
 class WatchRequest(_message.Message):
-    __slots__ = ["after_index", "database", "keys", "prefixes"]
+    __slots__ = ["after_index", "after_position", "database", "keys", "prefixes"]
     AFTER_INDEX_FIELD_NUMBER: _ClassVar[int]
+    AFTER_POSITION_FIELD_NUMBER: _ClassVar[int]
     DATABASE_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     PREFIXES_FIELD_NUMBER: _ClassVar[int]
     after_index: int
+    after_position: str
     database: str
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     prefixes: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., database: _Optional[str] = ..., after_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., database: _Optional[str] = ..., after_index: _Optional[int] = ..., after_position: _Optional[str] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ["changes", "index"]
+    __slots__ = ["changes", "index", "position"]
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
     changes: _containers.RepeatedCompositeFieldContainer[Change]
     index: int
-    def __init__(self, index: _Optional[int] = ..., changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ...) -> None: ...
+    position: str
+    def __init__(self, index: _Optional[int] = ..., changes: _Optional[_Iterable[_Union[Change, _Mapping]]] = ..., position: _Optional[str] = ...) -> None: ...

@@ -74,7 +74,7 @@ class KVServicer(object):
 
     def Watch(self, request, context):
         """Streams every change to some keys, in log order and without gaps. The stream ends only with an error. Eventual
-        databases and sharded clusters refuse it.
+        databases refuse it, and a sharded cluster needs after_position.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -116,7 +116,8 @@ class Call:
             raise http_api.not_serving()
         if self._header("idempotency-key") is not None:  # ignoring it would let a retry write twice
             raise ProblemError("INVALID", "the idempotency key belongs in the field idempotency_key, not in metadata")
-        with closing(LocalConnection(node, self._transport)) as connection:
+        served = node.proxy.accept(None) if self.method.is_lasting else None
+        with closing(LocalConnection(node, self._transport, served)) as connection:
             connection.client.name = CLIENT_NAME
             header = self._header("authorization")
             credentials = None if header is None else http_api.parse_authorization(header.encode("latin-1"))

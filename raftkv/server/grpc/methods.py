@@ -76,9 +76,19 @@ async def _watch(
 ) -> AsyncGenerator[kv_pb2.WatchResponse, None]:
     """Changes that the client has yet to take stay in ``connection``, where the node's limit for watchers applies."""
     _check_count("keys and prefixes", len(request.keys) + len(request.prefixes), http_api.BATCH_MAX)
-    if connection.node.shards.enabled:
-        remedy = "use changes() of the Python client, or RAFT.WATCH ... MOVES on every shard"
-        raise ProblemError("CONFLICT", f"Watch follows one log, and this cluster has one for each shard; {remedy}")
+    has_position = request.HasField("after_position")
+    if has_position and request.HasField("after_index"):
+        raise ProblemError("INVALID", "after_position replaces after_index; set only one of them")
+    if connection.node.shards.enabled and not has_position:
+        raise _needs_position()
+
+    def response_at(position: int | bytes) -> kv_pb2.WatchResponse:
+        if isinstance(position, int):
+            return kv_pb2.WatchResponse(index=position, position=str(position) if has_position else "")
+        if not has_position:  # the cluster has become sharded
+            raise _needs_position()
+        return kv_pb2.WatchResponse(position=position.decode())
+
     await connection.execute([b"HELLO", b"3"])
     if request.database not in {"", "0"}:
         await connection.select(request.database)
@@ -87,15 +97,22 @@ async def _watch(
     command = [b"RAFT.WATCH", *_tagged(b"KEY", request.keys), *_tagged(b"PREFIX", request.prefixes)]
     if request.HasField("after_index"):
         command += [b"FROM", b"%d" % (request.after_index + 1)]
-    yield kv_pb2.WatchResponse(index=await connection.execute(command))
+    elif request.after_position:
+        command += [b"AFTER", request.after_position.encode()]
+    yield response_at(await connection.execute(command))
     while True:
-        kind, index, content = await connection.next_push()
+        kind, position, content = await connection.next_push()
         if kind == b"unwatched":
             raise http_api.to_problem(ResponseError(content.decode(errors="replace")))
-        response = kv_pb2.WatchResponse(index=index)
+        response = response_at(position)
         for key, cause, type_name, value, expires_ms in content:
             response.changes.add(key=key, cause=cause, type=type_name, value=value, expires_ms=expires_ms)
         yield response
+
+
+def _needs_position() -> ProblemError:
+    remedy = "set after_position, to the empty string or to the last index, and resume with the responses' position"
+    return ProblemError("CONFLICT", f"an index belongs to one log, and this cluster has one for each shard; {remedy}")
 
 
 async def _read(connection: LocalConnection, plan: Plan[T], request: Any) -> T:
@@ -139,6 +156,8 @@ class Method:
     request_type: type[Message]
     function: Callable[[LocalConnection, Any], Awaitable[Message] | AsyncGenerator[Message, None]]
     may_write: bool
+    is_lasting: bool = False
+    """Whether it needs a connection like those of the proxy port, whose watch follows all shards."""
 
 
 METHODS: Final = {
@@ -148,7 +167,7 @@ METHODS: Final = {
         Method("Set", kv_pb2.SetRequest, _set, may_write=True),
         Method("Delete", kv_pb2.DeleteRequest, _delete, may_write=True),
         Method("Execute", kv_pb2.ExecuteRequest, _execute, may_write=True),
-        Method("Watch", kv_pb2.WatchRequest, _watch, may_write=False),
+        Method("Watch", kv_pb2.WatchRequest, _watch, may_write=False, is_lasting=True),
     )
 }
 """The methods by their HTTP/2 path."""

@@ -105,6 +105,31 @@ def test_any_node_serves_the_keys_of_all_shards(tmp_path):
             kill_cluster(shard)
 
 
+def test_a_watch_by_position_outlives_the_first_shard(tmp_path):
+    sharded = ShardedCluster(tmp_path, ports=free_ports, fsync="no", **SHORT_SEGMENTS)
+    try:
+        (address,) = with_grpc(sharded.prepare())
+        sharded.start(1, spares=1)
+        with connect(address) as db:
+            by_index, by_position = db.watch(prefixes=[b""]), db.watch(prefixes=[b""], after_position="")
+            assert not next(by_index).position
+            assert (start := next(by_position)).position == str(start.index)
+            sharded.add(1)
+            assert failure(list, by_index) == ("FAILED_PRECONDITION", "CONFLICT", True)
+            responses, keys = [], [sharded.key_in(shard).encode() for shard in (1, 0)]
+            for key in keys:
+                db.set(key, b"1")
+                responses.append(next(response for response in by_position if response.changes))
+            assert [response.changes[0].key for response in responses] == keys
+            resumed = db.watch(prefixes=[b""], after_position=responses[0].position)
+            assert next(response for response in resumed if response.changes).changes == responses[1].changes
+            both = db.watch(prefixes=[b""], after_position="", after_index=1)
+            assert failure(next, both) == ("INVALID_ARGUMENT", "INVALID", True)
+    finally:
+        for shard in sharded.shards:
+            kill_cluster(shard)
+
+
 def test_tls_with_client_certificates_and_renewal(make_cluster, tmp_path):
     authority = Authority(tmp_path / "tls")
     files = node_files(authority)

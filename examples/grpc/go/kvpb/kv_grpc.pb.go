@@ -26,7 +26,7 @@ type KVClient interface {
 	// Runs Redis commands in order, optionally as one transaction.
 	Execute(ctx context.Context, in *ExecuteRequest, opts ...grpc.CallOption) (*ExecuteResponse, error)
 	// Streams every change to some keys, in log order and without gaps. The stream ends only with an error. Eventual
-	// databases and sharded clusters refuse it.
+	// databases refuse it, and a sharded cluster needs after_position.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (KV_WatchClient, error)
 }
 
@@ -119,7 +119,7 @@ type KVServer interface {
 	// Runs Redis commands in order, optionally as one transaction.
 	Execute(context.Context, *ExecuteRequest) (*ExecuteResponse, error)
 	// Streams every change to some keys, in log order and without gaps. The stream ends only with an error. Eventual
-	// databases and sharded clusters refuse it.
+	// databases refuse it, and a sharded cluster needs after_position.
 	Watch(*WatchRequest, KV_WatchServer) error
 	mustEmbedUnimplementedKVServer()
 }
