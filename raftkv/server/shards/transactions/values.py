@@ -20,19 +20,22 @@ from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.errors import CommandError
 from raftkv.serialization import encode_msgpack
 from raftkv.store.cold import is_cold
-from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.sizes import is_container, total_bytes
+from raftkv.store.keyspace import Database
+from raftkv.store.sizes import total_bytes
 from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
+from raftkv.store.value_types.streams import STREAM
 
 if TYPE_CHECKING:
     from raftkv.machine.machine import StateMachine
 
-VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The most that one transaction reads from one shard, as :mod:`raftkv.store.sizes` counts it. The shard's leader packs
-the values in one step, and serves nobody else meanwhile.
+VALUE_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The most that one transaction brings together, as :mod:`raftkv.store.sizes` counts it. The coordinator works on the
+values in one step, and must be done before the shards lose patience with its locks.
 """
-VALUE_ELEMENTS_MAX: Final = 100_000
+VALUE_ELEMENTS_MAX: Final = 50_000
 """The most elements in those values. It is checked first, because counting bytes visits every element."""
+_STREAM_ENTRY_ELEMENTS: Final = 4
+"""What a stream entry counts, because RESTORE runs a command for each."""
 _ONE_OF_TYPE: Final[dict[str, Argv]] = {
     "list": [b"RPUSH", b""],
     "set": [b"SADD", b""],
@@ -71,10 +74,32 @@ class _Value(Struct, array_like=True):
     database: int
     key: bytes
     expire_at_ms: int | None
+    size: int
+    elements: int
+    """What it counts towards the two limits."""
     stand_in: Argv
     """The command that creates the stand-in, or nothing for a whole value."""
     type_number: int = 0
     packed: bytes = b""
+
+
+class _Total:
+    """Enforces the limits: on each shard for its own values, and on the coordinator for all."""
+
+    def __init__(self) -> None:
+        self._bytes = self._elements = 0
+
+    def add(self, key: bytes, size: int, elements: int = 0) -> int:
+        """Return ``size``. Raises CommandError."""
+        self._bytes += size
+        self._elements += elements
+        if self._bytes > VALUE_BYTES_MAX or self._elements > VALUE_ELEMENTS_MAX:
+            raise CommandError(
+                f"the keys are on several shards, and with '{printable_arg(key)}' the values to bring together exceed "
+                f"{VALUE_BYTES_MAX} bytes or {VALUE_ELEMENTS_MAX} elements; nothing was done. To lift the limit, "
+                f"{HASH_TAG_ADVICE}"
+            )
+        return size
 
 
 _QUERY: Final = msgspec.msgpack.Decoder(list[Need])
@@ -95,64 +120,48 @@ def read_values(machine: StateMachine, query: bytes, at_ms: int) -> bytes:
     keyspace = machine.read_context(at_ms, Random(0)).keyspace  # noqa: S311 -- is not used
     later_ms, keyspace.now_ms = keyspace.now_ms, at_ms  # expiry leaves locked keys alone
     try:
-        reader = _Reader(keyspace)
-        return encode_msgpack([reader.read(need) for need in needs if need.key in keyspace[need.database]])
+        total, found = _Total(), (need for need in needs if need.key in keyspace[need.database])
+        return encode_msgpack([_read(keyspace[need.database], need, total) for need in found])
     finally:
         keyspace.now_ms = later_ms
 
 
 def load_values(ctx: Context, answers: Iterable[bytes]) -> None:
-    """Store the results of :func:`read_values` in a scratch keyspace, except those that have expired since."""
-    for answer in answers:
-        for value in _VALUES.decode(answer):
-            ctx.db_index = value.database
-            if value.stand_in:
-                lookup(value.stand_in).function(ctx, value.stand_in)
-            else:
-                ctx.db.set(value.key, BY_NUMBER[value.type_number].unpack(value.packed))
-            if value.expire_at_ms is not None:
-                ctx.db.set_expiry(value.key, value.expire_at_ms)
+    """Store the results of :func:`read_values` in a scratch keyspace, except those that have expired since.
+
+    Raises CommandError.
+    """
+    values, total = [value for answer in answers for value in _VALUES.decode(answer)], _Total()
+    for value in values:
+        total.add(value.key, value.size, value.elements)
+    for value in values:
+        ctx.db_index = value.database
+        if value.stand_in:
+            lookup(value.stand_in).function(ctx, value.stand_in)
+        else:
+            ctx.db.set(value.key, BY_NUMBER[value.type_number].unpack(value.packed))
+        if value.expire_at_ms is not None:
+            ctx.db.set_expiry(value.key, value.expire_at_ms)
 
 
-class _Reader:
-    """Reads existing keys, within the limits."""
-
-    def __init__(self, keyspace: Keyspace) -> None:
-        self._keyspace = keyspace
-        self._bytes = self._elements = 0
-
-    def read(self, need: Need) -> _Value:
-        db, key = self._keyspace[need.database], need.key
-        if need.detail is not Detail.WHOLE:
-            stand_in = _stand_in(db, need)
-            self._charge(key, len(stand_in[-1]))
-            return _Value(need.database, key, db.expire_at(key), stand_in)
-        stored = db.stored(key)
-        self._elements += len(stored) if is_container(stored) else 0
-        self._check(key, stored.size if is_cold(stored) else 0)
-        value = db.get(key)
-        value_type = value_type_of(value)
-        if any(other in db for other in value_type.linked_keys(value)):
-            raise CommandError(
-                f"time series '{printable_arg(key)}' has a compaction rule, so it cannot be used together with keys of "
-                f"other shards; nothing was done. To use them together, {HASH_TAG_ADVICE}"
-            )
-        self._charge(key, size := total_bytes(key, value))
-        packed = value_type.pack(value)
-        self._charge(key, max(len(packed) - size, 0))
-        return _Value(need.database, key, db.expire_at(key), [], value_type.number, packed)
-
-    def _charge(self, key: bytes, size: int) -> None:
-        self._check(key, size)
-        self._bytes += size
-
-    def _check(self, key: bytes, size: int) -> None:
-        if self._bytes + size > VALUE_BYTES_MAX or self._elements > VALUE_ELEMENTS_MAX:
-            raise CommandError(
-                f"the keys are on several shards, and with '{printable_arg(key)}' the values to fetch from one of them "
-                f"exceed {VALUE_BYTES_MAX} bytes or {VALUE_ELEMENTS_MAX} elements; nothing was done. To lift the "
-                f"limit, {HASH_TAG_ADVICE}"
-            )
+def _read(db: Database, need: Need, total: _Total) -> _Value:
+    """Read a key that exists."""
+    key = need.key
+    if need.detail is not Detail.WHOLE:
+        stand_in = _stand_in(db, need)
+        return _Value(need.database, key, db.expire_at(key), total.add(key, len(stand_in[-1])), 0, stand_in)
+    stored = db.stored(key)
+    value_type = value_type_of(stored)
+    elements = 0 if value_type.is_scalar else len(stored) * (_STREAM_ENTRY_ELEMENTS if value_type is STREAM else 1)
+    size = total.add(key, stored.size if is_cold(stored) else 0, elements)
+    value = db.get(key)
+    if any(other in db for other in value_type.linked_keys(value)):
+        raise CommandError(
+            f"time series '{printable_arg(key)}' has a compaction rule, so it cannot be used together with keys of "
+            f"other shards; nothing was done. To use them together, {HASH_TAG_ADVICE}"
+        )
+    size += total.add(key, total_bytes(key, value) - size)
+    return _Value(need.database, key, db.expire_at(key), size, elements, [], value_type.number, value_type.pack(value))
 
 
 def _stand_in(db: Database, need: Need) -> Argv:

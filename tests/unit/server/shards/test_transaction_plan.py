@@ -265,18 +265,19 @@ def test_a_series_with_a_compaction_rule_stays_on_its_shard(cluster):
     assert "compaction rule" in refusal(cluster, "RENAME {a}avg b")
 
 
-def test_the_size_limit_is_per_shard_and_does_not_count_overwritten_keys(cluster):
+def test_the_size_limit_covers_all_shards_and_does_not_count_overwritten_keys(cluster):
     half = bytes(VALUE_BYTES_MAX // 2 + 1)
     cluster.run([b"MSET", b"a", half, b"d", half, b"b", half])
     assert "hash tag" in refusal(cluster, "BITOP OR b a d")
-    assert cluster.run("BITOP OR d a b") == b":%d\r\n" % len(half)
+    assert "hash tag" in refusal(cluster, "BITOP OR d a b")
+    assert cluster.run("BITOP OR d b c") == b":%d\r\n" % len(half)
 
 
 def test_a_value_with_too_many_elements_is_refused_unread(cluster, monkeypatch):
     cluster.run([b"RPUSH", b"a", *[b""] * (VALUE_ELEMENTS_MAX + 1)])
     monkeypatch.setattr(values, "total_bytes", None)
     monkeypatch.setattr(type(LIST), "pack", None)
-    with pytest.raises(CommandError, match=r"100000 elements.*hash tag"):
+    with pytest.raises(CommandError, match=r"50000 elements.*hash tag"):
         cluster.run("RENAME a b")
     assert cluster.run("RPOPLPUSH a b") == b"$0\r\n\r\n"
 
@@ -286,7 +287,7 @@ def test_a_value_with_too_many_elements_is_refused_unread(cluster, monkeypatch):
     [
         f"redis.call('SETRANGE', KEYS[1], {RESULT_BYTES_MAX}, 'x') redis.call('RENAME', KEYS[1], KEYS[2])",
         f"redis.call('SETRANGE', KEYS[1], {RESULT_BYTES_MAX}, 'x') return redis.call('GET', KEYS[1])",
-        "local text = string.rep('x', 2^20) for i = 1, 17 do redis.pcall('SET', KEYS[1], text) end",
+        "local text = string.rep('x', 2^20) for i = 1, 9 do redis.pcall('SET', KEYS[1], text) end",
     ],
 )
 def test_what_a_script_adds_to_the_log_is_limited(cluster, code):
