@@ -17,6 +17,7 @@ from raftkv.util.setting_types import split_address
 
 LEASE_MS: Final = 30_000
 RENEW_S: Final = 5.0
+PAUSE_MS: Final = 2000
 REPLY_S: Final = 60.0
 
 
@@ -69,7 +70,7 @@ class ShardHold:
     """
 
     def __init__(self, shards: dict[int, Endpoint]) -> None:
-        self._shards = shards
+        self._shards = dict(sorted(shards.items()))
         self._connections: list[Connection] = []
         self._lock = threading.Lock()
         self._stopped = threading.Event()
@@ -98,6 +99,21 @@ class ShardHold:
             for number, connection in zip(self._shards, self._connections, strict=True):
                 with naming_shard(number):
                     found.append(connection.request("RAFT.BACKUP", "HOLD", LEASE_MS))
+        return found
+
+    def pause_transactions(self, pause_ms: int = PAUSE_MS) -> list[Any]:
+        """Wait for the prepared transactions, and hold back new ones until each shard starts a snapshot, for at most
+        ``pause_ms``. The shards are taken in order, like a transaction's, so that neither waits for the other.
+
+        Return each shard's count of transactions, or its refusal.
+        """
+        found = []
+        with self._lock:
+            for number, connection in zip(self._shards, self._connections, strict=True):
+                with naming_shard(number):
+                    reply = connection.call("RAFT.BACKUP", "PAUSE", pause_ms)
+                is_older_release = isinstance(reply, ErrorText) and "unknown subcommand" in reply
+                found.append(0 if is_older_release else reply)
         return found
 
     def _renew(self) -> None:

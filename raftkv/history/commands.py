@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from itertools import islice
+from itertools import chain, islice
 from operator import attrgetter
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import THIS_SHARD, Route, Routing
+from raftkv.commands.routing import Route, Routing, all_shards
 from raftkv.commands.traits import KeyPrefix, always
 from raftkv.errors import OutOfMemoryError
 from raftkv.history.lookup import covering_rule, find_history, refuse_log_index
@@ -23,6 +23,7 @@ from raftkv.versions import V9, V10
 
 LIST_COUNT_DEFAULT: Final = 100
 LIST_COUNT_MAX: Final = 10_000
+_STATES_BY_SEVERITY: Final = (b"recording", b"baseline", b"paused", b"overflow")
 _SINCE: Final = "raftkv 0.1.0"
 
 
@@ -108,6 +109,23 @@ def _describe_rule(rule: Rule) -> Reply:
     }
 
 
+def _merge_rules(_argv: Argv, replies: list[list[dict[bytes, Any]]]) -> Reply:
+    """Return each rule with its size on all shards, its worst state, and the oldest point that all can read."""
+    by_prefix: dict[bytes, list[dict[bytes, Any]]] = {}
+    for rule in chain.from_iterable(replies):
+        by_prefix.setdefault(rule[b"prefix"], []).append(rule)
+    merged = []
+    for _, rules in sorted(by_prefix.items()):
+        state = max((rule[b"state"] for rule in rules), key=_STATES_BY_SEVERITY.index)
+        totals = {name: sum(rule[name] for rule in rules) for name in (b"bytes", b"versions")}
+        oldest = {
+            name: max(rule[name] for rule in rules) if state == b"recording" else None
+            for name in (b"oldest_index", b"oldest_time")
+        }
+        merged.append(rules[0] | totals | oldest | {b"state": state})
+    return merged
+
+
 @command(
     "HISTORY.INFO",
     arity=1,
@@ -119,7 +137,7 @@ def _describe_rule(rule: Rule) -> Reply:
     summary="List the history rules of the database, each with its size and the oldest point that can be read.",
     reads_any_key=always,
     script_cost=costs.fixed(500, per_item=300),
-    routing=THIS_SHARD,
+    routing=all_shards(_merge_rules),
 )
 def info(ctx: Context, _argv: Argv) -> Reply:
     history = find_history(ctx)

@@ -5,11 +5,15 @@ the highest epoch is the newest, and wins. A slot that was given away but not ye
 staged all its keys. A slot without any copy is an error.
 
 A shard may have older sources besides its newest. These *fallbacks* supply the slots of which no newer copy is left.
+
+The manifest also lists the prepared parts that a restore commits (:mod:`raftkv.offline.cuts`), so that a node needs no
+other shard's source.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from hashlib import sha256
 from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -25,15 +29,16 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.state import ShardState
 from raftkv.offline.backup import open_backup, translate_errors
+from raftkv.offline.cuts import Conflict, Progress, conflicts, parts_to_commit, progress_of
 from raftkv.offline.state import shard_state_of
 from raftkv.serialization import encode_json
 from raftkv.store.slots import SLOTS
 from raftkv.util.paths import is_dir
 
 MANIFEST: Final = "manifest.json"
-FORMAT_VERSION: Final = 1
-FALLBACKS_VERSION: Final = 2
-"""The format of a manifest with fallbacks, which older releases would ignore."""
+FORMAT_VERSION: Final = 3
+_CHECKSUM_VERSION: Final = 3
+_CHECKSUM_FIELD: Final = b',\n "checksum": '
 _RANGES_SHOWN: Final = 5
 
 
@@ -52,6 +57,8 @@ class Part(Struct, frozen=True):
     """The shards whose staged keys a restore installs."""
     fallbacks: tuple[Part, ...] | UnsetType = UNSET
     """Older sources of this shard, each with those of the ``slots`` that a restore takes from it."""
+    commits: tuple[str, ...] | UnsetType = UNSET
+    """The transactions whose prepared parts a restore commits. It aborts the others."""
 
     @property
     def older(self) -> tuple[Part, ...]:
@@ -75,29 +82,31 @@ class Candidate(NamedTuple):
 
     part: Part
     state: ShardState
+    progress: Progress
 
 
 class OwnershipError(RaftKVError):
     """The sources do not give every slot exactly one owner."""
 
 
-def candidate(source: str, cluster_id: str, index: int, term: int, state: ShardState) -> Candidate:
+def candidate(source: str, cluster_id: str, index: int, term: int, machine: StateMachine) -> Candidate:
     """Describe a source. Raises RaftKVError if it is not from a shard."""
+    state = machine.shards
     if state.number is None:
         raise RaftKVError(f"{source} is not from a shard, or from before its cluster became one")
     empty = StateMachine.for_replay()  # so that the source's keys can be freed
     empty.shards.restore(state.packed(), empty.keyspace)
-    return Candidate(Part(state.number, source, cluster_id, index, term), empty.shards)
+    return Candidate(Part(state.number, source, cluster_id, index, term), empty.shards, progress_of(machine))
 
 
 def backup_candidate(directory: Path, name: str) -> Candidate:
     """Describe a backup file without loading its keys. Raises RaftKVError."""
     with open_backup(str(directory / name)) as backup:
         try:
-            state = shard_state_of(backup)
+            machine = shard_state_of(backup)
         except InvariantError as error:
             raise RaftKVError(f"{directory / name}: {error.message}") from error
-        return candidate(name, backup.origin.cluster_id, backup.origin.index, backup.origin.term, state)
+        return candidate(name, backup.origin.cluster_id, backup.origin.index, backup.origin.term, machine)
 
 
 def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> tuple[Manifest, list[int]]:
@@ -110,19 +119,19 @@ def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> t
     newest = {item.part.number: at for at, item in enumerate(ordered)}
     points = {(item.part.number, item.part.index) for item in ordered}
     if len(points) < len(ordered) or 0 not in newest or len({item.state.directory.id for item in ordered}) > 1:
-        found = ", ".join(f"{part.source} is shard {part.number} at entry {part.index}" for part, _ in candidates)
+        found = ", ".join(f"{part.source} is shard {part.number} at entry {part.index}" for part, *_ in candidates)
         raise RaftKVError(
             "one source is needed for each shard of one cluster, including shard 0, and further ones must be older; "
             f"{found}"
         )
     claims = [
         (item.epoch, at, item.first, item.last)
-        for at, (part, state) in enumerate(ordered)
+        for at, (part, state, _) in enumerate(ordered)
         for item in state.map.ranges()
         if item.shard == part.number
     ]
     takes: list[set[int]] = [set() for _ in ordered]
-    for part, state in ordered:
+    for part, state, _ in ordered:
         move = state.outgoing
         if move is not None and move.phase == "given" and (at := newest.get(move.target)) is not None:
             staged = ordered[at].state.incoming.get(part.number)
@@ -142,16 +151,27 @@ def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> t
         for at, item in enumerate(ordered)
         if at != newest[item.part.number]
     ]
+    cut = _cut(candidates)
     parts = [
         replace(
             ordered[at].part,
             slots=_runs(slot for slot, owner in enumerate(owners) if owner == number),
             takes_from=tuple(sorted(takes[at])),
             fallbacks=tuple(part for part in fallbacks if part.number == number) or UNSET,
+            commits=tuple(map(str, parts_to_commit(cut, number))) or UNSET,
         )
         for number, at in newest.items()
     ]
-    return Manifest(FALLBACKS_VERSION if fallbacks else FORMAT_VERSION, tuple(parts)), lost
+    return Manifest(FORMAT_VERSION, tuple(parts)), lost
+
+
+def _cut(candidates: Sequence[Candidate]) -> dict[int, Progress]:
+    return {item.part.number: item.progress for item in sorted(candidates, key=lambda item: item.part.index)}
+
+
+def inconsistencies(candidates: Sequence[Candidate]) -> list[Conflict]:
+    """Return why the newest sources of the shards are not a consistent cut, if they are not."""
+    return [*conflicts(_cut(candidates))]
 
 
 def _newest_claims(claims: list[tuple[int, int, int, int]], numbers: list[int]) -> list[int | None]:
@@ -194,8 +214,13 @@ def is_sharded_backup(path: Path) -> bool:
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Return the content of the file."""
-    return msgspec.json.format(encode_json(manifest), indent=1) + b"\n"
+    """Return the content of the file. Its last field is the SHA-256 of all bytes before that field's comma."""
+    text = msgspec.json.format(encode_json(manifest), indent=1)
+    return text + b"\n" if manifest.format < _CHECKSUM_VERSION else _sealed(text.removesuffix(b"\n}"))
+
+
+def _sealed(content: bytes) -> bytes:
+    return b'%b%b"%b"\n}\n' % (content, _CHECKSUM_FIELD, sha256(content).hexdigest().encode())
 
 
 def write_manifest(directory: Path, manifest: Manifest, files: Files | None = None) -> None:
@@ -207,12 +232,18 @@ def write_manifest(directory: Path, manifest: Manifest, files: Files | None = No
 
 
 def read_manifest(path: Path) -> Manifest:
-    """Read a manifest file, and check that each slot has one owner. Raises RaftKVError."""
+    """Read a manifest file, and check its checksum and that each slot has one owner. Raises RaftKVError."""
     with translate_errors(str(path)):
         data = path.read_bytes()
     try:
-        if (found := msgspec.json.decode(data, type=_Format).format) not in {FORMAT_VERSION, FALLBACKS_VERSION}:
-            raise RaftKVError(f"{path} has format {found}, this release reads up to {FALLBACKS_VERSION}: upgrade it")
+        if (found := msgspec.json.decode(data, type=_Format).format) not in range(1, FORMAT_VERSION + 1):
+            raise RaftKVError(f"{path} has format {found}, this release reads up to {FORMAT_VERSION}: upgrade it")
+        content, has_checksum, _ = data.rpartition(_CHECKSUM_FIELD)  # the format number itself may be damaged
+        if (has_checksum or found >= _CHECKSUM_VERSION) and data != _sealed(content):
+            raise RaftKVError(
+                f"{path} is damaged: its checksum does not match. Use another copy, or pass its sources to raftkv "
+                "backup combine"
+            )
         manifest = msgspec.json.decode(data, type=Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise RaftKVError(f"{path} is damaged: {error}") from None

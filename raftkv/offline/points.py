@@ -8,7 +8,7 @@ to a temporary tier (:mod:`raftkv.offline.tier`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -238,6 +238,24 @@ def from_archive(
         return _replay_run(start, path, plan.run, target, files, aborts)
 
 
+def from_archive_observed(
+    path: str, target: RestoreTarget, lookback_ms: int, observe: Callable[[StateMachine, int, int], None]
+) -> RestoredState:
+    """Like :func:`from_archive`, but start from a base that is ``lookback_ms`` before a time or the newest point, if the
+    archive has one. ``observe`` gets the state at the base and after each entry, its index, and that earlier time.
+    """
+    files = OsFiles()
+    with translate_errors(path):
+        plan = plan_restore(path, files, to_ms=target.stamp_ms)
+        held = next(item for item in restore_ranges(path, files) if item.run.number == plan.run.number)
+        since_ms = max(held.first_stamp_ms, (target.stamp_ms or held.last_stamp_ms) - lookback_ms)
+        early = plan_restore(path, files, to_ms=since_ms)
+        base = early.base if early.run.number == plan.run.number else plan.base
+        start = _load_base(base, plan.cluster_id, path, files, bounded_machine())
+    observe(start.machine, start.index, since_ms)
+    return _replay_run(start, path, plan.run, target, files, None, lambda at: observe(start.machine, at, since_ms))
+
+
 def _load_base(base: BaseFile | None, cluster_id: str, path: str, files: Files, into: StateMachine) -> RestoredState:
     if base is None:
         return RestoredState(path, cluster_id, 0, 0, into)
@@ -308,7 +326,13 @@ def _run_after(
 
 
 def _replay_run(
-    start: RestoredState, path: str, run: Run, target: RestoreTarget, files: Files, aborts: Aborts | None = None
+    start: RestoredState,
+    path: str,
+    run: Run,
+    target: RestoreTarget,
+    files: Files,
+    aborts: Aborts | None = None,
+    on_entry: Callable[[int], None] | None = None,
 ) -> RestoredState:
     aborts, position = aborts or Aborts(), LogPosition(start.index, start.term)
     with translate_errors(path):
@@ -317,11 +341,16 @@ def _replay_run(
         with suppress(PersistenceError):
             for entry in entries_after(files, run, position, start.cluster_id):
                 aborts.add(entry.index, entry.payload)
-        return _apply(start, path, entries_after(files, run, position, start.cluster_id), target, aborts)
+        return _apply(start, path, entries_after(files, run, position, start.cluster_id), target, aborts, on_entry)
 
 
 def _apply(
-    start: RestoredState, source: str, entries: Iterator[ArchivedEntry], target: RestoreTarget, aborts: Aborts
+    start: RestoredState,
+    source: str,
+    entries: Iterator[ArchivedEntry],
+    target: RestoreTarget,
+    aborts: Aborts,
+    on_entry: Callable[[int], None] | None = None,
 ) -> RestoredState:
     machine, index, term = start.machine, start.index, start.term
     for entry in entries:
@@ -341,6 +370,8 @@ def _apply(
                 f"{source}: {error.message}, and no abort record follows it. The last point that can be reached is "
                 f"entry {index - 1}; a node started on this log recovers by itself"
             ) from error
+        if on_entry is not None:
+            on_entry(index)
     if not index or (target.index is not None and index != target.index):
         raise RaftKVError(f"{source} ends with entry {index}, before the requested {target}")
     return replace(start, source=source, index=index, term=term)

@@ -258,7 +258,7 @@ class StoppedNode:
         try:
             newest = (store := SnapshotStore(self._directory.snapshot_path, files)).newest()
             with suppress(InvariantError):  # no node starts on a snapshot whose header it cannot read
-                if newest is not None and (number := shard_state_of(store.read(newest)).number) is not None:
+                if newest is not None and (number := shard_state_of(store.read(newest)).shards.number) is not None:
                     return number
             with Log.open(self._directory.log_path, files=files) as log:
                 first = max(log.first_index, newest.index + 1 if newest else 1)

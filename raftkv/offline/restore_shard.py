@@ -9,11 +9,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
+from msgspec import UnsetType
 from msgspec.structs import replace
 
 from raftkv.errors import RaftKVError
+from raftkv.machine.batch import encode_group, header
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.transfer import drop_slots, extension_records, install_extensions, install_part, pack_slots
@@ -23,6 +27,7 @@ from raftkv.offline.restore import STATE_HASH_DIGITS
 
 Layout: TypeAlias = Mapping[int, Mapping[str, str]]
 """The peer address of each member of each new shard."""
+_LOST_REPLY: Final = b"-ERR the request was applied, but its reply was lost when the cluster was restored\r\n"
 
 
 def new_directory(manifest: Manifest, layout: Layout, name: str) -> Directory:
@@ -51,9 +56,10 @@ def new_directory(manifest: Manifest, layout: Layout, name: str) -> Directory:
 
 
 def load_part(folder: Path, part: Part) -> RestoredState:
-    """Load the source of a part, and add the slots of its fallbacks. Raises RaftKVError."""
+    """Load the source of a part, finish its transactions, and add the slots of its fallbacks. Raises RaftKVError."""
     point = load_source(folder, part)
     machine = point.machine
+    finish_transactions(machine, part)
     for fallback in (item for item in part.older if item.slots):
         older = load_source(folder, fallback).machine
         for first, last in fallback.slots:
@@ -66,6 +72,22 @@ def load_part(folder: Path, part: Part) -> RestoredState:
                     machine.tier.after_entry(machine)
             install_extensions(machine, records)
     return point
+
+
+def finish_transactions(machine: StateMachine, part: Part) -> None:
+    """Commit the prepared parts that the manifest lists, abort the others, and leave no state of transactions."""
+    state, commits = machine.transactions, set(() if isinstance(part.commits, UnsetType) else part.commits)
+    if not commits <= set(map(str, state.prepared)):
+        raise RaftKVError(f"the manifest is damaged: {part.source} lacks a transaction that it lists")
+    if state.prepared or state.decisions:
+        machine.reset_for_new_cluster()  # or a blocked client of the old cluster would take what a part pushes
+        endings = [orders.Commit(name) if str(name) in commits else orders.Abort(name) for name in state.prepared]
+        confirm = orders.Confirm([(name, _LOST_REPLY) for name in state.decisions])  # keeps their idempotency keys
+        groups = b"".join(encode_group(orders.transaction_group(order)) for order in (*endings, confirm))
+        index = machine.index
+        machine.apply(index + 1, header(machine.stamp_ms, machine.cluster_version) + groups)
+        machine.index = index  # the new log continues from the source's point
+    state.restore(b"", machine.keyspace)
 
 
 def load_source(folder: Path, part: Part) -> RestoredState:

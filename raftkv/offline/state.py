@@ -13,7 +13,7 @@ from raftkv.consensus.membership.configuration import Configuration, unwrap
 from raftkv.errors import InvariantError, RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.orders import SHARDS
-from raftkv.machine.shards.state import ShardState
+from raftkv.machine.shards.transaction_orders import TRANSACTIONS
 from raftkv.machine.snapshot import StagedSnapshot
 from raftkv.offline.tier import TemporaryTier, within_memory
 from raftkv.store.keyspace import Keyspace
@@ -69,12 +69,13 @@ def read_snapshot(file: File, into: StateMachine | None = None) -> SnapshotState
     return SnapshotState(content.meta, configuration, last_entry, machine)
 
 
-def shard_state_of(content: Iterable[bytes]) -> ShardState:
-    """Read the shard state from the content of a snapshot, without loading its keys. Raises InvariantError."""
+def shard_state_of(content: Iterable[bytes]) -> StateMachine:
+    """Read the shard state and the transactions from a snapshot's content, without its keys. Raises InvariantError."""
     machine, staging = StateMachine.for_replay(), StagedSnapshot()
     for piece in content:
         staging.feed(piece)
         if staging.state is not None:
-            machine.shards.restore(staging.state.parts.get(SHARDS, b""), machine.keyspace)
+            for name in (SHARDS, TRANSACTIONS):
+                machine.components[name].restore(staging.state.parts.get(name, b""), machine.keyspace)
             break
-    return machine.shards
+    return machine

@@ -755,18 +755,9 @@ def read_catalog_orders(path: Path) -> Any:
     return found
 
 
-def write_manifest_with_fallback(path: Path) -> None:
-    older = manifest.Part(0, "../shard-0.backup", "c-0", 40, 1, ((100, 199),))
-    part = manifest.Part(0, "../n1", "c-0", 70, 2, ((0, 16383),), (), (older,))
-    path.write_bytes(manifest.encode_manifest(manifest.Manifest(manifest.FALLBACKS_VERSION, (part,))))
-
-
 def write_manifest(path: Path) -> None:
-    parts = (
-        manifest.Part(0, "shard-0.backup", "c-0", 70, 2, ((0, 99), (8192, 16383))),
-        manifest.Part(2, "../archive@31", "c-2", 31, 1, ((100, 8191),), (0,)),
-    )
-    path.write_bytes(manifest.encode_manifest(manifest.Manifest(manifest.FORMAT_VERSION, parts)))
+    part = manifest.Part(0, "shard-0.backup", "c-0", 70, 2, ((0, 16383),), commits=("0123456789abcdef-7",))
+    path.write_bytes(manifest.encode_manifest(manifest.Manifest(manifest.FORMAT_VERSION, (part,))))
 
 
 READERS = {
@@ -888,7 +879,6 @@ def current() -> Iterator[tuple[str, Any]]:
     founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())
     yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest
-    yield f"manifest-{manifest.FALLBACKS_VERSION}", write_manifest_with_fallback
     yield f"progress-{apply_progress.VERSION}", write_progress
     yield f"eventual-{raftkv.eventual.disk_format.VERSION}", write_eventual
 

@@ -130,7 +130,10 @@ def _back_up_shards(endpoint: Endpoint, output: str, *, stale: bool, eventual: b
     if as_json:
         print(json.dumps(sharded_backup.fields(manifest)))
     else:
-        print(f"{sharded_backup.describe(manifest)}\nverified: every slot has one owner", file=sys.stderr)
+        print(
+            f"{sharded_backup.describe(manifest)}\nverified: every slot has one owner, and every transaction is whole",
+            file=sys.stderr,
+        )
 
 
 @app.command("combine")
@@ -149,9 +152,15 @@ def combine(
     accept_lost_slots: Annotated[
         bool, typer.Option("--accept-lost-slots", help="Give slots that no source holds to shard 0, without keys.")
     ] = False,
+    accept_partial_transactions: Annotated[
+        bool,
+        typer.Option("--accept-partial-transactions", help="Go on although a source lacks its part of a transaction."),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Make a sharded backup from one source for each shard, after checking that every slot has one owner.
+    """Make a sharded backup from one source for each shard, with one owner for every slot and whole transactions.
+
+    An archive without an index goes back as far as needed for that, by at most a minute.
 
     Further, older sources of a shard supply the slots that have since moved to a shard that was lost.
 
@@ -163,7 +172,9 @@ def combine(
         print(f"warning: {text}", file=sys.stderr)
 
     try:
-        manifest = sharded_backup.combine(output, sources, warn, accept_lost=accept_lost_slots)
+        manifest = sharded_backup.combine(
+            output, sources, warn, accept_lost=accept_lost_slots, accept_partial=accept_partial_transactions
+        )
     except RaftKVError as error:
         _fail(error)
     print(json.dumps(sharded_backup.fields(manifest)) if as_json else sharded_backup.describe(manifest))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.shard_hold import ShardHold, naming_shard, shard_endpoints
 from raftkv.errors import RaftKVError
 from raftkv.offline import backup as files
+from raftkv.offline.combine import load_candidates
 from raftkv.offline.manifest import (
     MANIFEST,
     Manifest,
@@ -25,17 +25,21 @@ from raftkv.offline.manifest import (
     backup_candidate,
     candidate,
     format_slots,
+    inconsistencies,
     read_manifest,
     slots_of,
     write_manifest,
 )
-from raftkv.offline.points import is_data_directory, load_point, parse_point
 from raftkv.offline.restore_shard import load_source
 
-PARALLEL: Final = 8
-"""The number of shards that are copied at once."""
 ATTEMPTS: Final = 3
-"""A slot can move despite the hold, for example after a change of leader. The backup is then taken again."""
+"""A slot can move or a transaction commit despite the hold, as after a change of leader. The backup is then repeated."""
+
+_STALE_REMEDY: Final = "leave out --stale, or run RAFT.SNAPSHOT on the leader of each shard while nothing spans shards"
+
+
+class InconsistentError(RaftKVError):
+    """The sources do not form a consistent cut."""
 
 
 @contextmanager
@@ -59,9 +63,9 @@ def take(endpoint: Endpoint, folder: Path, save: Callable[[Endpoint, Path], obje
         try:
             with _new_directory(folder):
                 return _take_once(shard_endpoints(endpoint), folder, save, hold=hold)
-        except OwnershipError as error:
+        except (OwnershipError, InconsistentError) as error:
             if attempt == ATTEMPTS or not hold:
-                remedy = "try again" if hold else "run RAFT.SNAPSHOT on the leader of each shard, or leave out --stale"
+                remedy = "try again" if hold else _STALE_REMEDY
                 raise RaftKVError(f"{error.message}. Nothing was written; {remedy}") from None
         attempt += 1
 
@@ -75,25 +79,25 @@ def _take_once(
         with naming_shard(number):
             save(shards[number], folder / names[number])
 
-    with ShardHold(shards) if hold else nullcontext(), ThreadPoolExecutor(PARALLEL) as threads:
+    # Transactions wait until their shards have started a snapshot, so all start at once.
+    with ShardHold(shards) if hold else nullcontext() as held, ThreadPoolExecutor(len(shards)) as threads:
+        if held is not None:
+            held.pause_transactions()  # after a refusal, the snapshots may still fit together
         list(threads.map(copy, shards))
-    manifest, _ = assemble([backup_candidate(folder, name) for name in names.values()])
+    candidates = [backup_candidate(folder, name) for name in names.values()]
+    manifest, _ = assemble(candidates)
+    if found := inconsistencies(candidates):
+        raise InconsistentError(f"the shards' snapshots do not fit together: {found[0]}")
     write_manifest(folder, manifest)
     return manifest
 
 
-def combine(folder: Path, sources: Sequence[str], warn: Callable[[str], None], *, accept_lost: bool) -> Manifest:
+def combine(
+    folder: Path, sources: Sequence[str], warn: Callable[[str], None], *, accept_lost: bool, accept_partial: bool
+) -> Manifest:
     """Write a manifest that refers to existing sources, at least one for each shard. Raises RaftKVError."""
     with _new_directory(folder):
-        candidates = []
-        for source in sources:
-            point = load_point(source)
-            path = Path(source if Path(source).exists() else parse_point(source)[0])
-            is_archive = path.is_dir() and not is_data_directory(path)
-            name = os.path.relpath(path.resolve(), folder.resolve()) + (f"@{point.index}" if is_archive else "")
-            candidates.append(candidate(name, point.cluster_id, point.index, point.term, point.machine.shards))
-            if point.note:
-                warn(point.note)
+        candidates = load_candidates(folder, sources, warn)
         try:
             manifest, lost = assemble(candidates, accept_lost=accept_lost)
         except OwnershipError as error:
@@ -102,10 +106,21 @@ def combine(folder: Path, sources: Sequence[str], warn: Callable[[str], None], *
                 "old shard or had reached the new one, or add an older backup of their old shard; "
                 "--accept-lost-slots restores them without keys"
             ) from None
+        found = inconsistencies(candidates)
+        if not accept_partial and (partial := [str(item) for item in found if item.transactions]):
+            raise RaftKVError(
+                f"the sources hold parts of transactions that cannot be finished: {'; '.join(partial)}. Give sources "
+                "from one time, such as ARCHIVE@TIME for each shard; --accept-partial-transactions restores them as "
+                "they are"
+            )
+        for conflict in found:
+            warn(f"{conflict}; transactions across shards since then may be restored in part")
         if lost:
             warn(f"the slots {format_slots(lost)} will be empty: no source holds them")
         for part in (item for shard in manifest.shards for item in shard.older if item.slots):
-            warn(f"the slots {format_slots(slots_of(part))} come from {part.source}; their later writes are lost")
+            warn(
+                f"the slots {format_slots(slots_of(part))} come from {part.source}; their later writes are lost, including their parts of transactions"
+            )
         write_manifest(folder, manifest)
     return manifest
 
@@ -125,8 +140,8 @@ def inspect(folder: Path, *, verify: bool) -> Manifest:
                 candidates.append(backup_candidate(folder, part.source))
             else:
                 machine = load_source(folder, part).machine
-                candidates.append(candidate(part.source, part.cluster_id, part.index, part.term, machine.shards))
-        if assemble(candidates, accept_lost=True)[0] != manifest:
+                candidates.append(candidate(part.source, part.cluster_id, part.index, part.term, machine))
+        if assemble(candidates, accept_lost=True)[0].shards != manifest.shards:
             raise RaftKVError(f"{folder / MANIFEST} does not match its sources: one of them was replaced")
     return manifest
 

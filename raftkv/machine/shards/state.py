@@ -119,7 +119,8 @@ class ShardState:
         """Exact for the slots that it assigns to this shard. For the others, it holds hints."""
         self.outgoing: Move | None = None
         self.incoming: dict[int, Incoming] = {}
-        self._last_move = 0
+        self.last_move = 0
+        """The id of the newest move from this shard."""
         self._states = bytearray()
         self.listeners: list[Callable[[], None]] = []
         """Called after every order, after a snapshot is loaded, and when :meth:`unconfirmed` may have changed. They must
@@ -240,11 +241,11 @@ class ShardState:
                 code="TRYAGAIN",
             )
         # Unlike a log index, this id keeps rising after a restore or a forced recovery has shortened the log.
-        self._last_move = max(self._last_move + 1, context.now_ms)
-        self.outgoing = Move(self._last_move, order.first, order.last, order.target)
+        self.last_move = max(self.last_move + 1, context.now_ms)
+        self.outgoing = Move(self.last_move, order.first, order.last, order.target)
         self._set_state(FROZEN, order.first, order.last)
         self._host.blocked.redirect(self.outgoing.slots)
-        return self._last_move
+        return self.last_move
 
     def _open_move(self, move: int) -> Move:
         if self.outgoing is None or self.outgoing.id != move:
@@ -385,7 +386,7 @@ class ShardState:
         if self.number is None:
             return b""
         return encode_msgpack(
-            _Packed(self.number, self.directory, self.map.ranges(), self._last_move, self.outgoing, self.incoming)
+            _Packed(self.number, self.directory, self.map.ranges(), self.last_move, self.outgoing, self.incoming)
         )
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
@@ -396,7 +397,7 @@ class ShardState:
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise InvariantError(f"the shard state of the snapshot is damaged: {error}") from error
         self.number = state.number if packed else None
-        self.directory, self.map, self._last_move = state.directory, SlotMap(state.ranges), state.last_move
+        self.directory, self.map, self.last_move = state.directory, SlotMap(state.ranges), state.last_move
         self.outgoing, self.incoming = state.outgoing, state.incoming
         if packed:
             self._install_guard(keyspace)

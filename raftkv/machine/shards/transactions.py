@@ -8,6 +8,7 @@ and ``Resolve`` ensures that it never will be.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from itertools import chain
 from typing import Final, Protocol
@@ -26,6 +27,7 @@ from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.runner import Runner
 from raftkv.machine.sessions import Sessions
 from raftkv.machine.shards import transaction_orders as orders
+from raftkv.machine.shards.directory import Natural, ShardNumber
 from raftkv.machine.shards.locks import EVERYTHING, Claim, Locks, claim_of
 from raftkv.machine.shards.outcomes import Origin, Outcomes
 from raftkv.machine.shards.state import ShardState
@@ -58,11 +60,18 @@ class Prepared(msgspec.Struct, array_like=True):
     put_backs: list[tuple[int, list[Argv]]] = []
     """The undelivered elements that return to its keys afterwards: a database, and the commands that undo one pop."""
 
+    @property
+    def is_final(self) -> bool:
+        """Whether no second round can add writes to the part."""
+        return self.order.round > 1 or not self.order.part.keys
+
 
 class _Packed(msgspec.Struct, array_like=True):
     prepared: list[Prepared] = []
     decisions: list[Decision] = []
     origins: dict[bytes, Origin] = {}
+    decided: dict[ShardNumber, Natural] = {}
+    committed: dict[ShardNumber, Natural] = {}
 
 
 class Host(Protocol):
@@ -93,6 +102,10 @@ class TransactionState:
         self.decisions: dict[TransactionId, Decision] = {}
         """The transactions that this shard has decided, until they are confirmed."""
         self.outcomes = Outcomes()
+        self.decided, self.committed = Counter[int](), Counter[int]()
+        """The number of decisions by other participant, and of committed parts by decider. They show whether the
+        snapshots of several shards hold whole transactions (:mod:`raftkv.offline.cuts`).
+        """
         self._claims: dict[Hashable, Claim] = {}
         self._by_request: dict[Hashable, Decision] = {}
         self.listeners: list[Callable[[], None]] = []
@@ -179,6 +192,8 @@ class TransactionState:
         if (aborted := self._aborted_command(order.part)) is not None:
             raise aborted
         replies = self._run(context, order, time_ms, out_of_memory=context.out_of_memory)
+        for shard in order.others:
+            self.decided[shard] += 1
         if order.others or order.session or once:
             slots = tuple(sorted(claim.slots if once is None else claim.slots | {once.slot}))
             self._keep(
@@ -208,6 +223,7 @@ class TransactionState:
             ending = self._ending_of(context, transaction)
             return Outcome("committed", None if ending is None else ending.replies, context.now_ms)
         order = prepared.order
+        self.committed[order.decider] += 1
         if (aborted := self._aborted_command(order.part)) is not None:  # the locks must not outlive it
             replies = [encode(aborted, 2)] * len(order.part.commands)
             self._end(context, transaction, replies)
@@ -358,12 +374,12 @@ class TransactionState:
     @property
     def checksum(self) -> int:
         """It leaves out the replies, because the wording of errors may differ between releases."""
-        if not (self.prepared or self.decisions):
-            return 0
-        return xxh3_64_intdigest(encode_msgpack(([*self.prepared.values()], [*self.decisions])))
+        state = [*self.prepared.values()], [*self.decisions], self.decided, self.committed
+        return xxh3_64_intdigest(encode_msgpack(state)) if any(state) else 0
 
     def packed(self) -> bytes:
-        state = _Packed([*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin)
+        counts = dict(self.decided), dict(self.committed)
+        state = _Packed([*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin, *counts)
         return b"" if state == _Packed() else encode_msgpack(state)
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
@@ -376,6 +392,7 @@ class TransactionState:
         for table in (self.locks.by_slot, self.prepared, self.decisions, self._claims, self._by_request):
             table.clear()
         self.outcomes = Outcomes(state.origins)
+        self.decided, self.committed = Counter(state.decided), Counter(state.committed)
         for item in state.prepared:
             slots = EVERYTHING.slots if item.slots is None else frozenset(item.slots)
             self._lock(item, Claim(slots, None if item.keys is None else frozenset(item.keys), item.writes))

@@ -1,7 +1,7 @@
 """Exports a point-in-time copy of a cluster's data to an RDB file or a running Redis.
 
 The data comes from a node's SYNC command, as it would for a Redis replica. The shards of a sharded cluster are
-copied one after the other, each at its own point in time, while no slot moves.
+copied at points between which no slot moves and no transaction across shards commits.
 """
 
 from __future__ import annotations
@@ -9,9 +9,13 @@ from __future__ import annotations
 import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final
 
+from raftkv.admin.connection import Connection
 from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.shard_hold import ShardHold, is_sharded, naming_shard, shard_endpoints
 from raftkv.commands.registry import Argv
@@ -67,11 +71,12 @@ def _unloadable(events: Iterable[object]) -> Iterator[Skipped]:
 def _fetch(node: Endpoint, file: IO[bytes]) -> int:
     """Download the whole cluster's data as an RDB into ``file``, and return its size."""
     if not is_sharded(node):
-        return _sync(node, file)
+        with node.connect(READ_TIMEOUT_S) as connection:
+            return _download(_start_sync(connection), file)
     shards = shard_endpoints(node)
-    with ShardHold(shards) as hold:
+    with ShardHold(shards) as hold, ExitStack() as stack:
         before = hold.ownership()
-        size = join(_copies(shards), file)
+        size = join(_copies(shards, hold, stack), file)
         # Every move raises an epoch, so equal ranges prove that each key was in exactly one copy.
         if hold.ownership() != before or sum(last + 1 - first for own in before for first, last, _ in own) != SLOTS:
             raise RaftKVError("slots moved between shards during the export; nothing was exported. Try again")
@@ -79,20 +84,50 @@ def _fetch(node: Endpoint, file: IO[bytes]) -> int:
     return size
 
 
-def _copies(shards: dict[int, Endpoint]) -> Iterator[IO[bytes]]:
+def _copies(shards: dict[int, Endpoint], hold: ShardHold, stack: ExitStack) -> list[IO[bytes]]:
+    """Download the RDB of each shard. All begin while no transaction across shards commits."""
+    connections = {}
     for number, node in shards.items():
-        with tempfile.TemporaryFile(dir=large_files_directory()) as file:
+        with naming_shard(number):
+            connections[number] = stack.enter_context(node.connect(READ_TIMEOUT_S))
+    before = hold.pause_transactions()
+    with ThreadPoolExecutor(len(shards)) as threads:
+
+        def start(number: int) -> SyncReader:
             with naming_shard(number):
-                _sync(node, file)
-            yield file
+                return _start_sync(connections[number])
+
+        def download(number: int, reader: SyncReader, file: IO[bytes]) -> IO[bytes]:
+            with naming_shard(number):
+                _download(reader, file)
+            return file
+
+        readers = list(threads.map(start, shards))
+        # With equal counts and no prepared part, every transaction is in the copies of all its shards or of none.
+        after = hold.pause_transactions()
+        hold.pause_transactions(0)
+        if after != before or not all(isinstance(count, int) for count in after):
+            raise RaftKVError(
+                "transactions across shards could not be paused, so the copies may hold parts of them; nothing was "
+                "exported. Try again when raftkv shards status shows a leader for every shard, and nothing in doubt"
+            )
+        new_file = partial(tempfile.TemporaryFile, dir=large_files_directory())
+        files = [stack.enter_context(new_file()) for _ in shards]
+        return list(threads.map(download, shards, readers, files))
 
 
-def _sync(node: Endpoint, file: IO[bytes]) -> int:
-    """Download a node's RDB into ``file`` and return its size. The node sends the EOF marker only on success."""
-    with node.connect(READ_TIMEOUT_S) as connection:
-        connection.request("REPLCONF", "capa", "eof", "rdb-only", 1)
-        connection.send(encode_command([b"SYNC"]))
-        size = sum(map(file.write, SyncReader(connection.receive).file()))
+def _start_sync(connection: Connection) -> SyncReader:
+    """Request a node's RDB, and wait for its first bytes, which prove that its content is fixed."""
+    connection.request("REPLCONF", "capa", "eof", "rdb-only", 1)
+    connection.send(encode_command([b"SYNC"]))
+    reader = SyncReader(connection.receive)
+    reader.rest = connection.receive()
+    return reader
+
+
+def _download(reader: SyncReader, file: IO[bytes]) -> int:
+    """Write an RDB into ``file`` and return its size. The node sends the EOF marker only on success."""
+    size = sum(map(file.write, reader.file()))
     file.flush()
     return size
 

@@ -12,6 +12,7 @@ from raftkv import __version__
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import BusyError, CommandError, NoLeaderError
+from raftkv.machine.shards.locks import EVERYTHING
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import OpenSnapshot
 from raftkv.server.client_state import completed
@@ -22,6 +23,7 @@ from raftkv.versions import V4
 
 _SINCE = "raftkv 0.1.0"
 _LEASE_MS_MAX: Final = 600_000
+_PAUSE_MS_MAX: Final = 10_000
 _POLL_S: Final = 0.01
 _ATTEMPTS: Final = 3
 """The number of attempts to get a snapshot that is recent enough. One may be spent on an older snapshot that is still
@@ -53,6 +55,7 @@ async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
         raise CommandError("this node holds only one shard; back up all with a current raftkv backup", code="SHARDED")
     if not stale:
         await _ensure_current_snapshot(node)
+        node.move_hold.resume(*node.move_hold.pauses)
     found = await _open_snapshot(node, stale=stale)
     try:
         eventual, about = await _eventual_part(node) if b"EVENTUAL" in options else (None, {})
@@ -118,11 +121,26 @@ async def _ensure_current_snapshot(node: Node) -> None:
     for _ in range(_ATTEMPTS):
         if node.replicator.status().snapshot_index >= wanted:
             return
-        await completed(node.replicator.take_snapshot)
+        await _take_snapshot(node)
     if node.replicator.status().snapshot_index < wanted:
         raise NoLeaderError(
             f"no snapshot of entry {wanted} could be written; see the node's log, or try another node", code="ERR"
         )
+
+
+async def _take_snapshot(node: Node) -> None:
+    """Write a snapshot, or wait for one that is being written. Paused transactions go on once a new one has begun."""
+    replicator, hold = node.replicator, node.move_hold
+    is_new = replicator.status().saving_s < 0
+    written = asyncio.ensure_future(completed(replicator.take_snapshot))
+    try:
+        while is_new and hold.pauses and not written.done():
+            if replicator.status().saving_s >= 0:
+                hold.resume(*hold.pauses)
+            await asyncio.wait([written], timeout=_POLL_S)
+        await written
+    finally:
+        written.cancel()
 
 
 @command(
@@ -182,3 +200,40 @@ async def backup_hold(context: ServerContext, argv: Argv) -> Reply:
             raise BusyError("a move of slots is still open; see raftkv shards status")
         await asyncio.sleep(_POLL_S)
     return [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == state.number]
+
+
+@command(
+    "RAFT.BACKUP PAUSE",
+    arity=3,
+    flags="admin noscript no_multi",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="milliseconds",
+    summary="On a shard's leader, wait until no transaction across slots is prepared, and hold back new ones for this long, "
+    "or until BEGIN has started a snapshot or the connection closes. Returns the number of transactions across shards "
+    "that the shard has committed. 0 ends the pause.",
+)
+async def backup_pause(context: ServerContext, argv: Argv) -> Reply:
+    pause_s = (
+        parse_int(argv[2], f"the pause must be 0 to {_PAUSE_MS_MAX} milliseconds", low=0, high=_PAUSE_MS_MAX) / 1000
+    )
+    node, client, hold = context.node, context.client, context.node.move_hold
+    if node.machine.shards.number is None:
+        raise CommandError("this cluster is not sharded")
+    if not pause_s:
+        hold.resume(client.id)
+        return OK
+
+    async def take_turn() -> None:
+        end_turn = await node.shards.control.participant.queue.turn(EVERYTHING, pause_s)
+        hold.pause(client.id, end_turn, pause_s)  # here, so that it ends even if the client has left meanwhile
+
+    client.on_close(hold, lambda closed: hold.release(closed.id))
+    if client.id not in hold.pauses:
+        await node.shards.spawn(take_turn())
+    await completed(node.replicator.read_barrier)
+    state = node.machine.transactions
+    if state.prepared:
+        raise BusyError("this node cannot hold back transactions; send the command to the leader of its shard")
+    return state.decided.total() + state.committed.total()

@@ -9,7 +9,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.transfer import pack_slots
 from raftkv.offline import restore_shard
-from raftkv.offline.manifest import OwnershipError, assemble, candidate, encode_manifest, read_manifest
+from raftkv.offline.manifest import Manifest, OwnershipError, assemble, candidate, encode_manifest, read_manifest
 from raftkv.offline.points import RestoredState
 from raftkv.offline.restore_shard import load_part, new_directory, settle
 from tests.unit.machine.shard_machines import SLOT, ShardMachine
@@ -48,7 +48,7 @@ def load(*snapshots):
     points = [RestoredState(f"file{at}", f"c{at}", 9, 1, StateMachine()) for at in range(len(snapshots))]
     for point, chunks in zip(points, snapshots, strict=True):
         point.machine.load(chunks)
-    return points, [candidate(point.source, point.cluster_id, 9, 1, point.machine.shards) for point in points]
+    return points, [candidate(point.source, point.cluster_id, 9, 1, point.machine) for point in points]
 
 
 @pytest.mark.parametrize(("source", "target"), list(product(range(4), range(3))))
@@ -84,13 +84,21 @@ def test_sources_and_layouts_that_do_not_fit_are_refused(history):
 
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
-    [(b'"format": 1', b'"format": 3', "upgrade"), (b"16383", b"16382", "one owner"), (b"{", b"\xff", "damaged")],
+    [(b'"format": 1', b'"format": 4', "upgrade"), (b"16383", b"16382", "one owner"), (b"{", b"\xff", "damaged")],
 )
-def test_a_damaged_manifest_is_refused(history, tmp_path, old, new, reason):
+def test_a_damaged_manifest_without_a_checksum_is_refused(history, tmp_path, old, new, reason):
     manifest, _ = assemble(load(history[0][3], history[1][2])[1])
-    (tmp_path / "m").write_bytes(encode_manifest(manifest).replace(old, new))
+    (tmp_path / "m").write_bytes(encode_manifest(Manifest(1, manifest.shards)).replace(old, new))
     with pytest.raises(RaftKVError, match=reason):
         read_manifest(tmp_path / "m")
+
+
+def test_every_changed_byte_of_a_manifest_is_detected(history, tmp_path):
+    data = encode_manifest(assemble(load(history[0][3], history[1][2])[1])[0])
+    for at, mask in product(range(len(data)), (1, 2)):
+        (tmp_path / "m").write_bytes(data[:at] + bytes([data[at] ^ mask]) + data[at + 1 :])
+        with pytest.raises(RaftKVError, match="damaged"):
+            read_manifest(tmp_path / "m")
 
 
 @pytest.mark.parametrize(("target", "expected"), [(0, b"old"), (2, b"new")])
@@ -103,10 +111,10 @@ def test_an_older_source_supplies_only_the_slots_without_a_newer_copy(history, m
             shard.run("SET b later")
         points[name] = RestoredState(name, "c", shard.machine.index, 1, shard.machine)
     monkeypatch.setattr(restore_shard, "load_point", lambda path: points[path.rpartition("/")[2]])
-    made, lost = assemble([candidate(name, "c", item.index, 1, item.machine.shards) for name, item in points.items()])
+    made, lost = assemble([candidate(name, "c", item.index, 1, item.machine) for name, item in points.items()])
     (tmp_path / "m").write_bytes(encode_manifest(made))
     manifest, found = read_manifest(tmp_path / "m"), []
-    assert (manifest, manifest.format, lost) == (made, 2, [])
+    assert (manifest, manifest.format, lost) == (made, 3, [])
     for part in manifest.shards:
         point = load_part(tmp_path, part)
         settle(point, manifest, part, new_directory(manifest, LAYOUT, "new"))

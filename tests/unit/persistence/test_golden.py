@@ -79,7 +79,7 @@ def test_an_old_log_can_be_appended_to(name, tmp_path):
         ("entries-{}", persistence.entries.FORMAT_VERSION),
         ("batch-{}", raftkv.machine.batch.VERSION),
         ("abort-{}", raftkv.consensus.repair.aborts.VERSION),
-        ("manifest-{}", raftkv.offline.manifest.FALLBACKS_VERSION),
+        ("manifest-{}", raftkv.offline.manifest.FORMAT_VERSION),
         ("progress-{}", persistence.apply_progress.VERSION),
         ("eventual-{}", raftkv.eventual.disk_format.VERSION),
     ],

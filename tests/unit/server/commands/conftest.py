@@ -31,6 +31,7 @@ from raftkv.server.client_state.registry import ClientRegistry
 from raftkv.server.context import ServerContext
 from raftkv.server.disk.archiver import Archiver
 from raftkv.server.disk.backups import Backups
+from raftkv.server.disk.move_hold import MoveHold
 from raftkv.server.disk.saves import SaveTracker
 from raftkv.server.disk.state import DiskStatus as DiskState
 from raftkv.server.memory import MemoryBudget
@@ -237,6 +238,7 @@ class FakeNode:
     calls: FakeCalls = field(default_factory=FakeCalls)
     disk: DiskState = field(default_factory=DiskState)
     backups: Backups = field(default_factory=lambda: Backups(lambda: 0.0))
+    move_hold: MoveHold = field(default_factory=lambda: MoveHold(lambda: 0.0))
     archiver: Archiver | None = None
     replicas: FakeReplicas = field(default_factory=FakeReplicas)
     pubsub: PubSub = field(default_factory=lambda: PubSub(PeerSubscriptions(None, lambda: (), None)))
