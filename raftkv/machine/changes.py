@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from raftkv.commands.registry import Argv, Context
+from raftkv.machine.effects import Effect
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.state import Handover
 from raftkv.store.keyspace import EVERY_KEY, type_name
@@ -166,7 +167,7 @@ class ChangeCollector(Generic[T]):
     def end(self, _context: Context, argv: Argv) -> None:
         touched, self._touched = self._touched, None
         for database, key in touched or ():
-            self._record(database, key, argv[0].lower())
+            self._record(database, key, (argv.cause.name if type(argv) is Effect else argv[0]).lower())
 
     def handed_over(self, handover: Handover) -> None:
         """Record a marker. Call this from :attr:`ShardState.handover_listeners`."""

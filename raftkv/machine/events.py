@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 from raftkv.commands.events import EVICTED, EXPIRED, GENERIC, HASH, NEW, default_event, emits
 from raftkv.commands.registry import TABLE, Argv, Context
 from raftkv.commands.traits import Event, EventRule, KeyRef, Write
+from raftkv.machine.effects import Effect
 from raftkv.store.keyspace import EVERY_KEY, Keyspace
 
 Notify: TypeAlias = Callable[[str, bytes, int, bytes], None]
@@ -75,14 +76,19 @@ class KeyspaceNotifier:
     def end(self, context: Context, argv: Argv) -> None:
         """Emit the events for the command that has just run."""
         self._running = False
-        if self._changed:
+        if not self._changed:
+            return
+        events: Iterable[Event]
+        if type(argv) is Effect and argv.cause.events is not None:
+            events = [(kind, name, key) for key in self._changed for kind, name in argv.cause.events]
+        else:
             rule, default_class, default_name = self._rules.get(argv[0].upper()) or self._find_rule(argv)
-            write = Write(
-                argv, context.db_index, list(self._changed), self._exists, default_class, default_name, context.now_ms
+            changed = list(self._changed)
+            events = rule(
+                Write(argv, context.db_index, changed, self._exists, default_class, default_name, context.now_ms)
             )
-            events = self._with_new_keys([*rule(write)]) if self.reports_new_keys else rule(write)
-            for event_class, event, (database, key) in events:
-                self.notify(event_class, event, database, key)
+        for event_class, event, (database, key) in self._with_new_keys([*events]) if self.reports_new_keys else events:
+            self.notify(event_class, event, database, key)
 
     def _with_new_keys(self, events: list[Event]) -> Iterator[Event]:
         """Insert ``new`` before the first event of each created key, or before both events of a renamed or moved key."""

@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 from raftkv.errors import CommandError
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey
 from raftkv.machine.components import control_group
+from raftkv.machine.effects import Cause
 from raftkv.machine.idempotency import DIGEST_BYTES
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.orders import Timestamp
@@ -52,6 +53,8 @@ class Part(Struct, frozen=True, array_like=True):
     all_or_nothing: bool = False
     """Whether the commands are the effects of one command, so that a hook's verdict on each must be known in advance."""
     watches: tuple[WatchedKey, ...] = ()
+    causes: dict[Natural, Cause] = {}
+    """By position in ``commands``, the client's command of which each is an effect, if that has another name."""
 
 
 class Once(Struct, frozen=True, array_like=True):

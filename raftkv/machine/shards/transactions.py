@@ -22,6 +22,7 @@ from raftkv.commands.slots import data_command
 from raftkv.errors import CommandError, InvariantError, MissingDatabaseError
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.blocked_clients import BlockedClients
+from raftkv.machine.effects import with_causes
 from raftkv.machine.idempotency import IdempotencyCache, reused_key_error
 from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.runner import Runner
@@ -314,7 +315,8 @@ class TransactionState:
             runner.set_refusal(None)
         try:
             raw = encode_commands(part.commands)
-            found = run_admitted(self._host, context, part.commands, raw, all_or_nothing=part.all_or_nothing)
+            commands = with_causes(part.commands, part.causes)
+            found = run_admitted(self._host, context, commands, raw, all_or_nothing=part.all_or_nothing)
         finally:
             keyspace.now_ms, context.out_of_memory, runner.guard, refusal = before
             if lifts_refusal:

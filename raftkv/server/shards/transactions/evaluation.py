@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Final, cast
 from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.args import printable_arg
+from raftkv.commands.events import default_event, emits
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.scripts.script_slot import without_redirect
 from raftkv.commands.slots import HASH_TAG_ADVICE
-from raftkv.commands.traits import KeyRef
+from raftkv.commands.traits import KeyRef, Write
 from raftkv.errors import CommandError
+from raftkv.machine.effects import Cause
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds
@@ -118,6 +120,8 @@ class Evaluation:
             reply, split = self._execute(call)
             if split is not None:
                 step = self._builder.add_split(call.database, split, writes=True, all_or_nothing=True)
+                for source in step.sources if split is not call.split else ():
+                    self._builder.set_cause(source, Cause(call.argv[0]))
                 if split is call.split or SHORTCUTS[call.command.name].shards_reply:
                     return step
                 self._effects = step.sources
@@ -144,7 +148,7 @@ class Evaluation:
             reply, split = self._execute(call)
             if split is not None and (self._changed or call.spans_shards):
                 for shard, piece in split.pieces:
-                    self._add_effect(shard, call.database, piece)
+                    self._add_effect(shard, call.database, piece, None if split is call.split else Cause(argv[0]))
         except UnsupportedError as error:
             reply = self._failure = error.with_traceback(None)
         except CommandError as error:
@@ -201,9 +205,25 @@ class Evaluation:
             return reply, call.split
         if (shortcut := SHORTCUTS.get(call.command.name)) is not None and not isinstance(reply, CommandError):
             return reply, shortcut.effects(call, reply)
-        for database, key in [*self._changed]:
-            self._add_effect(self._resolver.shard_of(key), database, self._replacement(database, key))
+        changed = [*self._changed]
+        events = self._events_of(call, changed)
+        for database, key in changed:
+            cause = Cause(call.argv[0], events.get((database, key), []))
+            self._add_effect(self._resolver.shard_of(key), database, self._replacement(database, key), cause)
         return reply, None
+
+    def _events_of(self, call: Call, changed: list[KeyRef]) -> dict[KeyRef, list[tuple[str, bytes]]]:
+        """Return the keyspace events of the command that has just run, by key."""
+        assert call.command is not None
+
+        def exists(key: KeyRef) -> bool:
+            return key[1] in self._scratch[key[0]]
+
+        write = Write(call.argv, call.database, changed, exists, *default_event(call.command), self._ctx.now_ms)
+        found: dict[KeyRef, list[tuple[str, bytes]]] = {}
+        for kind, name, key in (call.command.events or emits())(write) if changed else ():
+            found.setdefault(key, []).append((kind, name))
+        return found
 
     def _replacement(self, database: int, key: bytes) -> Argv:
         """Return the command that gives a key its present contents."""
@@ -225,9 +245,11 @@ class Evaluation:
             ) from None
         return argv
 
-    def _add_effect(self, shard: int, database: int, argv: Argv) -> None:
+    def _add_effect(self, shard: int, database: int, argv: Argv, cause: Cause | None = None) -> None:
         self._charge(_COMMAND_BYTES + sum(map(len, argv)))
         self._effects.append(self._builder.add(shard, database, argv, all_or_nothing=True))
+        if cause is not None:
+            self._builder.set_cause(self._effects[-1], cause)
 
     def _charge(self, size: int) -> None:
         self._result_bytes += size

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftkv.commands.registry import Argv
+from raftkv.machine.effects import Cause
 from raftkv.machine.shards.transaction_orders import Part
 from raftkv.server.shards.transactions.replies import Merged, Source
 from raftkv.server.shards.transactions.splitting import Split
@@ -13,11 +14,12 @@ from raftkv.server.shards.transactions.splitting import Split
 class PartsBuilder:
     """The parts of a transaction, each of which starts in ``database``."""
 
-    __slots__ = ("_commands", "_database", "_indivisible", "_selected")
+    __slots__ = ("_causes", "_commands", "_database", "_indivisible", "_selected")
 
     def __init__(self, database: int, shards: Iterable[int]) -> None:
         self._database = database
         self._commands: dict[int, list[Argv]] = {shard: [] for shard in shards}
+        self._causes: dict[int, dict[int, Cause]] = {}
         self._selected: dict[int, int] = {}
         self._indivisible: set[int] = set()
 
@@ -41,6 +43,11 @@ class PartsBuilder:
             self._indivisible.add(shard)
         return shard, len(commands) - 1
 
+    def set_cause(self, source: Source, cause: Cause) -> None:
+        """Have a command that was added reported as the effect of another."""
+        shard, at = source
+        self._causes.setdefault(shard, {})[at] = cause
+
     def add_split(self, database: int, split: Split, *, writes: bool, all_or_nothing: bool = False) -> Merged:
         """Append the pieces of one command, and return how to merge their replies."""
         all_or_nothing = all_or_nothing or (writes and len(split.pieces) > 1)
@@ -50,6 +57,8 @@ class PartsBuilder:
     def parts(self) -> dict[int, Part]:
         """Return the parts by shard."""
         return {
-            shard: Part(self._database, commands, all_or_nothing=shard in self._indivisible)
+            shard: Part(
+                self._database, commands, all_or_nothing=shard in self._indivisible, causes=self._causes.get(shard, {})
+            )
             for shard, commands in self._commands.items()
         }
