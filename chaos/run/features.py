@@ -27,7 +27,7 @@ def select_features(names: str, *, sharded: bool) -> frozenset[str]:
             f"unknown feature {', '.join(map(repr, unknown))}; valid features: {', '.join(FEATURES)}, or all alone"
         )
     if sharded and "history" in selected:
-        raise ConfigError("a sharded cluster keeps no history; remove history from --features, or run without --shards")
+        raise ConfigError("the check of history needs one log; remove history from --features, or run without --shards")
     return frozenset(selected)
 
 

@@ -14,7 +14,7 @@ from raftkv.client.conversion import Duration, Word, at_millisecond, in_seconds,
 from raftkv.errors import CommandError
 
 Point: TypeAlias = "int | str | datetime"
-"""A point in the past: a datetime, or a log index such as a version's ``index`` or the result of ``token()``."""
+"""A point in the past: a datetime, a version's ``index`` or, without shards, a log index such as ``token()``."""
 
 
 @dataclass(frozen=True)

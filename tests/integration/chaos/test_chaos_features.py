@@ -35,7 +35,7 @@ def test_all_features_together(tmp_path, nemeses, shards, seconds):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        (("--features", "history", "--shards", "2"), "keeps no history"),
+        (("--features", "history", "--shards", "2"), "needs one log"),
         (("--features", "hooks", "--cluster", "compose"), "cannot be combined with --cluster"),
     ],
 )

@@ -175,7 +175,7 @@ def test_selecting_features():
     assert select_features("", sharded=False) == set()
     assert select_features("all", sharded=False) == {"tier", "hooks", "history", "indexes"}
     assert select_features("all", sharded=True) == {"tier", "hooks", "indexes"}
-    with pytest.raises(ConfigError, match="keeps no history"):
+    with pytest.raises(ConfigError, match="needs one log"):
         select_features("hooks,history", sharded=True)
     with pytest.raises(ConfigError, match="unknown feature 'hook'; valid features: tier, hooks"):
         select_features("hook", sharded=False)

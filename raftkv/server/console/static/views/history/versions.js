@@ -19,7 +19,7 @@ import { compare } from "./comparison.js";
 const PAGE_SIZE = 20;
 
 /** Whether a database can have history that the user may list. @param {import("../../lib/session.js").Database} database */
-export const offersHistory = ({ mode }) => mode !== "eventual" && session.shard === null && session.may("HISTORY.LIST");
+export const offersHistory = ({ mode }) => mode !== "eventual" && session.may("HISTORY.LIST");
 
 export class VersionList {
   #subject;
@@ -121,7 +121,7 @@ export class VersionList {
       h("span.version-time", dateTime(time)),
       h("span.truncate.spacer", cause),
       gap ? badge("not recorded", "warn") : [type !== "none" && h("span.muted", size(bytes)), typeBadge(type)],
-      h("span.muted", { title: "Log index" }, `#${index}`),
+      h("span.muted", { title: session.shard === null ? "Log index" : "Index of the version" }, `#${index}`),
     );
     const body = h("div.stack.version-body");
     const load = async () => {
