@@ -1,16 +1,18 @@
 """Client connections: the listener, command dispatch and reply ordering."""
 
 from raftkv.server.connections.batch_reader import BatchReader
-from raftkv.server.connections.blocking import blocking_timeout_ms, has_hung_up
+from raftkv.server.connections.blocking import blocking_timeout_ms, has_hung_up, run_blocking
 from raftkv.server.connections.cluster_wide import is_cluster_wide
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReader, WritePath
 from raftkv.server.connections.listener import ClientListener
+from raftkv.server.connections.once import exec_once
 from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.relayed import RelayedConnection, connect_as, identity_of
-from raftkv.server.connections.reply_sequencer import PendingPipeline, ReplySequencer
+from raftkv.server.connections.reply_sequencer import PendingPipeline, ReplySequencer, Resolution
 from raftkv.server.connections.routing import MovedError, Routing
 from raftkv.server.connections.state import SUSPENDED, ConnectionState
+from raftkv.server.connections.transactions import exec_
 
 __all__ = [
     "SUSPENDED",
@@ -25,12 +27,16 @@ __all__ = [
     "Redirector",
     "RelayedConnection",
     "ReplySequencer",
+    "Resolution",
     "Routing",
     "SocketReader",
     "WritePath",
     "blocking_timeout_ms",
     "connect_as",
+    "exec_",
+    "exec_once",
     "has_hung_up",
     "identity_of",
     "is_cluster_wide",
+    "run_blocking",
 ]

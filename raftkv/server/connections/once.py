@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.errors import CommandError
+from raftkv.machine.batch import SessionRequest
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import ResolvedCommand
@@ -15,11 +16,12 @@ from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.authorization import authorize
 from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer
 from raftkv.server.connections.single_slot import submit_group
+from raftkv.server.connections.transactions import run_reply
 
 ONCE: Final = "RAFT.ONCE"
 
 
-def exec_once(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+def exec_once(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionRequest | None = None) -> Reply:
     """Handle ``RAFT.ONCE name fingerprint``: execute the MULTI queue as EXEC does, but at most once for the idempotency
     key ``name``. A retry gets the cached replies.
     """
@@ -46,7 +48,7 @@ def exec_once(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     def show_to_monitors(result: Reply) -> Reply:
         if node.account.monitors.clients:
             node.account.monitors.broadcast(client, commands)
-        return result
+        return result if run is None else run_reply(connection, result)
 
     group = idempotent_group(
         client.user.encode(errors="surrogateescape"),
@@ -58,5 +60,5 @@ def exec_once(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
         window_ms=node.settings.idempotency_window_s * 1000,
         capacity=node.settings.idempotency_max_bytes,
     )
-    submit_group(connection, group, commands, connection.defer_reply(resolved, show_to_monitors))
+    submit_group(connection, group._replace(run=run), commands, connection.defer_reply(resolved, show_to_monitors))
     return PENDING

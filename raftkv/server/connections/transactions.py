@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError, RaftKVError
+from raftkv.fast import split_replies
 from raftkv.fast.plain import READ
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
 from raftkv.machine.shards.guard import CrossSlotError, SlotError
@@ -78,8 +79,18 @@ def _spans_slots(queue: list[ResolvedCommand]) -> bool:
     return len({key_slot(key) for item in queue for key in keys_of(item.argv)}) > 1
 
 
-def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionRequest | None = None) -> Reply:
-    """Run the queued commands as one log entry, or as one read if none of them writes."""
+def exec_(
+    connection: ReplySequencer,
+    resolved: ResolvedCommand,
+    run: SessionRequest | None = None,
+    *,
+    is_relayed: bool = False,
+) -> Reply:
+    """Run the queued commands as one log entry, or as one read if none of them writes.
+
+    A session request may hold server commands only if it ``is_relayed`` by the proxy, which lets through none that is
+    harmful to repeat.
+    """
     client = connection.client
     if client.transaction is None:
         return check_exec(connection.context, resolved.argv)
@@ -109,13 +120,13 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
         and _spans_slots(queue)
     ):
         raise CrossSlotError
-    publishes = run is None and _publishes_in_the_log(connection, commands)
+    publishes = (run is None or is_relayed) and _publishes_in_the_log(connection, commands)
     replicated = [
         command.scope == "data" or command.name == "SELECT" or (publishes and command.name in _PUBLISHES)
         for command in commands
     ]
     data = [item.authorized for item in compress(queue, replicated)]
-    if run is not None and len(data) < len(queue):
+    if run is not None and len(data) < len(queue) and not is_relayed:
         raise CommandError("a session's transaction may hold data commands only")
 
     tracked = client.tracking is not None and client.tracking.should_track_next()
@@ -129,6 +140,8 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
             track_reads(connection, compress(queue, replicated), local=reads_only)
         if run is not None:
             result = run_reply(connection, result)
+            if is_relayed and any(command.scope != "data" for command in commands):
+                result = _merge_stored(connection, queue, replicated, result)
         elif result is not NIL_ARRAY:
             result = _merge(connection, queue, replicated, iter(result))
         connection.node.account.count_errors_in_transaction(result)
@@ -196,6 +209,16 @@ def _merge(
             connection.confirm_if_muted(command, reply)
         replies.append(reply)
     return replies
+
+
+def _merge_stored(
+    connection: ReplySequencer, queue: list[ResolvedCommand], replicated: list[bool], stored: Raw
+) -> Reply:
+    """Like :func:`_merge`, for the encoded reply that a session has stored. That may also be nil or an error."""
+    head, _, body = stored.partition(b"\r\n")
+    if head != b"*%d" % sum(replicated):
+        return stored
+    return _merge(connection, queue, replicated, map(Raw, split_replies(body, [1] * sum(replicated)) or ()))
 
 
 def _run_locally(connection: ReplySequencer, command: Command, argv: Argv) -> Reply:

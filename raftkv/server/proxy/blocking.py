@@ -2,21 +2,25 @@
 
 Closing the upstream connection when a client disconnects could lose an element that is already on its way here. So the
 proxy unblocks the command, waits for its reply, and puts back whatever that holds.
+
+A pop is a session request. If it is resent after a failover, it gets the element that an earlier attempt has popped.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
+from collections.abc import Awaitable
+from functools import partial
 from typing import Any, Final
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
-from raftkv.protocol.encoder import encode
+from raftkv.protocol.encoder import encode, encode_command
+from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
 from raftkv.server.proxy.context import NILS, UNBLOCK, WITHDRAWN, Sender
-from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in, lost
-from raftkv.server.proxy.upstream import Destination, Upstream
+from raftkv.server.proxy.exchange import Exchange, Outcome
+from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in
 from raftkv.store.slots import key_slot
 
 UNBLOCK_S: Final = 0.05
@@ -31,17 +35,17 @@ class BlockedCommand:
         self._slot = first_slot(keys_in(resolved.command, resolved.argv))
         self._loop = asyncio.get_running_loop()
         self._deadline = self._loop.time() + timeout_ms / 1000 if timeout_ms else None
-        self._upstream: Upstream | None = None
+        self._exchange: Exchange | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_ending = False
 
     def unblock(self) -> None:
         """End the wait as a timeout would. The reply may still hold an element."""
         self._is_ending = True
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._upstream is not None and not self._upstream.transport.is_closing():
-            self._upstream.transport.write(UNBLOCK)
+        self._stop_timer()
+        upstream = None if self._exchange is None else self._exchange.upstream
+        if upstream is not None and not upstream.transport.is_closing():
+            upstream.transport.write(UNBLOCK)
             self._timer = self._loop.call_later(UNBLOCK_S, self.unblock)
 
     async def run(self) -> bytes:
@@ -69,25 +73,55 @@ class BlockedCommand:
 
     async def _wait_at(self, shard: int, argv: Argv, *, is_resent: bool) -> bytes | None:
         """Return the shard's reply, or None if the command had no effect and must be sent again."""
-        pool = self._router.pool
-        upstream = self._upstream = await pool.lease(Destination(shard, self._sender.user))
-        upstream.is_patient = True
+        writes = self._resolved.command.write
+        exchange = self._exchange = self._router.new_exchange(
+            shard, self._sender, encode_command(argv), 1, writes=writes
+        )
+        exchange.is_patient = True
+        exchange.on_sent = partial(self._start_timer, is_resent=is_resent)
+        await exchange.attempt()
+        if exchange.outcome is None:
+            exchange.on_sent = partial(self._start_timer, is_resent=True)
+            if not await self._resend(exchange):
+                return encode(NIL_ARRAY, self._sender.context.proto)
+        self._stop_timer()
+        reply, error = await exchange.run()
+        if error is not None:
+            raise error
+        # The session also keeps the nil of an attempt that the shard withdrew.
+        is_stale = exchange.is_in_doubt and reply in NILS and not self._is_over
+        return None if is_stale or reply == WITHDRAWN else reply
+
+    async def _resend(self, exchange: Exchange) -> bool:
+        """Continue an exchange whose first attempt failed. Return False if no leader has confirmed the timeout in time.
+        As on a node, an element that was popped for the client is then put back.
+        """
+        rest, limit_s = self._router.spawn(exchange.run()), None
+        if self._deadline is not None:
+            limit_s = self._deadline - self._loop.time() + self._router.node.settings.request_timeout_ms / 1000
+        await asyncio.wait([rest], timeout=limit_s)
+        if not rest.done():
+            self._router.spawn(self._undo_late(rest))
+        return rest.done()
+
+    async def _undo_late(self, rest: Awaitable[Outcome]) -> None:
+        reply, error = await rest
+        await self.undo(reply if error is None else encode(error, 2))
+
+    @property
+    def _is_over(self) -> bool:
+        return self._is_ending or (self._deadline is not None and self._loop.time() >= self._deadline)
+
+    def _start_timer(self, *, is_resent: bool) -> None:
+        self._stop_timer()
         if self._is_ending:
             self._timer = self._loop.call_later(UNBLOCK_S, self.unblock)
         elif is_resent and self._deadline is not None:  # the shard would wait for the whole timeout again
             self._timer = self._loop.call_later(max(0.0, self._deadline - self._loop.time()), self.unblock)
-        target = upstream.target if self._resolved.command.write else None
-        try:
-            with nullcontext() if target is None else pool.heartbeats.sent_to(target):
-                reply, cause = await self._router.exchange(upstream, self._sender, [argv])
-        finally:
-            self._upstream = None
-            if self._timer is not None:
-                self._timer.cancel()
-            pool.release(upstream)
-        if cause and self._resolved.command.write:
-            raise lost(shard, cause, writes=True)
-        return None if cause or reply == WITHDRAWN else reply
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
 
     async def _pin_last_ids(self) -> Argv:
         """Replace each ``$`` of XREAD by the stream's last id. After a move, ``$`` would skip entries."""

@@ -7,16 +7,28 @@ exchange begins with a frame if its context differs from the previous one's:
 
 So a client's state is replayed without a round trip, and without commands that its user may not run. While a command
 is blocked, a line feed asks to unblock it. RESP ignores a blank line, so one that arrives too late is harmless.
+
+The commands of a session request follow a head. If the request gets no replies from the log, the answer is a failure
+instead, which the error text of a script cannot imitate:
+
+    "\1" | 16 bytes session | u64 sequence | u64 length of the commands
+    "\1" | "1" if the error is definite, else "0" | error reply
 """
 
 from __future__ import annotations
 
 import struct
+from functools import partial
 from hashlib import sha256
 from typing import Final
 
 import msgspec
 
+from raftkv.commands.cluster_wide import cluster_wide_handler
+from raftkv.commands.registry import Command
+from raftkv.errors import ForwardedError, RaftKVError
+from raftkv.machine.batch import SessionRequest
+from raftkv.protocol.encoder import encode
 from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import Client, Consistency
 
@@ -27,9 +39,26 @@ WITHDRAWN: Final = b"-TRYAGAIN the proxy sent no heartbeats\r\n"
 """The reply to a blocked pop that took nothing and must be sent again (:mod:`raftkv.server.proxy.heartbeats`)."""
 NILS: Final = frozenset({b"_\r\n", b"*-1\r\n", b"$-1\r\n"})
 FRAME_MARK: Final = 0
+SESSION_MARK: Final = 1
+FAILED: Final = b"\1"
+UPKEEP: Final = [b"PING"]
+"""The command of an exchange whose context has an :class:`Upkeep`."""
+NO_SESSIONS: Final = b"+PONG\r\n"
+"""The reply of a shard below cluster version 10, which ignores the upkeep."""
 SHARED_REPLY_BYTES: Final = 256 * 2**20
 """The replies to a shared exchange may take this much, even if ``client_output_buffer_limit`` is lower."""
 _HEAD: Final = struct.Struct("!BI")
+_SESSION_HEAD: Final = struct.Struct("!B16sQQ")
+session_head: Final = partial(_SESSION_HEAD.pack, SESSION_MARK)
+"""Encodes (session, sequence, length of the commands)."""
+
+
+class Upkeep(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Asks a shard to open a session and reply with its ID, or else to renew or to close some."""
+
+    open_ttl_ms: int = 0
+    renew: tuple[bytes, ...] = ()
+    close: tuple[bytes, ...] = ()
 
 
 class Context(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -54,6 +83,7 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the commands may include scripts, which the shard marks as coming from the proxy."""
     login: bytes = b""
     """The :func:`login_of` the client, if the proxy's users may be out of date. The shard compares it with its own."""
+    upkeep: Upkeep | None = None
 
     def reply_bytes_max(self, limit: int) -> int:
         """Return the limit for the replies of an exchange, given that for one client."""
@@ -96,3 +126,28 @@ def decode_frame(data: bytes) -> tuple[Context, bytes] | None:
     if len(data) < _HEAD.size or len(data) < (end := _HEAD.size + _HEAD.unpack_from(data)[1]):
         return None
     return _DECODER.decode(data[_HEAD.size : end]), data[end:]
+
+
+def may_be_in_session(command: Command) -> bool:
+    """Return whether a command runs in the log of the shard that receives it."""
+    return command.scope == "data" and cluster_wide_handler(command) is None
+
+
+def decode_session_head(data: bytes | bytearray) -> tuple[SessionRequest, bytes] | None:
+    """Return the session request in ``data`` and its commands, or None if they are incomplete."""
+    if len(data) < _SESSION_HEAD.size:
+        return None
+    _, session, sequence, length = _SESSION_HEAD.unpack_from(data)
+    if len(data) < _SESSION_HEAD.size + length:
+        return None
+    return SessionRequest(session, sequence, sequence - 1), bytes(data[_SESSION_HEAD.size :][:length])
+
+
+def encode_failure(error: RaftKVError) -> bytes:
+    """Return the answer to a session request that has no replies."""
+    return b"%b%d%b" % (FAILED, error.definite, encode(error, 2))
+
+
+def decode_failure(data: bytes) -> RaftKVError:
+    code, _, message = data[3:-2].decode(errors="replace").partition(" ")
+    return ForwardedError(code, message, definite=data[1:2] == b"1")

@@ -1,15 +1,15 @@
-"""Keeps a shard from popping elements for a proxy that hangs or is cut off, whose connections stay open.
+"""Lets each end of an upstream connection notice that the other hangs or is cut off, while the connection stays open.
 
-A proxy sends heartbeats to each node on which it has blocked pops. When they stop, that node withdraws the pops, and a
-proxy that was only slow sends them again. Time is counted in housekeeping steps, so that a node does not take a pause of
-its own for the proxy's silence.
+A proxy sends heartbeats to each node whose reply it awaits. When they stop, that node withdraws the proxy's blocked pops,
+and a proxy that was only slow sends them again. A node *works* if it answers and knows a leader. When it stops working,
+the proxy asks the other members of its shard, and leaves the node only if one of those works. Time is counted in
+housekeeping steps, so that a node does not take a pause of its own for the other's silence.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import math
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -18,10 +18,13 @@ from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.shards import Done, Method
 
-HEARTBEAT: Final = Method[str, None]("proxy heartbeat", str, None, needs_quorum=False)
-"""The request is the run id of the proxy's node."""
+HEARTBEAT: Final = Method[str, bool]("proxy heartbeat", str, bool, needs_quorum=False)
+"""The request is the run id of the proxy's node. The response says whether the recipient knows a leader."""
 HEARTBEAT_STEPS: Final = 2
 SILENT_STEPS: Final = 10
+DOUBT_STEPS: Final = 3
+FAILED_STEPS: Final = 5
+"""About an election timeout. A false alarm costs only a retry."""
 
 
 @dataclass(slots=True)
@@ -37,19 +40,11 @@ class Heartbeats:
     def __init__(self, node: ConnectionHost) -> None:
         self._node = node
         self._steps = 0
-        self._targets: Counter[TunnelTarget] = Counter()
+        self._awaited_since: dict[TunnelTarget, int] = {}
+        self._worked_at: dict[TunnelTarget, int] = {}
         self._unanswered: set[TunnelTarget] = set()
         self._proxies: dict[str, _RemoteProxy] = {}
         node.shards.register(HEARTBEAT, self._serve)
-
-    @contextmanager
-    def sent_to(self, target: TunnelTarget) -> Iterator[None]:
-        """Send heartbeats to a node until the block ends."""
-        self._targets[target] += 1
-        try:
-            yield
-        finally:
-            self._targets[target] -= 1
 
     def watch(self, run_id: str, withdraw: Callable[[], None]) -> None:
         """Call ``withdraw`` at intervals while a proxy, which has just sent a command, is silent."""
@@ -63,23 +58,44 @@ class Heartbeats:
             if not proxy.pops:
                 del self._proxies[run_id]
 
-    def step(self) -> None:
+    def step(self, awaited: Mapping[TunnelTarget, int]) -> set[TunnelTarget]:
+        """Do one housekeeping step. ``awaited`` has the shard of each node whose reply the proxy awaits. Return those
+        of these nodes that have failed while another member of their shard works.
+        """
         self._steps += 1
+        self._withdraw_from_silent_proxies()
+        self._awaited_since = {target: self._awaited_since.get(target, self._steps) for target in awaited}
+        wanted, failed = {*awaited}, set()
+        for target, shard in awaited.items():
+            missed = min(self._steps_since_working(target), self._steps - self._awaited_since[target])
+            if missed >= DOUBT_STEPS:
+                others = [other for other in self._node.shards.targets(shard) if other.node_id != target.node_id]
+                wanted.update(others)
+                if missed >= FAILED_STEPS and any(self._steps_since_working(other) < DOUBT_STEPS for other in others):
+                    failed.add(target)
+        self._worked_at = {target: step for target, step in self._worked_at.items() if target in wanted}
         if self._steps % HEARTBEAT_STEPS == 0:
-            self._targets = +self._targets  # drops the counts of zero
-            for target in self._targets.keys() - self._unanswered:
+            for target in wanted - self._unanswered:
                 self._unanswered.add(target)
                 self._node.shards.call_node(target, HEARTBEAT, self._node.run_id, partial(self._answered, target))
+        return failed
+
+    def _steps_since_working(self, target: TunnelTarget) -> float:
+        return self._steps - self._worked_at.get(target, -math.inf)
+
+    def _answered(self, target: TunnelTarget, has_leader: object, _error: Exception | None) -> None:
+        self._unanswered.discard(target)
+        if has_leader:
+            self._worked_at[target] = self._steps
+
+    def _withdraw_from_silent_proxies(self) -> None:
         for proxy in list(self._proxies.values()):
             proxy.silent_steps += 1
             if proxy.silent_steps % SILENT_STEPS == 0:
                 for withdraw in list(proxy.pops):
                     withdraw()
 
-    def _answered(self, target: TunnelTarget, _result: object, _error: Exception | None) -> None:
-        self._unanswered.discard(target)
-
     def _serve(self, run_id: str, done: Done) -> None:
         if (proxy := self._proxies.get(run_id)) is not None:
             proxy.silent_steps = 0
-        done(None, None)
+        done(bool(self._node.replicator.status().leader_id), None)

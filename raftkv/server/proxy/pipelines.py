@@ -1,8 +1,8 @@
 """Pipelines of data commands: split by shard, run in parallel, and merged in order.
 
 The usual case takes no task and parses nothing. A request may be a shared batch, whose rows belong to different
-clients, so that many unpipelined commands cost one exchange per shard. If anything unusual happens (a redirect, a lost
-connection, a slow shard), the rows continue separately, and each waits only for its own shards.
+clients, so that many unpipelined commands cost one exchange per shard. If anything unusual happens (a redirect, a
+failure, a slow shard), the rows continue separately, and each waits only for its own shards.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from raftkv.fast.plain_proxy import Part
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.client_state import PendingRequest, ResolvedCommand, resolve
 from raftkv.server.proxy.context import Sender
-from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in, lost
+from raftkv.server.proxy.exchange import Exchange
+from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
-from raftkv.server.proxy.upstream import Destination, Upstream
 from raftkv.server.telemetry import contain, containment
 
 STRAGGLER_S: Final = 0.1
@@ -68,8 +68,8 @@ class Scatter:
         self._timer: asyncio.TimerHandle | None = None
         self._rows: list[_Row] | None = None
         """The unfinished rows, once they continue separately."""
-        self._errors: dict[int, RaftKVError | None] = {}
-        """Why a part was not answered in full. None stands for reads that are to run again."""
+        self._errors: dict[int, RaftKVError] = {}
+        """Why a part was not answered in full."""
 
     def start(self) -> None:
         """Send the commands."""
@@ -86,12 +86,10 @@ class Scatter:
         self._answers: list[bytes | None] = [None] * self._missing
         if self._missing > 1 and request.rows is not None and len(request.rows) > 1:
             self._timer = asyncio.get_running_loop().call_later(STRAGGLER_S, self._continue_rows)
-        for index, (shard, _, _) in enumerate(self._parts):
-            destination = Destination(shard, sender.user)
-            if upstream := router.pool.take(destination):
-                self._send(index, upstream)
-            else:
-                router.spawn(self._connect(index, destination))
+        for index, (shard, data, count) in enumerate(self._parts):
+            exchange = router.new_exchange(shard, sender, data, count, writes=self._writes)
+            if not exchange.try_start(partial(self._answered, index)):
+                router.spawn(self._continue(index, exchange))
 
     def _start_rows(self) -> None:
         """Handle a request with a command whose key only its declaration can find, or that has none, or with a script
@@ -103,24 +101,18 @@ class Scatter:
         for row in self._request.split():
             Scatter(self._router, self._sender, row, self._done, writes=self._writes).start()
 
-    async def _connect(self, index: int, destination: Destination) -> None:
-        try:
-            upstream = await self._router.pool.lease(destination)
-        except RaftKVError as error:
+    def _answered(self, index: int, exchange: Exchange) -> None:
+        if exchange.outcome is None:
+            self._router.spawn(self._continue(index, exchange))
+            return
+        replies, error = exchange.outcome
+        if error is not None:
             self._errors[index] = error
-            self._store(index, b"")
-        else:
-            self._send(index, upstream)
-
-    def _send(self, index: int, upstream: Upstream) -> None:
-        _, data, count = self._parts[index]
-        upstream.send(self._sender.context, data, count, partial(self._answered, index, upstream))
-
-    def _answered(self, index: int, upstream: Upstream, replies: bytes, cause: str) -> None:
-        self._router.pool.release(upstream)
-        if cause:
-            self._errors[index] = lost(upstream.destination.shard, cause, writes=True) if self._writes else None
         self._store(index, replies)
+
+    async def _continue(self, index: int, exchange: Exchange) -> None:
+        await exchange.run()
+        self._answered(index, exchange)
 
     def _store(self, index: int, replies: bytes) -> None:
         answers = self._answers
@@ -155,17 +147,13 @@ class Scatter:
             self._finish_row(row)
 
     def _distribute(self, rows: list[_Row], index: int, data: bytes) -> None:
-        error, count = self._errors.get(index), self._parts[index][2]
-        is_repeated = error is None and index in self._errors
-        replies = iter([b""] * count if is_repeated else each_reply(data, count, error))
+        replies = iter(each_reply(data, self._parts[index][2], self._errors.get(index)))
         for row in rows:
             row.fill(index, replies)
 
     def _finish_row(self, row: _Row) -> None:
         router, request, replies = self._router, row.request, row.replies
-        if not all(replies):
-            self._finish_later(request, run_parsed(router, self._sender, request.commands))
-        elif any(reply.startswith(MOVED) for reply in replies):
+        if any(reply.startswith(MOVED) for reply in replies):
             self._finish_later(request, router.follow(self._sender, request.commands, replies, writes=self._writes))
         else:
             request.complete_raw(b"".join(replies))

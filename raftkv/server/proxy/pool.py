@@ -38,7 +38,7 @@ class Pool:
     """Opens, lends and expires a node's upstream connections."""
 
     def __init__(self, node: ConnectionHost) -> None:
-        self._node = node
+        self.node = node
         self.heartbeats = Heartbeats(node)
         self._open: set[Upstream] = set()
         self._opening = 0
@@ -54,7 +54,7 @@ class Pool:
         while idle:
             upstream = idle.pop()
             if not upstream.transport.is_closing():
-                upstream.since = self._node.now
+                upstream.since = self.node.now
                 return upstream
         return None
 
@@ -67,8 +67,16 @@ class Pool:
         if upstream.is_busy or upstream.on_stream is not None:
             upstream.abort()
         elif not upstream.transport.is_closing():
-            upstream.since, upstream.is_patient = self._node.now, False
+            upstream.since, upstream.is_patient, upstream.is_repeatable = self.node.now, False, False
             self._idle[upstream.destination].append(upstream)
+
+    def avoid(self, node_id: str) -> None:
+        """Prefer the other members of a node's shard for a while."""
+        self._suspect(node_id)
+        for idle in self._idle.values():
+            for upstream in idle:
+                if upstream.writer is not None and upstream.node_id == node_id:
+                    upstream.abort()
 
     def close(self) -> None:
         """Close all connections."""
@@ -77,7 +85,7 @@ class Pool:
 
     # ------------------------------------------------------------ opening
     async def _connect(self, destination: Destination) -> Upstream:
-        node, shard, now = self._node, destination.shard, self._node.clock.monotonic
+        node, shard, now = self.node, destination.shard, self.node.clock.monotonic
         began, timeout_s = now(), node.settings.request_timeout_ms / 1000
         cause, patience_s = "none of its members answers", CONNECT_S
         while True:
@@ -99,7 +107,7 @@ class Pool:
             patience_s = min(2 * patience_s, timeout_s + CONNECT_S)
 
     async def _open_to(self, destination: Destination, target: TunnelTarget | None, patience_s: float) -> Upstream:
-        node = self._node
+        node = self.node
         request = {"user": destination.user, "address": "?:0", REQUEST_KEY: True}
         upstream = Upstream(destination, node.settings.node_id if target is None else target.node_id, self._forget)
         if target is None:
@@ -120,7 +128,7 @@ class Pool:
         self._opening += 1
         try:
             async with asyncio.timeout(patience_s):
-                reader, writer = await self._node.tunnels.open(target, request)
+                reader, writer = await self.node.tunnels.open(target, request)
         except (TimeoutError, RaftKVError) as error:
             self._suspect(target.node_id)
             raise BusyError(getattr(error, "message", f"{target.node_id} did not answer")) from None
@@ -132,7 +140,7 @@ class Pool:
 
     def _make_room(self) -> None:
         """Keep the connections within the file descriptors that the node has set aside for them."""
-        if len(self._open) + self._opening < self._node.clients_max:
+        if len(self._open) + self._opening < self.node.clients_max:
             return
         idle = next(filter(None, self._idle.values()), None)
         if idle is None:
@@ -141,11 +149,11 @@ class Pool:
 
     def _targets(self, shard: int) -> list[TunnelTarget]:
         """Return the members of a shard, the most promising first."""
-        now, suspected = self._node.now, self._suspected_until
-        return sorted(self._node.shards.targets(shard), key=lambda target: suspected.get(target.node_id, 0) > now)
+        now, suspected = self.node.now, self._suspected_until
+        return sorted(self.node.shards.targets(shard), key=lambda target: suspected.get(target.node_id, 0) > now)
 
     def _suspect(self, node_id: str) -> None:
-        self._suspected_until[node_id] = self._node.now + SUSPECT_S
+        self._suspected_until[node_id] = self.node.now + SUSPECT_S
 
     def _forget(self, upstream: Upstream) -> None:
         self._open.discard(upstream)
@@ -153,9 +161,10 @@ class Pool:
     # ------------------------------------------------------------ expiry
     def sweep(self) -> None:
         """Close the connections that are no longer needed, and those whose member does not answer."""
+        self._leave_failed_members()
         if not self._open:
             return
-        node = self._node
+        node = self.node
         # A member answers within two timeouts: one for a move of the slot, and one for the command.
         limit_s = 2 * node.settings.request_timeout_ms / 1000 + GRACE_S
         views = node.shards.shards()
@@ -171,9 +180,20 @@ class Pool:
         for destination, idle in list(self._idle.items()):
             self._expire(destination, idle)
 
+    def _leave_failed_members(self) -> None:
+        """End the exchanges that wait for a failed member, if they can be sent to another."""
+        now = self.node.now
+        slow = [item for item in self._open if item.is_busy and item.target is not None and item.since < now]
+        failed = self.heartbeats.step({item.target: item.destination.shard for item in slow if item.target})
+        for node_id in {target.node_id for target in failed}:
+            self.avoid(node_id)
+        for upstream in slow if failed else ():
+            if upstream.is_repeatable and upstream.target in failed:
+                upstream.abort(f"{upstream.node_id} does not answer, or has lost its leader")
+
     def _expire(self, destination: Destination, idle: list[Upstream]) -> None:
         """Close idle connections that are old, or that lead to another member than the shard's leader."""
-        node = self._node
+        node = self.node
         best = [target.node_id for target in self._targets(destination.shard)[:1]]
         for upstream in idle:
             if node.now - upstream.since > IDLE_S or (upstream.writer is not None and upstream.node_id not in best):

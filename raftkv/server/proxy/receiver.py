@@ -5,27 +5,59 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 from raftkv.access.scripts import AS, mark_proxied
-from raftkv.commands.registry import Argv
-from raftkv.errors import BusyError, NoLeaderError, RaftKVError
-from raftkv.machine.batch import TXN
+from raftkv.commands.registry import Argv, Command
+from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError
+from raftkv.fast.plain import READ, WRITE
+from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, SessionRequest
+from raftkv.machine.components import control_group
+from raftkv.machine.sessions import CLOSE, RENEW, SESSIONS, SessionError
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Raw, Reply
-from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand
+from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand, resolve
 from raftkv.server.commands.connection import leave_transaction
-from raftkv.server.connections import ConnectionHost, ConnectionState, RelayedConnection
-from raftkv.server.proxy.context import FRAME_MARK, NILS, UNBLOCK, WITHDRAWN, Context, decode_frame, login_of
+from raftkv.server.connections import (
+    ConnectionHost,
+    ConnectionState,
+    MovedError,
+    PendingPipeline,
+    RelayedConnection,
+    Resolution,
+    blocking_timeout_ms,
+    exec_,
+    exec_once,
+    run_blocking,
+)
+from raftkv.server.proxy.context import (
+    FRAME_MARK,
+    NILS,
+    SESSION_MARK,
+    UNBLOCK,
+    WITHDRAWN,
+    Context,
+    Upkeep,
+    decode_frame,
+    decode_session_head,
+    encode_failure,
+    login_of,
+    may_be_in_session,
+)
 from raftkv.server.proxy.heartbeats import Heartbeats
+from raftkv.server.proxy.session_pipeline import SessionPipeline
 from raftkv.server.shards import ShardIdentity
 from raftkv.versions import V10
+
+_DECLINED: Final = RaftKVError("the shard does not admit one of the commands")
+_NEVER_STORED: Final = frozenset({BusyError.code, NodeStoppedError.code, NoLeaderError.code, SessionError.code})
 
 
 class UpstreamReceiver(RelayedConnection):
     """Runs the exchanges of a proxy, each in the context that the proxy announced for it."""
 
-    __slots__ = ("_announced", "_frame", "_heartbeats", "_is_withdrawn", "_run_id")
+    __slots__ = ("_announced", "_frame", "_heartbeats", "_in_session", "_is_withdrawn", "_request", "_run_id")
 
     def __init__(
         self,
@@ -44,8 +76,12 @@ class UpstreamReceiver(RelayedConnection):
         self._run_id: str = request.get("run_id", "")
         """Identifies the proxy's process, if that sends heartbeats."""
         self._is_withdrawn = False
-        self._frame = b""
-        """The start of an incomplete frame."""
+        self._frame = bytearray()
+        """The start of an incomplete frame or session request."""
+        self._request: SessionRequest | None = None
+        """The session request of the current exchange, until its commands start."""
+        self._in_session: bytes | None = None
+        """While a transaction or a blocking command runs in a session, the replies that precede its own."""
         self._announced = Context(0, 2, LINEARIZABLE, "", "")
         """The context of the last frame."""
 
@@ -57,7 +93,7 @@ class UpstreamReceiver(RelayedConnection):
     def data_received(self, data: bytes) -> None:
         if self._frame or not (self._parser.buffered or data.startswith(b"*")):
             try:
-                data = self._take_control(self._frame + data)
+                data = self._take_control(data)
             except Exception as error:  # noqa: BLE001 -- the caller reads other clients next
                 self.abandon("connection", error)
                 return
@@ -66,17 +102,25 @@ class UpstreamReceiver(RelayedConnection):
 
     def _take_control(self, data: bytes) -> bytes:
         """Act on what precedes the commands in ``data``, and return the commands."""
-        self._frame, self.client.socket_state.lane = b"", None
+        self.client.socket_state.lane = None
+        if self._frame:
+            self._frame += data
+            if self._frame[0] == SESSION_MARK and decode_session_head(self._frame) is None:
+                return b""
+            data = bytes(self._frame)
+            self._frame.clear()
         if data.startswith(UNBLOCK):
             data = data.lstrip(UNBLOCK)
             self._unblock()
-        if not data or data[0] != FRAME_MARK:
-            return data
-        if (found := decode_frame(data)) is None:
-            self._frame = data
+        if data and data[0] == FRAME_MARK and (frame := decode_frame(data)) is not None:
+            self._enter_context(frame[0])
+            data = frame[1]
+        if data and data[0] == SESSION_MARK and (found := decode_session_head(data)) is not None:
+            self._request, data = found
+        elif data and data[0] in {FRAME_MARK, SESSION_MARK}:
+            self._frame += data
             return b""
-        self._enter_context(found[0])
-        return found[1]
+        return data
 
     def _unblock(self) -> None:
         if self.client.blocked:
@@ -91,6 +135,11 @@ class UpstreamReceiver(RelayedConnection):
         if self._is_withdrawn and encode(value, 2) in NILS:
             value = Raw(WITHDRAWN)
         self._is_withdrawn = False
+        before, self._in_session = self._in_session, None
+        if before is not None and _is_failure(resolved.command, value):
+            value = Raw(encode_failure(value))
+        elif before:
+            value = Raw(before + encode(value, self.client.proto))
         super().finish(resolved, started, value)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -118,7 +167,7 @@ class UpstreamReceiver(RelayedConnection):
 
     def _select_paths(self) -> None:
         super()._select_paths()
-        if self._announced.survey or self._is_login_outdated():
+        if self._announced.survey or self._announced.upkeep is not None or self._is_login_outdated():
             self.fast_path = False
             if self.state is ConnectionState.FAST:
                 self.state = ConnectionState.READY
@@ -127,6 +176,81 @@ class UpstreamReceiver(RelayedConnection):
     def max_reply_bytes(self) -> int:
         return self._announced.reply_bytes_max(self.node.settings.client_output_buffer_limit)
 
+    # ------------------------------------------------------------ sessions
+    def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
+        if self._announced.upkeep is not None and self.node.machine.cluster_version >= V10:
+            self._do_upkeep(self._announced.upkeep)
+        elif self._request is None:
+            super()._run(commands, raw, first)
+        else:
+            self._run_in_session(self._request, commands, raw)
+
+    def _do_upkeep(self, upkeep: Upkeep) -> None:
+        if upkeep.open_ttl_ms:
+            group = Group(OPEN, 0, 0, b"", numbers=(upkeep.open_ttl_ms,))
+        else:
+            group = control_group(SESSIONS, CLOSE if upkeep.close else RENEW, *(upkeep.close or upkeep.renew))
+
+        def done(reply: Reply, error: RaftKVError | None) -> None:
+            self.write(encode(reply, 2) if error is None else encode_failure(error))
+            self.resume()
+
+        self.suspend()
+        self.node.forwarder.submit(PendingGroup(group, [], 2, done))
+
+    def _run_in_session(self, run: SessionRequest, commands: list[Argv], raw: bytes | None) -> None:
+        """Start all commands of an exchange as one request, or none of them."""
+        client, admitted = self.client, list[ResolvedCommand]()
+        for resolved in map(resolve, commands):
+            if isinstance(resolved, ResolvedCommand) and self._must_wait(resolved, admitted):
+                self._hold(commands, raw, None)
+                return
+            if not isinstance(resolved, ResolvedCommand) or not self._may_log(resolved, run):
+                self._decline()
+                return
+            admitted.append(resolved)
+        first, last = admitted[0], admitted[-1]
+        if client.transaction is not None:
+            client.transaction, self._request, self._in_session = (
+                admitted[:-1],
+                None,
+                b"+QUEUED\r\n" * len(admitted[1:]),
+            )
+            is_exec = last.command.name == "EXEC"
+            self._execute(last, partial(exec_, run=run, is_relayed=True) if is_exec else partial(exec_once, run=run))
+        elif (timeout_ms := blocking_timeout_ms(client, first)) is not None:
+            self._request, self._in_session = None, b""
+            run_blocking(self, first, timeout_ms, run)
+            self._watch_proxy(first)
+        else:
+            self._start_batch(WRITE if any(item.command.write for item in admitted) else READ, first, commands, raw)
+
+    def _must_wait(self, resolved: ResolvedCommand, earlier: list[ResolvedCommand]) -> bool:
+        if self.client.transaction is not None:
+            self.client.transaction = earlier
+        if not self.node.access.up_to_date and self._waits_for_acl(resolved):
+            return True
+        return self._routing.defer_if_paused(resolved.command, self.retry)
+
+    def _may_log(self, resolved: ResolvedCommand, run: SessionRequest) -> bool:
+        client, error = self.client, self._admit(resolved)
+        if error is not None and not (error.code == "NOSPACE" and self.node.machine.sessions.has_reply(run)):
+            return False
+        return not client.eventual and (client.transaction is not None or may_be_in_session(resolved.command))
+
+    def _decline(self) -> None:
+        self._request = None
+        leave_transaction(self.client)
+        self.write(encode_failure(self._catch_up_error or _DECLINED))
+
+    def _submit(self, kind: int, request: PendingPipeline) -> None:
+        run, self._request = self._request, None
+        if run is not None and self.client.eventual:
+            self._decline()
+        else:
+            super()._submit(kind, request if run is None or kind == READ else SessionPipeline(self, request, run))
+
+    # ------------------------------------------------------------ commands
     def send(self, kind: int, request: PendingRequest) -> None:
         if self._announced.scripts and self.node.machine.cluster_version >= V10 and not self.client.eventual:
             _mark_scripts(request, restricted=self.client.rights is not None)
@@ -156,11 +280,14 @@ class UpstreamReceiver(RelayedConnection):
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
         if not self._announced.survey:
             consumed = super()._route_data(resolved, commands, at, raw)
-            if self._run_id and self.client.blocked_command is not None and resolved.command.write:
-                self._heartbeats.watch(self._run_id, self._withdraw)
+            self._watch_proxy(resolved)
             return consumed
         self.reader.add(_Survey(resolved.argv, self.client.db, self.defer_reply(resolved, self._with_slots)))
         return 1
+
+    def _watch_proxy(self, resolved: ResolvedCommand) -> None:
+        if self._run_id and self.client.blocked_command is not None and resolved.command.write:
+            self._heartbeats.watch(self._run_id, self._withdraw)
 
     def _with_slots(self, reply: Reply) -> Reply:
         """Add the ranges of slots that this shard owns. No entry is applied between the read and this call."""
@@ -168,10 +295,17 @@ class UpstreamReceiver(RelayedConnection):
         return [[[item.first, item.last] for item in state.map.ranges() if item.shard == state.number], reply]
 
 
+def _is_failure(command: Command, value: Reply) -> bool:
+    """Return whether the reply to a transaction or a blocking command is an error that its session has not stored."""
+    if not isinstance(value, RaftKVError) or isinstance(value, MovedError):
+        return False
+    return command.blocking is None or not value.definite or value.code in _NEVER_STORED
+
+
 def _mark_scripts(request: PendingRequest, *, restricted: bool) -> None:
     """Have apply refuse those calls of the request's scripts that would see only this shard's keys."""
     group = request.group
-    if group is None or group.kind == TXN:
+    if group is None or group.kind in {PLAIN, TXN}:
         if request.counts is None and request.client is not None and not isinstance(request, PendingGroup):
             request.counts = Counter(argv[0] for argv in request.commands)  # type: ignore[misc]  # a pipeline has the slot
         # A restricted user's script that carries no rights must stay as it is, and be refused.

@@ -1,6 +1,7 @@
 """Sends commands to the shard that owns their slot, and follows redirects.
 
-A command is sent again only after MOVED, which says that it did not run, or if it cannot change anything.
+A command goes to another shard only after MOVED, which says that it did not run. :mod:`raftkv.server.proxy.exchange`
+resends it within one shard.
 """
 
 from __future__ import annotations
@@ -12,15 +13,18 @@ from collections.abc import AsyncIterator, Coroutine, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.commands.registry import Argv, Command
-from raftkv.errors import BusyError, CommandError, RaftKVError, UnknownOutcomeError, module_error
+from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, module_error
 from raftkv.fast import advance_replies, split_replies
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.server.client_state import ResolvedCommand, resolve
 from raftkv.server.connections import ConnectionHost
-from raftkv.server.proxy.context import Sender
+from raftkv.server.proxy.context import UPKEEP, Sender, may_be_in_session
+from raftkv.server.proxy.exchange import Exchange
 from raftkv.server.proxy.pool import Pool
 from raftkv.server.proxy.scripts import SharedScripts
-from raftkv.server.proxy.upstream import Destination, Upstream
+from raftkv.server.proxy.sessions import Sessions
+from raftkv.server.proxy.upstream import Upstream
 from raftkv.store.keyspace import DATABASES
 from raftkv.store.slots import SLOTS, key_slot
 
@@ -48,6 +52,7 @@ class Router:
         self.node = node
         self.pool = Pool(node)
         self.scripts = SharedScripts(node)
+        self.sessions = Sessions(node, self._do_upkeep, self.spawn)
         self.owners = array("H")
         """The presumed owner of each slot. It is empty until the cluster is sharded."""
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -147,19 +152,30 @@ class Router:
         self, shard: int, sender: Sender, commands: list[Argv], *, writes: bool, patient: bool = False
     ) -> list[bytes]:
         """Run commands on one shard, and return an encoded reply for each. Every failure is an error reply."""
-        for _ in range(1 if writes else 2):
-            try:
-                upstream = await self.pool.lease(Destination(shard, sender.user))
-            except RaftKVError as error:
-                return [encode(error, 2)] * len(commands)
-            try:
-                upstream.is_patient = patient
-                replies, cause = await self.exchange(upstream, sender, commands)
-            finally:
-                self.pool.release(upstream)
-            if not cause:
-                break
-        return each_reply(replies, len(commands), lost(shard, cause, writes=writes) if cause else None)
+        once = not (sender.context.multi or _is_logged(commands[0]))
+        exchange = self.new_exchange(shard, sender, encode_commands(commands), len(commands), writes=writes, once=once)
+        exchange.is_patient = patient
+        replies, error = await exchange.run()
+        return each_reply(replies, len(commands), error)
+
+    def new_exchange(
+        self, shard: int, sender: Sender, data: bytes, count: int, *, writes: bool, once: bool = False
+    ) -> Exchange:
+        """Return an exchange, which has a session if it needs one. With ``once``, it must do without."""
+        in_session = (
+            writes
+            and not once
+            and shard != self.home
+            and self.sessions.are_supported(shard)
+            and not self.is_eventual(sender.context.db)
+        )
+        return Exchange(self.pool, self.sessions if in_session else None, shard, sender, data, count, writes=writes)
+
+    async def _do_upkeep(self, shard: int, sender: Sender) -> bytes:
+        if shard not in self.shards():
+            return encode(NoLeaderError(f"the proxy knows no shard {shard}; the command did not run"), 2)
+        (reply,) = await self.ask(shard, sender, [UPKEEP], writes=False)
+        return reply
 
     # ------------------------------------------------------------ by slot
     async def run(
@@ -218,11 +234,10 @@ class Router:
             await asyncio.gather(*(run_part(*part) for part in parts.items()))
 
 
-def lost(shard: int, cause: str, *, writes: bool) -> RaftKVError:
-    """Return the error for a command that was sent but not answered."""
-    if writes:
-        return UnknownOutcomeError(f"the proxy got no reply from shard {shard}: {cause}; the command may have run")
-    return BusyError(f"the proxy got no reply from shard {shard}: {cause}")
+def _is_logged(argv: Argv) -> bool:
+    """Return whether a command can be part of a session request."""
+    resolved = resolve(argv)
+    return isinstance(resolved, ResolvedCommand) and may_be_in_session(resolved.command)
 
 
 def each_reply(data: bytes, count: int, error: RaftKVError | None) -> list[bytes]:

@@ -19,6 +19,8 @@ from raftkv.store.slots import FOREIGN
 
 FINISH_S: Final = 1.0
 """How long a stopping node waits for the proxy to put back the elements of its blocked clients."""
+CLOSE_S: Final = 0.2
+"""How long it then waits for its sessions to be closed."""
 
 
 class Proxy(Component):
@@ -68,7 +70,7 @@ class Proxy(Component):
             self._reload()
         self._tracking.step()
         self.router.pool.sweep()
-        self.router.pool.heartbeats.step()
+        self.router.sessions.step()
 
     async def drain(self) -> None:
         for connection in list(self._clients.by_id.values()):
@@ -76,6 +78,8 @@ class Proxy(Component):
                 connection.close()
         await asyncio.sleep(0)
         await self.router.finish(FINISH_S)
+        self.router.sessions.close_idle()
+        await self.router.finish(CLOSE_S)
 
     async def stop(self) -> None:
         self._tracking.close()

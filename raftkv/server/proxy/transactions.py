@@ -17,7 +17,8 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
 from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.proxy.context import Sender
-from raftkv.server.proxy.router import STILL_MOVING, Router, each_reply, keys_in, lost
+from raftkv.server.proxy.exchange import lost
+from raftkv.server.proxy.router import STILL_MOVING, Router, each_reply, keys_in
 from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.upstream import Destination, Upstream
 from raftkv.store.slots import key_slot

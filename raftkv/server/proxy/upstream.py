@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.fast import advance_replies
-from raftkv.server.proxy.context import Context, encode_frame
+from raftkv.server.proxy.context import FAILED, Context, encode_frame
 from raftkv.server.telemetry import containment
 
 _SCRIPT_NAME: Final = re.compile(rb"\n[EeFf](?i:val|valsha|call)(?i:_ro)?\r")
@@ -46,6 +46,8 @@ class Upstream(asyncio.Protocol):
         """When the pool last handed the connection out or took it back."""
         self.is_patient = False
         """Whether the current exchange may wait indefinitely, as a blocking command does."""
+        self.is_repeatable = False
+        """Whether the current exchange may be sent to another member."""
         self.bytes_max = 0
         """The limit for the replies to one client."""
         self.context: Context | None = None
@@ -63,11 +65,13 @@ class Upstream(asyncio.Protocol):
         """Whether an exchange is in progress."""
         return self._answered is not None
 
-    def send(self, context: Context, data: bytes, count: int, answered: Answered) -> None:
-        """Begin an exchange of ``count`` commands. The connection must be open and not busy."""
+    def send(self, context: Context, data: bytes, count: int, answered: Answered, head: bytes = b"") -> None:
+        """Begin an exchange of ``count`` commands, which are a session request if they have a ``head``. The connection
+        must be open and not busy.
+        """
         self._answered, self._at, self._missing = answered, 0, count
         self._room = context.reply_bytes_max(self.bytes_max)
-        self.write(replace(context, scripts=True) if _SCRIPT_NAME.search(data) else context, data)
+        self.write(replace(context, scripts=True) if _SCRIPT_NAME.search(data) else context, head + data)
 
     def write(self, context: Context, data: bytes) -> None:
         """Send commands without waiting for replies."""
@@ -104,7 +108,10 @@ class Upstream(asyncio.Protocol):
             return
         if buffer:
             buffer += data
-        self._at, self._missing = advance_replies(buffer or data, self._at, self._missing)
+        if (buffer or data).startswith(FAILED):
+            self._missing = not data.endswith(b"\n")
+        else:
+            self._at, self._missing = advance_replies(buffer or data, self._at, self._missing)
         if not self._missing:
             if buffer:
                 data = bytes(buffer)
@@ -114,6 +121,7 @@ class Upstream(asyncio.Protocol):
         elif not buffer:
             buffer += data
         elif len(buffer) > self._room:
+            self.is_repeatable = False
             self.abort("the replies are above client_output_buffer_limit")
 
     def connection_lost(self, _exc: Exception | None) -> None:

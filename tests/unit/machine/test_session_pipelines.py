@@ -48,7 +48,9 @@ def test_large_replies_reach_the_first_attempt_but_are_not_kept(monkeypatch):
     monkeypatch.setattr(machine_module, "SESSION_REPLY_BYTES_MAX", 10)
     machine = StateMachine()
     group = pipeline(open_session(machine), 1, "SET k 0123456789", "GET k")
-    assert apply(machine, group)[0] == b"+OK\r\n$10\r\n0123456789\r\n"
+    entry = header(1, V10) + encode_group(group)
+    machine.prepare(entry, [[]])
+    assert machine.apply(machine.index + 1, entry)[0][0] == b"+OK\r\n$10\r\n0123456789\r\n"
     assert apply(machine, group)[0].count(b"-UNKNOWN the commands were applied") == 2
 
 

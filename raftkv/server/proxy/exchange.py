@@ -1,0 +1,211 @@
+"""Gets the replies to some commands from one shard, through a failover if need be.
+
+If a member closes the connection, stops answering or loses its leader, the exchange is sent to another member. Writes
+are one request of a session, so they run exactly once: a retry gets the stored replies. The rules of
+:mod:`raftkv.client.router` apply. In particular, a request in doubt stays with its shard, and only a stored MOVED lets
+its commands start anew.
+
+A write has no session, and is never sent twice, if it is
+
+* for this node's own shard, where it is as safe as that of any client of this node,
+* for an eventual database, or for a shard below cluster version 10,
+* not a data command, or
+* *declined*: the shard would reject one of the commands before it logs them. Without a session, each gets its own reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final, TypeAlias
+
+from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.machine.sessions import SessionError
+from raftkv.server.proxy.context import FAILED, Sender, decode_failure, session_head
+from raftkv.server.proxy.pool import Pool
+from raftkv.server.proxy.sessions import Session, Sessions
+from raftkv.server.proxy.upstream import Destination, Upstream
+
+RETRY_S: Final = 0.05
+READ_ATTEMPTS: Final = 4
+"""A read may be the reason why its connection is lost, or why its member is silent."""
+BLOCKED_S: Final = 1.0
+"""A patient exchange that lasted this long had reached the shard, so its next failure is a new one."""
+
+Outcome: TypeAlias = tuple[bytes, RaftKVError | None]
+"""The replies that have arrived, and the error that stands for the others, if any are missing."""
+_MEMBER_FAILURES: Final = frozenset({NoLeaderError.code, NodeStoppedError.code, UnknownOutcomeError.code})
+"""The codes of the errors that another member may not have."""
+
+
+class Exchange:
+    """Some commands for one shard, from their first attempt until their outcome."""
+
+    __slots__ = (
+        "_began",
+        "_count",
+        "_data",
+        "_destination",
+        "_failures",
+        "_needs_session",
+        "_pool",
+        "_sender",
+        "_session",
+        "_sessions",
+        "_writes",
+        "is_in_doubt",
+        "is_patient",
+        "on_sent",
+        "outcome",
+        "upstream",
+    )
+
+    def __init__(
+        self,
+        pool: Pool,
+        sessions: Sessions | None,
+        shard: int,
+        sender: Sender,
+        data: bytes,
+        count: int,
+        *,
+        writes: bool,
+    ) -> None:
+        """``data`` holds ``count`` commands. Without ``sessions``, writes are sent only once."""
+        self._pool, self._sessions, self._sender = pool, sessions, sender
+        self._destination = Destination(shard, sender.user)
+        self._data, self._count, self._writes = data, count, writes
+        self._needs_session = sessions is not None
+        self._session: Session | None = None
+        self._began = pool.node.now
+        self._failures = 0
+        self.is_in_doubt = False
+        """Whether an attempt that failed may have run, or may still run."""
+        self.is_patient = False
+        """Whether the commands may wait indefinitely, as a blocking command does."""
+        self.on_sent: Callable[[], None] | None = None
+        self.upstream: Upstream | None = None
+        """The connection of the attempt in progress."""
+        self.outcome: Outcome | None = None
+
+    def try_start(self, answered: Callable[[Exchange], None]) -> bool:
+        """Make the first attempt without a task, if a connection and a session are idle. If ``answered`` finds no
+        :attr:`outcome`, or if the result is False, the caller must continue with :meth:`run`.
+        """
+        if self._sessions is not None:
+            self._session = self._sessions.take(self._destination.shard, self._sender)
+            if self._session is None:
+                return False
+        if (upstream := self._pool.take(self._destination)) is None:
+            return False
+        self._send(upstream, partial(answered, self))
+        return True
+
+    async def run(self) -> Outcome:
+        """Make attempts until there is an outcome."""
+        while self.outcome is None:
+            await self.attempt()
+        return self.outcome
+
+    async def attempt(self) -> None:
+        """Send the commands to one member, and wait until it has answered or failed."""
+        try:
+            if self._failures > 1:
+                await asyncio.sleep(RETRY_S)
+            if self._needs_session and self._sessions is not None and self._session is None:
+                self._session = await self._sessions.lease(self._destination.shard, self._sender)
+                self._needs_session = self._session is not None
+            ended = asyncio.Event()
+            self._send(await self._pool.lease(self._destination), ended.set)
+            await ended.wait()
+        except RaftKVError as error:
+            if self.is_in_doubt:
+                self._retry_or_end(error)
+            else:
+                self._end(b"", error)
+        except BaseException:
+            self._end(b"", self._lost("the exchange was cancelled"))
+            if self.upstream is not None:
+                self.upstream.abort()
+            raise
+
+    def _send(self, upstream: Upstream, ended: Callable[[], None]) -> None:
+        session = self._session
+        head = b"" if session is None else session_head(session.identity, session.sequence, len(self._data))
+        self.upstream, upstream.is_patient = upstream, self.is_patient
+        upstream.is_repeatable = self._failures < READ_ATTEMPTS - 1 if not self._writes else session is not None
+        upstream.send(self._sender.context, self._data, self._count, partial(self._answered, upstream, ended), head)
+        if self.on_sent is not None:
+            self.on_sent()
+
+    def _answered(self, upstream: Upstream, ended: Callable[[], None], replies: bytes, cause: str) -> None:
+        self.upstream = None
+        if self.outcome is not None:
+            return
+        if not cause and not replies.startswith(FAILED):
+            self._pool.release(upstream)
+            self._end(replies, None)
+        else:
+            self._failed(upstream, replies, cause)
+        ended()
+
+    def _failed(self, upstream: Upstream, replies: bytes, cause: str) -> None:
+        now = self._pool.node.now
+        if self.is_patient and now - upstream.since > BLOCKED_S and cause:
+            self._began, self._failures = now, 0
+        error = self._lost(cause) if cause else decode_failure(replies)
+        if not cause and error.code in _MEMBER_FAILURES:
+            self._pool.avoid(upstream.node_id)
+        is_repeatable = upstream.is_repeatable
+        self._pool.release(upstream)
+        if not is_repeatable:
+            self._end(replies if cause else b"", error)
+            return
+        self.is_in_doubt |= not error.definite
+        if error.code == SessionError.code:
+            if self.is_in_doubt:
+                self._end(b"", self._lost("its session has expired"))
+                return
+            self._discard_session()
+        elif self._session is not None and not (self.is_in_doubt or error.code in _MEMBER_FAILURES):  # declined
+            self._release_session(0)
+            self._needs_session = False
+            return
+        self._retry_or_end(error)
+
+    def _retry_or_end(self, error: RaftKVError) -> None:
+        node = self._pool.node
+        patience_s = node.settings.request_timeout_ms / 1000
+        if self.is_patient and self.is_in_doubt and self._sessions is not None:
+            patience_s = max(patience_s, self._sessions.ttl_s)  # giving up could lose an element
+        self._failures += 1
+        if self._failures > 1 and node.now >= self._began + patience_s:
+            self._end(b"", self._lost(f"its last error was {error.code}") if self.is_in_doubt else error)
+
+    def _lost(self, cause: str) -> RaftKVError:
+        return lost(self._destination.shard, cause, writes=self._writes)
+
+    def _end(self, replies: bytes, error: RaftKVError | None) -> None:
+        self.outcome = replies, error
+        if error is None or error.definite:
+            self._release_session(len(replies))
+        else:
+            self._discard_session()
+
+    def _release_session(self, reply_bytes: int) -> None:
+        session, self._session = self._session, None
+        if session is not None and self._sessions is not None:
+            self._sessions.release(session, reply_bytes)
+
+    def _discard_session(self) -> None:
+        session, self._session = self._session, None
+        if session is not None and self._sessions is not None:
+            self._sessions.discard(session)
+
+
+def lost(shard: int, cause: str, *, writes: bool) -> RaftKVError:
+    """Return the error for a command that was sent but not answered."""
+    if writes:
+        return UnknownOutcomeError(f"the proxy got no reply from shard {shard}: {cause}; the command may have run")
+    return BusyError(f"the proxy got no reply from shard {shard}: {cause}")
