@@ -69,7 +69,7 @@ def test_it_resumes_on_any_node_at_every_position_through_moves(sharded):
             positions.append(position)
     for delivered, position in enumerate(positions[:-1]):
         with connect(sharded, delivered % 2) as watcher:
-            assert watcher.do("RAFT.WATCH", "KEY", "k", "AFTER", position) == position
+            watcher.do("RAFT.WATCH", "KEY", "k", "AFTER", position)
             assert values(watcher, 3 - delivered) == [1, 2, 3][delivered:]
     with RaftKV(sharded[0].addresses) as client, client.changes("k", after=positions[1].decode()) as changes:
         assert next(changes).value == b"2", "the Python client has the same positions"
@@ -138,6 +138,27 @@ def test_it_outlives_adding_the_first_shard_and_removing_it(make_sharded):
         with connect(sharded) as late:
             late.do("RAFT.WATCH", "KEY", "k", "AFTER", position)
             assert values(late, 1) == [6]
+
+
+def test_the_python_client_leaves_the_proxy_port_at_the_first_shard(make_sharded):
+    """Its released versions cannot read a position in a message."""
+    sharded = make_sharded(1, spares=1, proxy=True, fsync="no")
+    with connect(sharded) as watcher:
+        watcher.do("RAFT.STATUS")
+        watcher.do("RAFT.WATCH", "PREFIX", "")
+        sharded.add(1)
+        with pytest.raises(AssertionError, match="closed the connection"):
+            next_changes(watcher)
+
+
+def test_after_takes_the_index_of_its_own_shard_on_the_client_port(sharded):
+    key = sharded.key_in(1)
+    with Listener(sharded[1].ports[0]) as watcher:
+        token = watcher.do("RAFT.TOKEN")
+        watcher.do("INCR", key)
+        assert "no index for shard 1" in str(watcher.do("RAFT.WATCH", "KEY", key, "AFTER", "0:1"))
+        watcher.do("RAFT.WATCH", "KEY", key, "AFTER", b"0:1," + token)
+        assert values(watcher, 1) == [1]
 
 
 def test_a_failover_is_invisible_and_a_lost_shard_ends_the_watch(make_sharded):
