@@ -13,17 +13,20 @@ Part: TypeAlias = tuple[int, bytes, int]
 """A shard's number, its encoded commands, and their count."""
 
 _SIZE: Final = re.compile(rb"0|-?[1-9][0-9]{0,17}")
+_KEY_COUNT: Final = re.compile(rb"[1-9][0-9]{0,8}")
 _SIZE_MAX: Final = 2**31 - 1
 
 
 def split_by_shard(
     data: bytes, count: int, owners: array[int], table: dict[bytes, int]
 ) -> tuple[bytes, list[Part]] | None:
-    """Split ``count`` canonical commands by the owner of each one's first key. Return the index of each command's
-    part, as 16-bit numbers, and the parts. Return None if a command has no key that the table can find.
+    """Split ``count`` canonical commands by the owner of each one's keys. Return the index of each command's
+    part, as 16-bit numbers, and the parts. Return None if a command has no key that the table can find, or
+    has keys in several slots.
 
-    ``owners`` has a 16-bit shard number for each slot. ``table`` maps an upper-case name to the position of the first
-    key. A negative position is that of a key count, which the keys follow.
+    ``owners`` has a 16-bit shard number for each slot. ``table`` maps an upper-case name to ``first | step << 8 |
+    last << 16``: the positions of its keys, where a step of 0 means one key, and a last position of 0 means no end. A
+    negative value is the position of a key count, which the keys follow.
     """
     order, at = array("H"), 0
     parts: dict[int, tuple[int, list[bytes]]] = {}
@@ -31,16 +34,23 @@ def split_by_shard(
     if count < 1 or len(commands) < count or end < len(data):
         return None
     for argv in commands:
-        position = table.get(argv[0].upper(), 0)
-        key_at = position if position > 0 else 1 - position
-        if not position or key_at >= len(argv) or (position < 0 and argv[-position].startswith(b"0")):
+        slots = {*map(_slot_of, _keys_at(argv, table.get(argv[0].upper(), 0)))}
+        if len(slots) != 1:
             return None
-        index, members = parts.setdefault(owners[_slot_of(argv[key_at])], (len(parts), []))
+        index, members = parts.setdefault(owners[slots.pop()], (len(parts), []))
         size = len(str(len(argv))) + 3 + sum(len(str(len(word))) + len(word) + 5 for word in argv)
         order.append(index)
         members.append(data[at : at + size])
         at += size
     return order.tobytes(), [(shard, b"".join(members), len(members)) for shard, (_, members) in parts.items()]
+
+
+def _keys_at(argv: list[bytes], position: int) -> list[bytes]:
+    if position < 0:
+        is_count = -position < len(argv) and _KEY_COUNT.fullmatch(argv[-position])
+        return argv[1 - position :][: int(argv[-position])] if is_count else []
+    first, step, last = position & 0xFF, position >> 8 & 0xFF, position >> 16 or len(argv)
+    return argv[first : last + 1 : step or len(argv)] if first else []
 
 
 def merge_replies(order: bytes, replies: list[bytes]) -> bytes | None:

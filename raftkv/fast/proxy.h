@@ -32,10 +32,22 @@ static long key_position(PyObject *table, const Arg *name)
     return found && PyLong_CheckExact(found) ? PyLong_AsLong(found) : 0;
 }
 
-/* Consume a command, and return the slot of its first key or -1. `name` and `position` cache the last lookup. */
+/* Return the number that a word of at most nine digits spells without a leading zero, or else 0. */
+static long key_count(const Arg *word)
+{
+    long count = 0;
+    for (Py_ssize_t i = 0; i < word->size; i++) {
+        if (word->size > 9 || word->at[0] == '0' || word->at[i] < '0' || word->at[i] > '9')
+            return 0;
+        count = 10 * count + (word->at[i] - '0');
+    }
+    return count;
+}
+
+/* Consume a command, and return the slot of all its keys or -1. `name` and `position` cache the last lookup. */
 static int read_routed(const char **at, const char *end, PyObject *table, Arg *name, long *position)
 {
-    Py_ssize_t words = read_number(at, end, '*', end - *at);
+    Py_ssize_t words = read_number(at, end, '*', end - *at), next, step, last;
     Arg word;
     int slot = -1;
     if (words < 1 || !read_arg(at, end, ROUTED_NAME_BYTES_MAX, &word))
@@ -46,11 +58,22 @@ static int read_routed(const char **at, const char *end, PyObject *table, Arg *n
         if (PyErr_Occurred())
             return -1;
     }
+    next = *position > 0 ? *position & 0xff : 0;
+    step = *position > 0 ? *position >> 8 & 0xff : 1;
+    last = *position > 0 && *position >> 16 ? *position >> 16 : words;
     for (Py_ssize_t i = 1; i < words; i++) {
-        if (!read_arg(at, end, end - *at, &word) || (-i == *position && word.size && word.at[0] == '0'))
+        if (!read_arg(at, end, end - *at, &word))
             return -1;
-        if (*position > 0 ? i == *position : *position && 1 - i == *position)
-            slot = slot_of(&word);
+        if (-i == *position) {
+            next = i + 1;
+            last = i + key_count(&word);
+        } else if (i == next && i <= last) {
+            int own = slot_of(&word);
+            if (slot >= 0 && own != slot)
+                return -1;
+            slot = own;
+            next += step;
+        }
     }
     return slot;
 }

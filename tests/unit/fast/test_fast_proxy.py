@@ -18,12 +18,15 @@ compiled = pytest.importorskip("raftkv.fast._fast", reason="no compiler was ther
 both = pytest.mark.parametrize("form", [compiled, plain_proxy], ids=["c", "python"])
 
 OWNERS = array("H", [300 * (slot % 3) for slot in range(SLOTS)])
-TABLE = {b"GET": 1, b"BITOP": 2, b"EVAL": -2}
+TABLE = {b"GET": 1, b"BITOP": 2, b"EVAL": -2, b"MSET": 1 | 2 << 8, b"LMOVE": 1 | 1 << 8 | 2 << 16}
 key = st.binary(max_size=6) | st.sampled_from([b"{a}b", b"{}a", b"a{b", b"}{a}{b}", b"\r\n"])
 routable = st.one_of(
     st.tuples(st.sampled_from([b"GET", b"get", b"gEt"]), key).map(lambda argv: ([*argv], argv[1])),
     key.map(lambda name: ([b"BITOP", b"NOT", name, b"other"], name)),
     key.map(lambda name: ([b"eval", b"return 1", b"1", name], name)),
+    key.map(lambda name: ([b"eval", b"return 1", b"2", name, name, b"argument"], name)),
+    key.map(lambda name: ([b"MSET", name, b"one", name, b"two"], name)),
+    key.map(lambda name: ([b"LMOVE", name, name, b"LEFT", b"RIGHT"], name)),
 )
 value = st.recursive(
     st.none() | st.integers(-9, 9) | st.binary(max_size=5) | st.just("OK") | st.just(1.5),
@@ -61,6 +64,12 @@ def test_commands_go_to_their_owner_and_replies_return_in_order(form, commands):
 @pytest.mark.parametrize("argv", [[b"DBSIZE"], [b"GET"], [b"EVAL", b"x", b"0", b"arg"], [b"X" * 40, b"k"]])
 def test_a_command_without_a_known_key_is_not_split(form, argv):
     assert form.split_by_shard(encode_commands([[b"GET", b"k"], argv]), 2, OWNERS, TABLE) is None
+
+
+@both
+@pytest.mark.parametrize("line", [b"MSET a 1 a 2 b 3", b"LMOVE a b LEFT LEFT", b"EVAL x 2 a b", b"EVAL x 1x a"])
+def test_a_command_with_keys_in_several_slots_is_not_split(form, line):
+    assert form.split_by_shard(encode_commands([[b"GET", b"k"], line.split()]), 2, OWNERS, TABLE) is None
 
 
 @both
