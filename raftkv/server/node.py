@@ -28,6 +28,7 @@ from raftkv.server.connections import (
     Redirector,
     Routing,
     SocketReader,
+    check_caller,
 )
 from raftkv.server.context import has_database
 from raftkv.server.disk import RecoveredDisk
@@ -107,6 +108,7 @@ class ServerNode:
             metrics,
         )
         self.batch_reader: SocketReader = BatchReader(self, group.input_round)
+        group.shards.control.participant.check_caller = partial(check_caller, self)
         self.proxy = Proxy(self)
         self.plugins = PluginService(self)
 

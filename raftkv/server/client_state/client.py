@@ -165,10 +165,17 @@ class Client:
     """Queued commands after MULTI; None outside."""
     transaction_failed: bool = False
     """Whether a command was rejected while queueing, so that EXEC replies EXECABORT."""
+    watch_shards: dict[tuple[int, bytes], int] = field(default_factory=dict)
+    """The shard of each of the ``watches`` that the transaction coordinator has registered."""
     watches: dict[tuple[int, bytes], int] = field(default_factory=dict)
     """(database, key) to the log index at which the watch was registered."""
     _cleanups: dict[Hashable, tuple[Cleanup, bool]] = field(default_factory=dict, init=False, repr=False)
     """Each feature's clean-up and whether RESET runs it, in registration order."""
+
+    def unwatch(self) -> None:
+        """Discard the watched keys."""
+        self.watches.clear()
+        self.watch_shards.clear()
 
     def on_close(self, feature: Hashable, cleanup: Cleanup, *, on_reset: bool = False) -> None:
         """Run ``cleanup`` when the connection closes, or at the next RESET if ``on_reset`` is set.

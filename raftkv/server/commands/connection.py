@@ -211,7 +211,7 @@ def leave_transaction(client: Client) -> None:
     """Discard the MULTI queue and all watched keys. Used by DISCARD, RESET and a completed EXEC."""
     client.transaction = None
     client.transaction_failed = False
-    client.watches.clear()
+    client.unwatch()
 
 
 # ---------------------------------------------------------------- passwords

@@ -97,5 +97,5 @@ def watch(context: ServerContext, _argv: Argv) -> Reply:
     summary="Unwatch all keys of this connection.",
 )
 def unwatch(context: ServerContext, _argv: Argv) -> Reply:
-    context.client.watches.clear()
+    context.client.unwatch()
     return OK

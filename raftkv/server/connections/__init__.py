@@ -1,5 +1,12 @@
 """Client connections: the listener, command dispatch and reply ordering."""
 
+from raftkv.server.connections.across_slots import (
+    check_caller,
+    exec_across_slots,
+    spans_slots,
+    transact,
+    watch_across_slots,
+)
 from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.blocking import blocking_timeout_ms, has_hung_up, run_blocking
 from raftkv.server.connections.cluster_wide import is_cluster_wide
@@ -32,11 +39,16 @@ __all__ = [
     "SocketReader",
     "WritePath",
     "blocking_timeout_ms",
+    "check_caller",
     "connect_as",
     "exec_",
+    "exec_across_slots",
     "exec_once",
     "has_hung_up",
     "identity_of",
     "is_cluster_wide",
     "run_blocking",
+    "spans_slots",
+    "transact",
+    "watch_across_slots",
 ]

@@ -5,6 +5,8 @@ slots move. A refused command had no effect. It waits while a move of its slot i
 redirected with MOVED, or runs again if this shard owns the slot. After ``request_timeout_ms`` it gets TRYAGAIN.
 
 The wait ends when the move is closed, by which time the target has taken the slot. So ASK is never needed.
+
+A command that a lock has refused takes the same course, and waits for its turn in the leader's lock queue.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ class Owners(Protocol):
 
     def owner(self, slot: int) -> int: ...
     def client_address(self, shard: int) -> str: ...
+    def take_turn(self, slots: Collection[int], run: Callable[[], None]) -> None: ...
 
 
 class Redirected(Protocol):
@@ -144,7 +147,16 @@ class Redirector(Component):
 
     def _caught_up(self, wait: _Wait, _now_ms: int, error: RaftKVError | None) -> None:
         wait.is_current, wait.error = error is None, error
-        self._call_soon(self._wake)
+        transactions = self._machine.transactions
+        if wait.is_current and (transactions.prepared or transactions.outcomes.by_origin):  # a lock may be the cause
+            wait.is_current = False
+            self._owners.take_turn(wait.slots, partial(self._has_turn, wait))
+        else:
+            self._call_soon(self._wake)
+
+    def _has_turn(self, wait: _Wait) -> None:
+        wait.is_current = True
+        self._wake()
 
     def _is_settled(self, wait: _Wait, slot: int) -> bool:
         if self._shards.is_moving(slot):
@@ -160,7 +172,7 @@ class Redirector(Component):
             return SlotError(slot)  # a script's reply, which a session stored before version 7
         if now >= wait.deadline:
             return BusyError(
-                f"slot {slot} is moving, or its shard is unknown, and request_timeout_ms has passed; nothing was done, "
-                "try again. RAFT.SHARDS STATUS shows the open moves"
+                f"slot {slot} is moving or locked, or its shard is unknown, and request_timeout_ms has passed; nothing "
+                "was done, try again. RAFT.SHARDS STATUS shows the open moves and the transactions in doubt"
             )
         return wait.error

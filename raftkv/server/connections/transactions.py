@@ -107,7 +107,7 @@ def exec_(
     refusal = connection.node.routing.refusal(*commands)
     if refusal is not None and not is_completed_retry(connection, run):
         raise CommandError(f"Transaction discarded because of: {refusal}", code="EXECABORT")
-    if _spans_eventual_database(connection, queue):
+    if spans_eventual_database(connection, queue):
         raise CommandError(
             "Transaction discarded because of: SELECT cannot switch to or from an eventual database in a transaction",
             code="EXECABORT",
@@ -143,7 +143,7 @@ def exec_(
             if is_relayed and any(command.scope != "data" for command in commands):
                 result = _merge_stored(connection, queue, replicated, result)
         elif result is not NIL_ARRAY:
-            result = _merge(connection, queue, replicated, iter(result))
+            result = merge_replies(connection, queue, replicated, iter(result))
         connection.node.account.count_errors_in_transaction(result)
         return result
 
@@ -177,7 +177,7 @@ def _publishes_in_the_log(connection: ReplySequencer, commands: list[Command]) -
     )
 
 
-def _spans_eventual_database(connection: ReplySequencer, queue: list[ResolvedCommand]) -> bool:
+def spans_eventual_database(connection: ReplySequencer, queue: list[ResolvedCommand]) -> bool:
     """Return whether a transaction spans an eventual database and another database, which cannot be atomic."""
     eventual = connection.node.eventual
     selected = [item.argv[1] for item in queue if item.command.name == "SELECT"]
@@ -186,7 +186,7 @@ def _spans_eventual_database(connection: ReplySequencer, queue: list[ResolvedCom
     return connection.client.db in eventual or any(item.isdigit() and int(item) in eventual for item in selected)
 
 
-def _merge(
+def merge_replies(
     connection: ReplySequencer, queue: list[ResolvedCommand], replicated: list[bool], results: Iterator[Reply]
 ) -> Reply:
     """Build the reply to EXEC, in queue order.
@@ -218,7 +218,7 @@ def _merge_stored(
     head, _, body = stored.partition(b"\r\n")
     if head != b"*%d" % sum(replicated):
         return stored
-    return _merge(connection, queue, replicated, map(Raw, split_replies(body, [1] * sum(replicated)) or ()))
+    return merge_replies(connection, queue, replicated, map(Raw, split_replies(body, [1] * sum(replicated)) or ()))
 
 
 def _run_locally(connection: ReplySequencer, command: Command, argv: Argv) -> Reply:

@@ -17,6 +17,7 @@ from raftkv.commands.registry import Argv
 from raftkv.commands.routing import EVENTUAL
 from raftkv.errors import AuthError, CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
+from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.client_state import CHANNEL, PATTERN, Client, ResolvedCommand, SubscriptionType
 from raftkv.server.commands.common import while_blocked
@@ -27,8 +28,11 @@ from raftkv.server.connections import (
     MovedError,
     ReplySequencer,
     blocking_timeout_ms,
+    exec_across_slots,
     has_hung_up,
     is_cluster_wide,
+    spans_slots,
+    watch_across_slots,
 )
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
@@ -38,7 +42,7 @@ from raftkv.server.proxy.refusals import is_refused, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
-from raftkv.server.proxy.transactions import Transactions, check_queued, needs_shard
+from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, needs_shard
 
 Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
 
@@ -283,14 +287,31 @@ class ProxiedConnection(Connection):
         return is_lookup or client.eventual or bool(client.watches) or needs_shard(client.transaction)
 
     def _exec(self, resolved: ResolvedCommand) -> Reply:
+        client, queue = self.client, self.client.transaction or []
+        is_coordinated = client.watch_shards if client.watches else spans_slots(queue)
+        if is_coordinated and not client.eventual and resolved.command.name == "EXEC":
+            try:
+                check_portable(queue)
+            except CommandError:
+                leave_transaction(client)
+                raise
+            return exec_across_slots(self)
         try:
             prepared = self._transactions.prepare(self.client.transaction or [])
         finally:
             leave_transaction(self.client)
         return self._to_completion(prepared.run(self._sender, resolved.argv))
 
-    def _watch(self, resolved: ResolvedCommand) -> Reply:
-        return self._transactions.watch(self._sender, resolved.argv)
+    async def _watch(self, resolved: ResolvedCommand) -> Reply:
+        """Register the keys through the coordinator. A shard below cluster version 10 needs a connection of its own."""
+        client = self.client
+        if not client.eventual and (client.watch_shards or not client.watches):
+            try:
+                return await watch_across_slots(self, resolved)
+            except RaftKVError as error:
+                if error.code != CrossSlotError.code or client.watches:
+                    raise
+        return await self._transactions.watch(self._sender, resolved.argv)
 
     async def _subscribe(self, resolved: ResolvedCommand) -> Reply:
         """Subscribe to keyspace notifications: first on the other shards, and then here."""

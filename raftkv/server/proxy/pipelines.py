@@ -21,12 +21,15 @@ from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.fast import merge_replies, split_by_shard
 from raftkv.fast.plain_proxy import Part
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.server.client_state import PendingRequest, ResolvedCommand, resolve
+from raftkv.protocol.replies import Raw, Reply
+from raftkv.server.client_state import PendingRequest, ResolvedCommand, SharedBatch, resolve
+from raftkv.server.connections import transact
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import Exchange
 from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.telemetry import contain, containment
+from raftkv.store.slots import key_slot
 
 STRAGGLER_S: Final = 0.1
 """How long the clients of a shared batch wait for a shard that only others need."""
@@ -35,8 +38,12 @@ STRAGGLER_S: Final = 0.1
 @cache
 def key_positions() -> dict[bytes, int]:
     """Return the table for :func:`raftkv.fast.split_by_shard`."""
-    fixed = {item.name.encode(): item.keys[0] for item in all_commands() if item.scope == "data" and item.keys[0]}
-    return fixed | dict.fromkeys(SCRIPTS, -2)
+    table = dict.fromkeys(SCRIPTS, -2)
+    for item in all_commands():
+        first, last, step = item.keys
+        if item.scope == "data" and first and last >= -1 and item.key_finder is None:
+            table[item.name.encode()] = first | step << 8 | max(last, 0) << 16
+    return table
 
 
 class Scatter:
@@ -92,14 +99,21 @@ class Scatter:
                 router.spawn(self._continue(index, exchange))
 
     def _start_rows(self) -> None:
-        """Handle a request with a command whose key only its declaration can find, or that has none, or with a script
+        """Handle a request with a command whose keys only its declaration can find, or are not in one slot, or with a script
         that must be copied first.
         """
-        if self._request.rows is None:
-            self._finish_later(self._request, run_parsed(self._router, self._sender, self._request.commands))
+        router, request = self._router, self._request
+        if not isinstance(request, SharedBatch):
+            self._finish_later(request, run_parsed(router, self._sender, request.commands))
             return
-        for row in self._request.split():
-            Scatter(self._router, self._sender, row, self._done, writes=self._writes).start()
+        plain = []
+        for at, (row, raw, size) in enumerate(zip(request.split(), request.rows, request.sizes, strict=True)):
+            if split_by_shard(raw, size, router.owners, key_positions()) and router.scripts.are_shared(raw):
+                plain.append(at)
+            else:
+                self._finish_later(row, run_parsed(router, self._sender, row.commands))
+        if plain:  # they keep the benefit of their batch
+            Scatter(router, self._sender, request.select(plain), self._done, writes=self._writes).start()
 
     def _answered(self, index: int, exchange: Exchange) -> None:
         if exchange.outcome is None:
@@ -194,11 +208,10 @@ class _Row:
 
 
 async def run_parsed(router: Router, sender: Sender, commands: list[Argv]) -> list[bytes]:
-    """Run any data commands. One without a key waits for those before it, and those after it wait for it."""
+    """Run any data commands. One without a key, or with keys in several slots, waits for those before it, and those after it wait for it."""
     if not (eventual := router.is_eventual(sender.context.db)):
         await router.scripts.share(commands)
-    # The shard attaches the user's permissions to a script itself.
-    steps = [_Step(unwrap_script(argv), eventual=eventual) for argv in commands]
+    steps = [_Step(argv, eventual=eventual) for argv in commands]
     replies: list[bytes] = []
     for (handler, _), group in groupby(steps, lambda step: (step.handler, step.slot is None)):
         same = [*group]
@@ -223,10 +236,17 @@ class _Step:
     __slots__ = ("argv", "handler", "slot", "writes")
 
     def __init__(self, argv: Argv, *, eventual: bool) -> None:
-        self.argv = argv
+        self.argv = script = unwrap_script(argv)  # the shard attaches the user's permissions itself
         self.handler: Handler | None = None
         self.slot: int | None = None
         self.writes = False
-        if isinstance(resolved := resolve(argv), ResolvedCommand):
+        if isinstance(resolved := resolve(script), ResolvedCommand):
             self.handler = spanning_handler(resolved.command.full_name, eventual=eventual)
-            self.slot, self.writes = first_slot(keys_in(resolved.command, argv)), resolved.command.write
+            keys = keys_in(resolved.command, script)
+            self.slot, self.writes = first_slot(keys), resolved.command.write
+            if not eventual and any(key_slot(key) != self.slot for key in keys):
+                self.argv, self.handler = argv, _across_slots
+
+
+async def _across_slots(router: Router, sender: Sender, argv: Argv) -> Reply:
+    return Raw(await transact(router.node, sender.user, sender.context.db, sender.context.proto, [argv]))

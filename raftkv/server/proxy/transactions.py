@@ -1,6 +1,7 @@
-"""WATCH and EXEC through the proxy.
+"""Transactions in one slot through the proxy. Any other goes to the coordinator, as WATCH normally does.
 
-The proxy queues a transaction's commands, and sends them together to the owner of their slot. The watched keys are
+The proxy queues a transaction's commands, and sends them together to the owner of their slot. On a shard below cluster
+version 10, and in an eventual database, the watched keys are
 registered on one upstream connection, which the client keeps until they are discarded. If that connection is lost or
 the slot moves, EXEC returns nil, as it does when a watched key has changed.
 """
@@ -42,6 +43,17 @@ def check_queued(name: str, *, eventual: bool) -> None:
     """Raise CommandError for a command that no transaction can hold."""
     if spanning_handler(name, eventual=eventual) is not None or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
         raise CommandError(f"{name} cannot run inside a transaction through the proxy, because it spans shards")
+
+
+def check_portable(queue: list[ResolvedCommand]) -> None:
+    """Raise CommandError unless all commands of a transaction mean the same on any shard."""
+    for item in queue:
+        if item.command.scope != "data" and item.command.full_name not in _PORTABLE:
+            raise CommandError(
+                f"Transaction discarded because of: {item.command.full_name} cannot share a transaction with keys "
+                "or scripts through the proxy; send it on its own",
+                code="EXECABORT",
+            )
 
 
 class Transactions:
@@ -112,13 +124,7 @@ class Transactions:
         slots = _slots_in(queue)
         if len(slots | self._watched_slots()) > 1 and not client.eventual:
             raise CrossSlotError
-        for item in queue:
-            if item.command.scope != "data" and item.command.full_name not in _PORTABLE:
-                raise CommandError(
-                    f"Transaction discarded because of: {item.command.full_name} cannot share a transaction with keys "
-                    "or scripts through the proxy; send it on its own",
-                    code="EXECABORT",
-                )
+        check_portable(queue)
         self.last_slot = next(iter(slots), None if queue else self.last_slot)
         upstream, self._upstream = self._upstream, None
         return _Prepared(self._router, client, queue, self.last_slot, upstream)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final, TypeAlias
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
@@ -20,6 +20,7 @@ from raftkv.server.shards.status import cluster_status
 from raftkv.server.shards.tasks import Done, Steps, Task
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
+from raftkv.server.shards.transactions.messages import BEGIN_TURN, END_TURN
 from raftkv.server.shards.transactions.participant import Participant
 from raftkv.server.shards.transactions.recovery import Recovery
 from raftkv.server.shards.view import ClusterView
@@ -27,6 +28,8 @@ from raftkv.server.shards.view import ClusterView
 ELECTION_S: Final = 3.0
 """How long a change waits for shard 0 to have a leader."""
 RETRY_S: Final = 0.1
+TURN_GRACE_S: Final = 0.002
+"""The time for a client that was told to send its command again."""
 ERRORS_MAX: Final = 16
 """The maximum number of errors in one shard's report."""
 
@@ -96,6 +99,27 @@ class ShardControl:
         self._role = None
         while self._tasks:
             self._tasks.popitem()[1].cancel()
+
+    def take_turn(self, slots: Collection[int], run: Callable[[], None]) -> None:
+        """Call ``run`` when commands that locks have refused should be tried again, and keep new locks off their slots
+        until they have had time to run.
+        """
+        Task(self._replica.call_later, self._take_turn([*slots], run))
+
+    async def _take_turn(self, slots: list[int], run: Callable[[], None]) -> None:
+        replica, own = self._replica, self._replica.state.number or 0
+        try:
+            turn = await self.rpc.request(own, BEGIN_TURN, slots)
+        except RaftKVError:
+            await replica.sleep(TURN_GRACE_S)
+            return
+        finally:
+            replica.call_later(0, run)
+        await replica.sleep(TURN_GRACE_S)
+        try:
+            await replica.barrier()  # the reads that began earlier have then passed theirs
+        finally:
+            Task(replica.call_later, self.rpc.request(own, END_TURN, turn))
 
     # ------------------------------------------------------------ administration
     def status(self, done: Done) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -199,6 +199,10 @@ class ShardService(Component):
         """Register keys in any slots for a later transaction."""
         timeout_s = self._settings.request_timeout_ms / 1000
         return self.spawn(self.control.transactions.watch(database, keys, timeout_s, caller))
+
+    def take_turn(self, slots: Collection[int], run: Callable[[], None]) -> None:
+        """See :meth:`ShardControl.take_turn`."""
+        self.control.take_turn(slots, run)
 
     def spawn(self, steps: Steps[T]) -> asyncio.Future[T]:
         """Run a coroutine of :mod:`raftkv.server.shards.tasks`, and return its result as a future."""

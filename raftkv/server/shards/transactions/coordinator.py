@@ -1,8 +1,8 @@
 """Takes a client's transaction through two-phase commit. Any node can, and its failure loses nothing.
 
 Shards are locked in ascending order, so transactions cannot deadlock. The last one is normally the decider, and needs no
-lock: it runs its part in the entry that decides. ``Decide`` is sent again only after it was certainly refused. If its
-answer is lost, ``Resolve`` gives the outcome. An attempt that has aborted is followed by another, under a new ID.
+lock: it runs its part in the entry that decides. ``Decide`` is never sent twice, because a refusal is not always
+logged. If its answer is lost, ``Resolve`` gives the outcome. An attempt that has aborted is followed by another, under a new ID.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
-from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import WatchedKey
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
@@ -30,7 +30,15 @@ from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
 from raftkv.server.shards.tasks import Task, gather
 from raftkv.server.shards.transactions.completion import LOST, RETRY_S, Completion
-from raftkv.server.shards.transactions.messages import CALL_S, SUBMIT, WATCH_KEYS, Answer, Registration, Submission
+from raftkv.server.shards.transactions.messages import (
+    CALL_S,
+    SUBMIT,
+    WATCH_KEYS,
+    Answer,
+    Registration,
+    Submission,
+    too_old,
+)
 from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.recovery import PATIENCE_MS
 from raftkv.server.shards.transactions.replies import assemble, constant_layout
@@ -148,12 +156,12 @@ class TransactionCoordinator:
             offset_ms = time_ms - int(1000 * self._replica.clock.monotonic())
             self._offset_ms = max(self._offset_ms, offset_ms) if self._offset_ms else offset_ms
 
-    def _abort(self, attempt: _Attempt) -> None:
-        while attempt.locked:  # if this fails, the shard's leader resolves the transaction
-            Task(self._replica.call_later, self._completion.insist(attempt.locked.pop(), orders.Abort(attempt.id), 0))
+    def _abort(self, attempt: _Attempt, locked: list[int]) -> None:
+        while locked:  # if this fails, the shard's leader resolves the transaction
+            Task(self._replica.call_later, self._completion.insist(locked.pop(), orders.Abort(attempt.id), 0))
 
     def _end(self, attempt: _Attempt) -> None:
-        self._abort(attempt)
+        self._abort(attempt, attempt.locked)
         if not attempt.keeps_outcomes:
             del attempt.origin.open[attempt.id.sequence]
 
@@ -233,22 +241,23 @@ class TransactionCoordinator:
         if shard not in attempt.locked:
             attempt.locked.append(shard)
         try:
-            answer = await self._submit(attempt, shard, Submission(order, query, transaction.caller))
+            answer = await self._submit(attempt, shard, Submission(order, query, transaction.caller), attempt.locked)
         except RaftKVError as error:
             raise error if error.definite else _RetryError(f"{error.message}; nothing was done") from None
         if answer.outcome.state != "prepared":
             raise self._setback(attempt, shard, answer.outcome, hints)
         return answer
 
-    async def _submit(self, attempt: _Attempt, shard: int, submission: Submission) -> Answer:
+    async def _submit(self, attempt: _Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
+        """Send an order once. If its shard is down, release the ``locked`` ones and wait for it."""
         try:
             answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
         except RaftKVError as error:
             if is_unsupported(error):
-                raise _too_old(shard) from None
+                raise too_old(shard) from None
             if not error.definite or error.code != NoLeaderError.code:
                 raise
-            self._abort(attempt)  # the other shards must not stay locked while this one is down
+            self._abort(attempt, locked)
             await self._await_leader(shard, attempt.deadline)
             raise _RetryError(f"{error.message}; nothing was done") from None
         self._learn_time(answer.outcome.time_ms)
@@ -303,15 +312,21 @@ class TransactionCoordinator:
             once,
         )
         is_answered = True
+        locked, attempt.locked = attempt.locked, []  # nothing may abort them while the outcome is open
         try:
-            outcome = (await self._submit(attempt, decider, Submission(order, b"", transaction.caller))).outcome
+            answer = await self._submit(attempt, decider, Submission(order, b"", transaction.caller), locked)
+            outcome = answer.outcome
         except RaftKVError as error:
             if error.definite:
+                attempt.locked = locked
                 raise
             outcome, is_answered = await self._resolve(attempt), False
         if outcome.state == "committed":
+            if not outcome.index and (session or once):  # it has been confirmed meanwhile, so its reply is stored
+                raise _RetryError(_BUSY)
             decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, outcome.replies or [])
             return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
+        attempt.locked = locked
         if outcome.state == "repeated":
             return _for_client(transaction, await self._repeat(attempt, outcome), outcome.index, is_cached=True)
         if outcome.state == "aborted" and is_answered and once is not None and not (others or part.commands):
@@ -319,8 +334,7 @@ class TransactionCoordinator:
         raise self._setback(attempt, decider, outcome, hints)
 
     async def _resolve(self, attempt: _Attempt) -> Outcome:
-        """Find the outcome of a ``Decide`` that was not answered. Until then, nothing may be aborted."""
-        locked, attempt.locked = attempt.locked, []
+        """Find the outcome of a ``Decide`` that was not answered."""
         call_s = CALL_S + attempt.extra_s
         try:
             outcome = await self._completion.insist(
@@ -331,7 +345,6 @@ class TransactionCoordinator:
             raise UnknownOutcomeError(f"{error.message}; the transaction may have committed") from None
         if outcome.state == "forgotten":
             raise UnknownOutcomeError(f"shard {attempt.decider} no longer knows whether the transaction has committed")
-        attempt.locked = locked
         return outcome
 
     def _keep_outcomes(self, attempt: _Attempt) -> None:
@@ -340,7 +353,7 @@ class TransactionCoordinator:
             self._let_go(attempt, False)
 
     async def _finish(self, attempt: _Attempt, decision: Decision) -> bytes:
-        attempt.locked, has_request = [], bool(decision.session or decision.once)
+        has_request = bool(decision.session or decision.once)
         self.counters.several_shards += bool(decision.others)
         self.counters.one_shard += not decision.others
         try:
@@ -383,7 +396,7 @@ class TransactionCoordinator:
             for (shard, own), result in zip(slots.items(), await gather(replica.call_later, calls), strict=True):
                 if isinstance(result, RaftKVError):
                     if result.code not in _TRANSIENT:
-                        raise _too_old(shard) if is_unsupported(result) else result
+                        raise too_old(shard) if is_unsupported(result) else result
                     problem = result.message
                     continue
                 for slot, outcome in zip(own, result, strict=True):
@@ -421,13 +434,6 @@ def _for_client(transaction: Transaction, reply: bytes, index: int, *, is_cached
     if transaction.once is None:
         return reply
     return b"*3\r\n:%d\r\n:%d\r\n%b" % (index, is_cached, reply)
-
-
-def _too_old(shard: int) -> CommandError:
-    return CommandError(
-        f"keys in several slots need cluster version 10, and shard {shard} runs an earlier release; upgrade it",
-        code="CROSSSLOT",
-    )
 
 
 def _ignore(_is_confirmed: bool) -> None:

@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from raftkv.errors import CommandError
 from raftkv.machine.shards.directory import Natural, Slot
 from raftkv.machine.shards.transaction_orders import Outcome, TransactionOrder
 from raftkv.server.shards.messages import Method
@@ -48,3 +49,11 @@ WATCH_KEYS: Final = Method[list[Registration], list[Outcome]](
 BEGIN_TURN: Final = Method[list[Slot], int]("begin turn", list[Slot], int, leader_only=True)
 """Waits until the slots have no locks, and holds back new ones for a moment. The response is for END_TURN."""
 END_TURN: Final = Method[int, None]("end turn", int, None, leader_only=True)
+
+
+def too_old(shard: int) -> CommandError:
+    """Return the error for a shard that cannot take part in transactions."""
+    return CommandError(
+        f"keys in several slots need cluster version 10, which shard {shard} has not reached; upgrade all its members",
+        code="CROSSSLOT",
+    )

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from raftkv.errors import AbortedError, CommandError, RaftKVError
-from raftkv.machine.batch import WATCH, Group
+from raftkv.machine.batch import TICK, WATCH, Group
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.locks import Claim
@@ -33,10 +33,12 @@ from raftkv.server.shards.transactions.messages import (
     Answer,
     Registration,
     Submission,
+    too_old,
 )
 from raftkv.server.shards.transactions.request import Caller
 from raftkv.server.shards.transactions.values import read_values
 from raftkv.store.slots import key_slot
+from raftkv.versions import V10
 
 TURN_WAIT_S: Final = 0.25
 """After this wait, a refused command runs again anyway: the locks in its slot may be for other keys."""
@@ -64,6 +66,7 @@ class Participant:
         order, machine = submission.order, self._replica.machine
         if not isinstance(order, orders.Prepare | orders.Decide):
             return Answer(await self._commit(order))
+        await self._check_version()
         if submission.caller is not None:
             self.check_caller(submission.caller)
         if machine.quarantine.strikes and any(map(machine.quarantine.refuses, order.part.commands)):
@@ -83,6 +86,13 @@ class Participant:
             return await self._read(order.id, submission.query, outcome)
         return Answer(outcome)
 
+    async def _check_version(self) -> None:
+        replica = self._replica
+        if replica.machine.cluster_version < V10:
+            await replica.commit_group(Group(TICK, 0, 0, b""))  # an entry raises the version if the members allow
+            if replica.machine.cluster_version < V10:
+                raise too_old(replica.state.number or 0)
+
     async def _commit(self, order: orders.TransactionOrder) -> Outcome:
         return _OUTCOME.decode(_decoded(await self._replica.commit_group(transaction_group(order))))
 
@@ -97,6 +107,8 @@ class Participant:
 
     # ------------------------------------------------------------ WATCH
     async def _watch(self, registrations: list[Registration]) -> list[Outcome]:
+        if registrations:
+            await self._check_version()
         found = await gather(self._replica.call_later, map(self._watch_slot, registrations))
         if errors := [item for item in found if isinstance(item, RaftKVError)]:
             raise errors[0]

@@ -5,7 +5,7 @@ from itertools import count
 from types import SimpleNamespace
 
 from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.machine.batch import PLAIN, TICK, Group, encode_group, header
+from raftkv.machine.batch import ORDER, PLAIN, Group, commands_in, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.protocol.encoder import encode_commands
@@ -81,8 +81,8 @@ class RaftGroup:
     def submit(self, group, done):
         def work():
             result = self.apply(group)
-            if group.kind != TICK:
-                self.after_order(orders.decode_order(bytes(group.data).split(b"\r\n", 4)[4][:-2]))
+            if group.kind == ORDER and (words := commands_in(group)[0])[0] == orders.SHARDS:
+                self.after_order(orders.decode_order(words[1]))
             return result
 
         self.when_led(done, work)

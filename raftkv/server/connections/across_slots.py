@@ -1,0 +1,137 @@
+"""Hands a client's WATCH, EXEC and commands with keys in several slots to the node's transaction coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from hashlib import sha256
+from itertools import compress
+from typing import Final
+
+from raftkv.access.scripts import mark_proxied
+from raftkv.commands.registry import Argv
+from raftkv.commands.slots import writes_all_shards
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.fast import split_replies
+from raftkv.machine.batch import SessionRequest, WatchedKey
+from raftkv.machine.shards.transaction_orders import Once
+from raftkv.machine.transactions import DISCARDED
+from raftkv.protocol.replies import OK, Raw, Reply
+from raftkv.serialization import encode_msgpack
+from raftkv.server.client_state import Client, ResolvedCommand
+from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections.authorization import authorize
+from raftkv.server.connections.held_replies import keys_of
+from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.connections.reply_sequencer import ReplySequencer
+from raftkv.server.connections.transactions import merge_replies, spans_eventual_database
+from raftkv.server.shards import Caller, Transaction, Watch
+from raftkv.store.slots import key_slot
+
+_LOGGED: Final = frozenset({"SELECT", "PUBLISH", "SPUBLISH"})
+"""The server commands that run with a transaction's data commands."""
+
+
+def spans_slots(queue: Sequence[ResolvedCommand]) -> bool:
+    """Return whether commands use the keys of several slots."""
+    if any(item.command.scope == "data" and writes_all_shards(item.command) for item in queue):
+        return True
+    return len({key_slot(key) for item in queue for key in keys_of(item.argv)}) > 1
+
+
+def transact(
+    node: ConnectionHost,
+    user: str,
+    database: int,
+    proto: int,
+    commands: Sequence[Argv],
+    *,
+    is_multi: bool = False,
+    watches: tuple[Watch, ...] = (),
+    session: SessionRequest | None = None,
+    once: Once | None = None,
+) -> asyncio.Future[bytes]:
+    """Run authorized commands atomically, and return the encoded reply. A disconnect does not interrupt them."""
+    return node.shards.transact(
+        Transaction(
+            database,
+            [*map(mark_proxied, commands)],
+            3 if proto == 3 else 2,
+            is_multi,
+            watches,
+            session,
+            once,
+            caller_of(node, user),
+            node.settings.request_timeout_ms / 1000,
+        )
+    )
+
+
+async def watch_across_slots(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+    """Handle WATCH for keys in any slots."""
+    node, client = connection.node, connection.client
+    found = await node.shards.watch(client.db, resolved.argv[1:], caller_of(node, client.user))
+    for shard, watched in found:
+        if (name := (watched.database, watched.key)) not in client.watches:
+            client.watches[name], client.watch_shards[name] = watched.index, shard
+    return OK
+
+
+def exec_across_slots(
+    connection: ReplySequencer, *, session: SessionRequest | None = None, once: Once | None = None
+) -> Reply:
+    """End the open transaction, and return an awaitable of the reply to EXEC, or with ``once`` to RAFT.ONCE."""
+    node, client = connection.node, connection.client
+    queue, failed, watches = client.transaction or [], client.transaction_failed, _watches_of(node, client)
+    leave_transaction(client)
+    if failed:
+        raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
+    for item in queue:  # the permissions may have changed since the commands were queued
+        authorize(node, client, item)
+    if spans_eventual_database(connection, queue):
+        raise CommandError(
+            f"{DISCARDED}SELECT cannot switch to an eventual database in a transaction", code="EXECABORT"
+        )
+    is_logged = [item.command.scope == "data" or item.command.name in _LOGGED for item in queue]
+    if not all(is_logged) and (session is not None or once is not None):
+        raise CommandError("a transaction that may be retried can hold data commands only")
+    commands, database = [item.authorized for item in compress(queue, is_logged)], client.db
+    pending = transact(
+        node, client.user, database, client.proto, commands, is_multi=True, watches=watches, session=session, once=once
+    )
+
+    async def finish() -> Reply:
+        reply = await pending
+        if not reply.startswith(b"*") or reply.startswith(b"*-"):
+            return Raw(reply)
+        node.account.record_transaction(client, database, commands)
+        if once is not None or all(item.command.scope == "data" for item in queue):
+            return Raw(reply)
+        parts = split_replies(reply[reply.index(b"\n") + 1 :], [1] * len(commands)) if commands else []
+        return merge_replies(connection, queue, is_logged, map(Raw, parts or ()))
+
+    return finish()
+
+
+def _watches_of(node: ConnectionHost, client: Client) -> tuple[Watch, ...]:
+    own, shards = node.shards.number, client.watch_shards
+    return tuple(Watch(shards.get(name, own), WatchedKey(*name, index)) for name, index in client.watches.items())
+
+
+# ---------------------------------------------------------------- users
+def caller_of(node: ConnectionHost, user: str) -> Caller | None:
+    """Return what lets a shard check this node's copy of a user, if that may be out of date."""
+    return None if node.access.up_to_date else Caller(user, _digest_of(node, user))
+
+
+def check_caller(node: ConnectionHost, caller: Caller) -> None:
+    """Raise RaftKVError unless this node has the same copy of a user as the coordinator's."""
+    if caller.digest != _digest_of(node, caller.user):
+        raise RaftKVError(
+            "this user has changed since the client's node lost its leader; nothing was done; use another node",
+            code="NOPERM",
+        )
+
+
+def _digest_of(node: ConnectionHost, user: str) -> bytes:
+    return sha256(encode_msgpack(node.access.effective_user(user))).digest()

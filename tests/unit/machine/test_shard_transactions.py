@@ -1,0 +1,232 @@
+"""One shard's part in two-phase commit: locks, outcomes, and the other features that must respect them."""
+
+from __future__ import annotations
+
+from random import Random
+
+import msgspec
+import pytest
+
+from raftkv.errors import CommandError
+from raftkv.machine.batch import OPEN, PLAIN, TICK, TXN, WATCH, Group, SessionRequest, WatchedKey, encode_group, header
+from raftkv.machine.blocked_clients import ASK, LEAVE, WAITING
+from raftkv.machine.components import control_group
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.memory import MEMORY
+from raftkv.machine.shards import orders
+from raftkv.machine.shards.directory import Directory, Shard
+from raftkv.machine.shards.guard import SlotError
+from raftkv.machine.shards.transaction_orders import (
+    KEEP_MS,
+    Abort,
+    Commit,
+    Confirm,
+    Decide,
+    Outcome,
+    Part,
+    Prepare,
+    Resolve,
+    TransactionId,
+    transaction_group,
+)
+from raftkv.protocol.encoder import encode_commands
+from raftkv.store.slots import key_slot
+from raftkv.versions import V9, V10
+
+START_MS = 1_000_000
+
+
+def words(*lines):
+    return [line.encode().split() for line in lines]
+
+
+class Participant:
+    """Shard 0, on a replica that restarts from a snapshot before every entry if ``restarts`` is set."""
+
+    def __init__(self, restarts):
+        self.machine, self.now_ms, self.restarts, self.version = StateMachine(), START_MS, restarts, V10
+        shards = (Shard(0, "c0", (), "active"), Shard(1, "c1", (), "active"))
+        self.apply(orders.order_group(orders.Enlist(0, Directory(id="d", revision=1, shards=shards))))
+
+    def apply(self, *groups):
+        if self.restarts:
+            machine = StateMachine()
+            machine.load(self.machine.dump())
+            assert machine.digest() == self.machine.digest()
+            self.machine = machine
+        entry = header(self.now_ms, self.version) + b"".join(map(encode_group, groups))
+        return self.machine.apply(self.machine.index + 1, entry)[-1]
+
+    def run(self, *lines, kind=PLAIN):
+        return self.apply(Group(kind, 0, len(lines), encode_commands(words(*lines))))
+
+    def read(self, line):
+        return self.machine.read(0, words(line), self.now_ms, Random(0))[0]
+
+    def order(self, order):
+        result = self.apply(transaction_group(order))
+        if isinstance(result, CommandError):
+            raise result
+        return msgspec.msgpack.decode(result, type=Outcome)
+
+    def prepare(self, number, *lines, finished_below=0, **part):
+        return self.order(
+            Prepare(attempt(number), finished_below, Part(0, words(*lines), **part), 2, 1, 1000, revision=1)
+        )
+
+    def decide(self, number, *lines, others=(1,), **fields):
+        return self.order(Decide(attempt(number), 0, Part(0, words(*lines)), 2, others, b"", **fields))
+
+    def tick(self, passed_ms):
+        self.now_ms += passed_ms
+        self.apply(Group(TICK, 0, 0, b""))
+
+
+def attempt(number):
+    return TransactionId(b"origin", number, START_MS)
+
+
+def is_refused(reply):
+    return isinstance(reply, SlotError)
+
+
+@pytest.fixture(params=[False, True], ids=["running", "restarting"])
+def shard(request):
+    return Participant(request.param)
+
+
+def test_a_prepared_part_runs_once_at_its_commit(shard):
+    assert shard.prepare(1, "INCR a", "MSET b 1 c 2").state == "prepared"
+    assert shard.machine.keyspace.databases[0].size == 0
+    assert shard.prepare(1, "INCR a", "MSET b 1 c 2").state == "prepared"
+    for _ in range(2):
+        assert shard.order(Commit(attempt(1))).replies == [b":1\r\n", b"+OK\r\n"]
+    assert shard.prepare(1, "INCR a").state == "committed"
+    assert shard.run("GET a", "GET c") == [b"1", b"2"]
+
+
+def test_a_write_lock_refuses_its_keys_and_no_others(shard):
+    shard.prepare(1, "SET {t}a 1")
+    assert is_refused(shard.read("GET {t}a"))
+    assert is_refused(shard.run("SET {t}a 2")[0])
+    assert is_refused(shard.run("SET {t}b 2", "GET {t}a", kind=TXN))
+    assert is_refused(shard.run("EVAL return 1 {t}b")[0])  # a script may use any key of its slot
+    assert is_refused(shard.run("FLUSHALL")[0])
+    assert shard.prepare(2, "GET {t}a").state == shard.decide(3, "DEL {t}a").state == "locked"
+    assert shard.run("INCR {t}b") == [1]
+    assert shard.prepare(4, "INCR {t}b").state == "prepared"
+
+
+def test_no_command_overtakes_a_refused_one_of_its_slot(shard):
+    shard.prepare(1, "SET {t}a 1")
+    replies = shard.run("INCR {t}b", "INCR {t}a", "INCR {t}b", "INCR other")
+    assert [None if is_refused(reply) else reply for reply in replies] == [1, None, None, 1]
+
+
+def test_readers_share_a_lock_until_its_key_expires(shard):
+    shard.run("SET a 1 PX 100")
+    assert shard.prepare(1, "GET a").state == shard.prepare(2, "GET a").state == "prepared"
+    assert shard.read("GET a") == b"1"
+    assert is_refused(shard.run("SET a 2")[0])
+    shard.tick(100)
+    assert is_refused(shard.read("GET a"))
+    assert shard.order(Commit(attempt(1))).replies == [b"$1\r\n1\r\n"]
+
+
+def test_a_locked_key_outlives_its_deadline_without_keeping_the_leader_busy(shard):
+    shard.run("SET a 5 PX 100", "SET other 1 PX 100", "HSET h f 1", "HPEXPIRE h 100 FIELDS 1 f")
+    shard.prepare(1, "PERSIST a", "INCR a", "HGET h f")
+    shard.tick(500)
+    assert shard.machine.keyspace.databases[0].size == 2
+    assert shard.machine.next_expiry_ms > shard.machine.stamp_ms
+    assert shard.order(Commit(attempt(1))).replies == [b":1\r\n", b":6\r\n", b"$1\r\n1\r\n"]
+    assert shard.run("GET a", "EXISTS h") == [b"6", 0]
+
+
+def test_a_locked_key_is_not_evicted(shard):
+    shard.run("SET a 1", "SET b 1")
+    shard.prepare(1, "INCR a")
+    assert shard.apply(control_group(MEMORY, b"EVICT", b"0", b"ANY", b"a", b"b")) == 1
+    assert shard.order(Commit(attempt(1))).replies == [b":2\r\n"]
+
+
+def test_full_memory_refuses_a_prepare_but_not_a_commit(shard):
+    shard.prepare(1, "SET a 1")
+    shard.apply(control_group(MEMORY, b"FULL", b"1"))
+    with pytest.raises(CommandError, match="OOM"):
+        shard.prepare(2, "SET b 1")
+    assert shard.order(Commit(attempt(1))).replies == [b"+OK\r\n"]
+    assert shard.run("SET b 1")[0].code == "OOM"
+
+
+def test_prepare_settles_the_watched_keys(shard):
+    watches = (WatchedKey(0, b"w", shard.run("w", kind=WATCH)),)
+    assert shard.prepare(1, watches=watches).state == "prepared"
+    assert is_refused(shard.run("SET w 1")[0])
+    shard.order(Abort(attempt(1)))
+    shard.run("SET w 1")
+    assert shard.prepare(2, watches=watches).state == "changed"
+
+
+def test_an_undelivered_element_returns_after_the_transaction(shard):
+    shard.run("RPUSH jobs first")
+    shard.apply(Group(WAITING, 0, 2, encode_commands([[ASK, b"n1/a", b"1", b"1", b"0"], *words("BLPOP jobs 0")])))
+    shard.prepare(1, "DEL jobs", "RPUSH jobs second")
+    shard.apply(Group(WAITING, 0, 1, encode_commands([[LEAVE, b"n1/a", b"1", b"0"]])))
+    shard.order(Commit(attempt(1)))
+    assert shard.run("LRANGE jobs 0 -1") == [[b"first", b"second"]]
+
+
+def test_a_slot_stays_until_its_locks_and_decisions_are_gone(shard):
+    def freeze(key):
+        return shard.apply(orders.order_group(orders.Freeze(key_slot(key), key_slot(key), 1)))
+
+    shard.prepare(1, "SET a 1")
+    shard.decide(2, "SET b 1")
+    assert freeze(b"a").code == freeze(b"b").code == "TRYAGAIN"
+    shard.order(Confirm([(attempt(2), b"")]))
+    assert isinstance(freeze(b"b"), int)
+    assert shard.prepare(3, "GET b").state == "locked"
+
+
+def test_resolve_aborts_for_good_unless_the_decision_came_first(shard):
+    assert shard.order(Resolve(attempt(1))).state == "aborted"
+    assert shard.decide(1, "INCR a").state == "aborted"
+    assert shard.decide(2, "INCR a").replies == shard.decide(2, "INCR a").replies == [b":1\r\n"]
+    shard.tick(10 * KEEP_MS)
+    assert shard.order(Resolve(attempt(2))).state == "committed"
+    assert shard.decide(1, "INCR a").state == "forgotten"
+    assert shard.run("GET a") == [b"1"]
+
+
+def test_a_refused_decision_cannot_be_made_by_a_late_copy(shard):
+    shard.prepare(1, "SET a 1")
+    assert shard.decide(2, "INCR a").state == "locked"
+    shard.order(Abort(attempt(1)))
+    assert shard.decide(2, "INCR a").state == shard.prepare(1, "SET a 1").state == "aborted"
+
+
+def test_outcomes_are_dropped_without_letting_a_late_copy_run(shard):
+    shard.decide(1, "INCR a", others=())
+    shard.prepare(2, "GET b", finished_below=2)
+    assert not shard.machine.transactions.outcomes.by_origin[b"origin"].replies
+    assert shard.decide(1, "INCR a", others=()).state == "forgotten"
+    shard.order(Abort(attempt(2)))
+    shard.tick(KEEP_MS)
+    assert shard.machine.transactions.packed() == b""
+    assert shard.decide(1, "INCR a", others=()).state == "forgotten"
+
+
+def test_a_retry_in_a_session_finds_the_decision_and_then_the_reply(shard):
+    session = SessionRequest(bytes.fromhex(shard.apply(Group(OPEN, 0, 0, b"", numbers=(9000,))).decode()), 1, 0)
+    shard.decide(1, "INCR a", session=session)
+    assert shard.decide(2, "INCR a", session=session).decision.id == attempt(1)
+    shard.order(Confirm([(attempt(1), b"+whole\r\n")]))
+    assert shard.decide(3, "INCR a", session=session).replies == [b"+whole\r\n"]
+    assert shard.run("GET a") == [b"1"]
+
+
+def test_an_entry_of_an_earlier_version_runs_no_transaction(shard):
+    shard.version = V9
+    with pytest.raises(CommandError, match="cluster version 10"):
+        shard.prepare(1, "SET a 1")
