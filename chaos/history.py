@@ -193,10 +193,10 @@ class Recorder:
             events = list(self._events)
         return pair(events)
 
-    def recent_keys(self, events: int) -> list[str]:
-        """Return the distinct keys of the last ``events`` events."""
+    def recent_keys(self, events: int) -> list[tuple[Model, str]]:
+        """Return the distinct keys of the last ``events`` events, each with its model."""
         with self._lock:
-            return sorted({event["key"] for event in self._events[-events:]})
+            return sorted({(event["model"], event["key"]) for event in self._events[-events:]})
 
     def close(self) -> None:
         """Close the file; closing twice does nothing."""

@@ -2,7 +2,7 @@
 
 Half of the clients use redis-py on any node, and the other half use raftkv's own client (:mod:`chaos.clients`). A
 :class:`chaos.workloads.Workload` defines their operations. In a sharded cluster, the redis-py clients alternate between
-``RedisCluster`` and the proxy ports.
+``RedisCluster`` and the proxy ports, except that operations on several slots always use the proxy ports.
 """
 
 from __future__ import annotations
@@ -78,6 +78,8 @@ class Load:
     """
     proxies: Sequence[str] = ()
     """The addresses of the proxy ports. They are given if, and only if, the cluster is sharded."""
+    hash_tags: bool = False
+    """Whether the keys of each operation share a slot."""
     ballast: int = 0
     """The number of additional clients that write ballast. With any, the load follows :mod:`chaos.workloads.tiering`."""
     only_client: Callable[..., RedisPyClient] | None = None
@@ -113,6 +115,7 @@ class Load:
             plain = kind.redis_py_only or (not kind.raftkv_client_only and (self.plain or is_even))
             # RedisCluster resends a pipeline after a connection error, which the history could not describe.
             routes = bool(self.proxies) and not kind.redis_py_only and not cycle // 2 % 2
+            routes = routes and (self.hash_tags or not kind.uses_key_groups)
             workload = kind(self._session(number, kind, plain=plain, routes=routes))
             self._threads.append(threading.Thread(target=self._work, args=(workload,), name=f"client {number}"))
         for index in range(self.ballast):
@@ -166,7 +169,7 @@ class Load:
             self._count,
             self.prefix,
             self.expiring,
-            sharded=bool(self.proxies),
+            hash_tags=self.hash_tags,
             key_sets=kind.key_sets if self.ballast else 1,
         )
 
@@ -256,12 +259,12 @@ class Load:
         *,
         eventual: bool = False,
         process: int | None = None,
-        only: Callable[[str], bool] | None = None,
+        only: Callable[[list[str]], bool] | None = None,
     ) -> list[Operation]:
         """Read every key of the history once more from one node, and return the whole history.
 
         ``eventual`` selects the keys of eventual databases instead of the linearizable ones, and ``only`` narrows them
-        down further. The reads are recorded under ``process``, by default the number after the last client. A failed
+        down by the keys of the store that each stands for. The reads are recorded under ``process``, by default the number after the last client. A failed
         read is retried. Raise TimeoutError if the node never replies.
         """
         number = self.clients if process is None else process
@@ -270,7 +273,7 @@ class Load:
             last = Session(number, self.clients, reader, rng, self.recorder, self.unexpected_errors, self._count)
             for model, key in sorted({(operation.model, operation.key) for operation in self.recorder.operations()}):
                 reading = FINAL_READS[model]
-                if reading.eventual == eventual and (only is None or only(key)):
+                if reading.eventual == eventual and (only is None or only(reading.keys(key))):
                     _retry(partial(reading.read, last, model, key), f"reading {key} from {address}")
         return self.recorder.operations()
 

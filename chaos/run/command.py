@@ -72,6 +72,13 @@ def run(
             "--shards", min=1, max=4, help="Shards of a dev cluster. Each fault is injected into a random one."
         ),
     ] = 1,
+    hash_tags: Annotated[
+        bool,
+        typer.Option(
+            "--hash-tags",
+            help="Keep the keys of each transaction in one slot, so that RedisCluster clients can send it too. With --shards, --other implies this.",
+        ),
+    ] = False,
     tier: Annotated[
         bool,
         typer.Option(
@@ -84,7 +91,7 @@ def run(
         typer.Option(
             "--features",
             metavar="NAME,...",
-            help="Enable tier (as --tier does), hooks, history or indexes in a dev cluster, or all; shards keep no history. Six more clients use and check the last three. The result is unknown if a feature was not exercised.",
+            help="Enable tier (as --tier does), hooks, history or indexes in a dev cluster, or all; history not with --shards. Six more clients use and check the last three. The result is unknown if a feature was not exercised.",
         ),
     ] = "",
     round_trip: Annotated[
@@ -197,6 +204,7 @@ def run(
         redis_config or (),
         redis_wait,
         features,
+        hash_tags,
     )
     try:
         validity = start(options)

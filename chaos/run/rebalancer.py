@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from chaos.history import Recorder
 from chaos.shards import ShardedCluster, slot_of
+from chaos.workloads import FINAL_READS
 from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.shards import Candidate, Json, ShardAdmin, is_running, slots_of
 from raftkv.errors import RaftKVError
@@ -112,6 +113,7 @@ class Rebalancer:
         keys = self._recorder.recent_keys(RECENT_EVENTS)
         if not keys or rng.random() < REBALANCE_SHARE:
             return ("REBALANCE",)
-        slot, width = slot_of(rng.choice(keys)), rng.choice(WIDTHS)
+        model, key = rng.choice(keys)
+        slot, width = slot_of(rng.choice(FINAL_READS[model].keys(key))), rng.choice(WIDTHS)
         target = rng.choice([number for number in active if number != self._owners.get(slot)] or active)
         return "MOVE", max(0, slot - width), min(SLOTS - 1, slot + width), target

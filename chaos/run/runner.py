@@ -74,6 +74,8 @@ class Plan:
     """
     features: frozenset[str] = frozenset()
     """The names from :data:`chaos.run.features.FEATURES`. For ``tier``, the target must have tiers."""
+    hash_tags: bool = False
+    """Whether the keys of each operation share a slot."""
 
 
 @dataclass(slots=True)
@@ -109,6 +111,7 @@ class Run:
             prefix="" if self.target.kind == "dev" else f"chaos:{plan.directory.name}:",
             plain=plan.plain,
             features=plan.features,
+            hash_tags=plan.hash_tags,
             ballast=1 if self.target.tiers else 0,
         )
 

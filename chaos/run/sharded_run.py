@@ -18,6 +18,7 @@ from chaos.run.runner import CLUSTER_ERRORS, Plan, ProgressCallback, Run, named_
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import CONVERGED_WITHIN_S, LocalCluster, Target
 from chaos.shards import slot_of
+from chaos.workloads import FINAL_READS
 from raftkv.admin.topology import LOOPBACK
 
 
@@ -71,7 +72,9 @@ class ShardedRun(Run):
         self.load.unexpected_errors.extend(self._rebalancer.errors)
 
     def _final_reads(self) -> None:
-        """Check the ownership, then read each key on every node of the shard that owns it."""
+        """Check the ownership, then read each key on every node of the shard that owns it. Keys that belong together
+        and have several slots are read on every proxy port.
+        """
         self.progress("final reads on every node")
         cluster = self._sharded.cluster
         try:
@@ -90,15 +93,13 @@ class ShardedRun(Run):
             return
         for number, shard in enumerate(self._sharded.shards):
             for node in shard.present:
-                read = partial(
-                    self.load.read_all,
-                    shard.addresses[node],
-                    process=self.plan.clients + 1 + node,
-                    only=partial(_is_in_shard, owners, number),
-                )
-                self._attempt("answer a final read", read)
-                if number in owners:  # only the proxy ports accept queries, and a removed shard has none
-                    self._final_observations(f"{LOOPBACK}:{cluster.proxy_ports[number][node]}", node)
+                read = partial(self.load.read_all, process=self.plan.clients + 1 + node)
+                is_own = partial(_is_in_shard, owners, number)
+                self._attempt("answer a final read", partial(read, shard.addresses[node], only=is_own))
+                if number in owners:  # a removed shard has no proxy ports
+                    proxy = f"{LOOPBACK}:{cluster.proxy_ports[number][node]}"
+                    self._attempt("answer a final read", partial(read, proxy, only=_has_several_slots))
+                    self._final_observations(proxy, node)
 
     def _more_results(self, operations: Sequence[Operation], ended: float) -> dict[str, Any]:
         about = "every slot has exactly one owner, which alone stores its keys"
@@ -121,27 +122,36 @@ def new_run(plan: Plan, target: Target, progress: ProgressCallback) -> Run:
     return ShardedRun(plan, target, progress) if isinstance(target, ShardedTarget) else Run(plan, target, progress)
 
 
-def _is_in_shard(owners: Sequence[int], shard: int, key: str) -> bool:
-    return owners[slot_of(key)] == shard
+def _is_in_shard(owners: Sequence[int], shard: int, keys: list[str]) -> bool:
+    return owners[slot_of(keys[0])] == shard and not _has_several_slots(keys)
+
+
+def _has_several_slots(keys: list[str]) -> bool:
+    return len({*map(slot_of, keys)}) > 1
 
 
 def keys_in_use(moves: Sequence[Move], operations: Sequence[Operation]) -> list[list[str]]:
     """Return for each move the keys of its slots that had an acknowledged write before it began, and an acknowledged
-    operation after it ended. Only such keys show whether the move carried the data along.
+    operation after it ended. Only such keys show whether the move carried the data along. A key of the history
+    that stands for several, such as a bank, counts if one of those has moved.
     """
     written: dict[str, float] = {}
     used: dict[str, float] = {}
+    slots: dict[str, list[int]] = {}
     for operation in operations:
         if operation.outcome == "ok":
+            if operation.key not in slots:
+                slots[operation.key] = [*map(slot_of, FINAL_READS[operation.model].keys(operation.key))]
             used[operation.key] = max(used.get(operation.key, 0.0), operation.invoked)
             if operation.action not in {"read", "observe"}:
                 written[operation.key] = min(written.get(operation.key, operation.completed), operation.completed)
-    slots = {key: slot_of(key) for key in sorted(written)}
     return [
         [
             key
-            for key, slot in slots.items()
-            if move.first <= slot <= move.last and written[key] <= move.begin and move.end <= used[key]
+            for key in sorted(written)
+            if written[key] <= move.begin
+            and move.end <= used[key]
+            and any(move.first <= slot <= move.last for slot in slots[key])
         ]
         for move in moves
     ]

@@ -66,6 +66,7 @@ class RunOptions(NamedTuple):
     redis_config: Sequence[str] = ()
     redis_wait: bool = False
     features: str = ""
+    hash_tags: bool = False
 
 
 def start(options: RunOptions) -> Validity:
@@ -115,6 +116,7 @@ def start(options: RunOptions) -> Validity:
                 on_fault=hook(options.on_fault) if options.on_fault else None,
                 plain=options.plain,
                 features=features,
+                hash_tags=options.hash_tags or (sharded and bool(options.other)),  # older releases refuse several slots
             )
             run = (
                 RedisRun(plan, target, progress) if isinstance(target, RedisTarget) else new_run(plan, target, progress)

@@ -20,7 +20,6 @@ from chaos.workloads.eventual import (
 )
 from chaos.workloads.linearizable import (
     ACCOUNTS,
-    BLOCK_KEYS,
     FUNDS,
     Append,
     Bank,
@@ -73,10 +72,12 @@ FINAL_READS: Final[dict[Model, FinalRead]] = {
     "list": FinalRead(lambda key: ("LRANGE", key, "0", "-1"), texts),
     "set": FinalRead(lambda key: ("SMEMBERS", key), members),
     "queue": FinalRead(lambda key: ("LRANGE", key, "0", "-1"), texts),
-    "bank": FinalRead(lambda key: ("MGET", *Bank.accounts(key)), lambda reply: [int(item or 0) for item in reply]),
+    "bank": FinalRead(
+        lambda key: ("MGET", *Bank.accounts(key)), lambda reply: [int(item or 0) for item in reply], keys=Bank.accounts
+    ),
     "fenced": FinalRead(lambda key: ("LRANGE", key, "0", "-1"), lambda reply: [int(item) for item in reply]),
     "ids": FinalRead(lambda key: ("GET", key), number),
-    "block": FinalRead(lambda key: ("MGET", *(f"{key}:{place}" for place in range(BLOCK_KEYS))), distinct),
+    "block": FinalRead(lambda key: ("MGET", *Blocks.keys(key)), distinct, keys=Blocks.keys),
     "txn": FINAL_READ,
     "record": FinalRead(lambda key: ("HGET", key, "value"), value_of),
     "tally": FinalRead(lambda key: ("GET", key), number, eventual=True),

@@ -32,13 +32,13 @@ class Session:
     """The prefix of all keys, for clusters that are shared with other users."""
     expiring: float = 0.1
     """The fraction of operations on keys with a TTL, in the mixed workload."""
-    sharded: bool = False
+    hash_tags: bool = False
     key_sets: int = 1
     """The number of key sets through which ``prefix`` rotates (see :mod:`chaos.workloads.tiering`)."""
 
     def key_group(self, name: str) -> str:
-        """Return the prefix for keys that are used together. In a sharded cluster, it has a hash tag."""
-        return f"{self.prefix}{{{name}}}" if self.sharded else f"{self.prefix}{name}"
+        """Return the prefix for keys that are used together. With ``hash_tags``, it puts them in one slot."""
+        return f"{self.prefix}{{{name}}}" if self.hash_tags else f"{self.prefix}{name}"
 
     def perform(self, model: Model, action: Action, key: str, argument: Any, run: Callable[[], Any]) -> Any:
         """Record an invocation, call ``run`` and record the completion. Return the result, or None if it was not
@@ -87,6 +87,8 @@ class Workload:
     """Whether the workload tests single attempts, and so excludes raftkv's own client, which retries."""
     raftkv_client_only: ClassVar[bool] = False
     """Whether the workload tests retries, and so uses only raftkv's own client."""
+    uses_key_groups: ClassVar[bool] = False
+    """Whether an operation may have several keys, which a Redis Cluster client can send only with hash tags."""
     key_sets: ClassVar[int] = 1
     """The number of key sets that the workload rotates through in a run with tiering."""
 
@@ -129,6 +131,8 @@ class FinalRead(NamedTuple):
     """Results that change without a write, such as a key that is about to expire. The final reads wait until they are
     gone.
     """
+    keys: Callable[[str], list[str]] = lambda key: [key]
+    """Returns the keys of the store that a key of the history stands for."""
 
     def read(self, session: Session, model: Model, key: str) -> bool:
         """Read a key and record the operation. Return False if the read failed or was indeterminate, so that a retry

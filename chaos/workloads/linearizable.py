@@ -172,6 +172,7 @@ class Bank(Workload):
 
     name = "bank"
     about = "transfers between accounts in transactions: the total never changes"
+    uses_key_groups = True
 
     @classmethod
     def prepare(cls, session: Session) -> None:
@@ -204,6 +205,7 @@ class Lock(Workload):
 
     name = "lock"
     about = "a lock that may expire while held, with fencing tokens: no write from a stale holder is accepted"
+    uses_key_groups = True
 
     def step(self) -> None:
         client, owner = self.session.client, self.unique_value()
@@ -293,11 +295,17 @@ class Blocks(Workload):
 
     name = "blocks"
     about = f"transactions that write {BLOCK_KEYS} keys at once: no read sees a partial transaction"
+    uses_key_groups = True
+
+    @staticmethod
+    def keys(block: str) -> list[str]:
+        """Return the keys of a block."""
+        return [f"{block}:{index}" for index in range(BLOCK_KEYS)]
 
     def step(self) -> None:
         value = self.unique_value()
         key = self.session.key_group(f"block:{self.session.number % 2}:{self.generation(STEPS_PER_REGISTER)}")
-        keys = [f"{key}:{index}" for index in range(BLOCK_KEYS)]
+        keys = self.keys(key)
         if self.rng.random() < 0.6:
             self.session.send("block", "read", key, None, ("MGET", *keys), distinct)
         else:

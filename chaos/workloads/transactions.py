@@ -36,6 +36,7 @@ class Transactions(Workload):
 
     name = "txn"
     about = "transactions that read and append to several lists, by MULTI, WATCH and scripts: strictly serializable"
+    uses_key_groups = True
     key_sets = KEY_SETS
 
     def __init__(self, session: Session) -> None:
@@ -122,4 +123,8 @@ def _completed(transaction: Transaction, replies: Sequence[Any]) -> Transaction:
 
 
 _READ_ALL: Final = [["r", key, None] for key in range(LISTS)]
-FINAL_READ: Final = FinalRead(lambda group: _script_call(group, _READ_ALL), partial(_completed, _READ_ALL))
+FINAL_READ: Final = FinalRead(
+    lambda group: _script_call(group, _READ_ALL),
+    partial(_completed, _READ_ALL),
+    keys=lambda group: [f"{group}:{key}" for key in range(LISTS)],
+)

@@ -51,6 +51,15 @@ def test_a_key_is_in_use_only_if_it_was_written_before_the_move_and_used_after_i
     assert keys_in_use([move], recorder.operations()) == [["{a}both"]]
 
 
+def test_a_group_of_keys_is_in_use_if_one_of_its_keys_moves():
+    now = [0.0]
+    recorder = Recorder(monotonic=lambda: now[0])
+    for now[0] in (1.0, 4.0):
+        recorder.invoke(0, "bank", "transfer", "bank").ok(None)
+    moves = [Move("move", 2.0, 3.0, slot_of(key), slot_of(key), 0, 1) for key in ("bank:1", "bank")]
+    assert keys_in_use(moves, recorder.operations()) == [["bank"], []]
+
+
 def test_what_needs_shards_or_excludes_them_is_refused():
     with pytest.raises(ConfigError, match="--nemesis rebalance needs a sharded cluster"):
         select_nemeses("kill,rebalance")
