@@ -11,7 +11,7 @@ A pop batch (:mod:`raftkv.server.blocking.pop_batch`) takes the same steps, in a
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
@@ -20,7 +20,7 @@ from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.authors import NO_AUTHOR
 from raftkv.machine.batch import Group, SessionRequest
-from raftkv.machine.blocked_clients import block_group, leave_group, unblock_group
+from raftkv.machine.blocked_clients import BlockedCommand, block_group, leave_group, unblock_group
 from raftkv.machine.pop_batches import decode_outcome
 from raftkv.replicator import Applied
 from raftkv.server.blocking.pop_batch import NIL, PopBatch
@@ -183,6 +183,12 @@ class BlockedClients:
             done(0, None)
         else:
             self._submit_group(unblock_group(self.origin, slot.number, slot.sequence, error=error), done)
+
+    def logged_command(self, client: int, by_origin: Mapping[bytes, Mapping[int, BlockedCommand]]) -> Argv | None:
+        """Return a client's command as the state machine has queued it, or None if it is not in a queue."""
+        slot = self._clients.get(client)
+        logged = None if slot is None else by_origin.get(self.origin, {}).get(slot.number)
+        return logged.argv if logged is not None and logged.reply is None else None
 
     def client_id(self, origin: bytes, number: int) -> int:
         """Return the ID of the connection that the log knows by this origin and number, or NO_AUTHOR if it is not here."""

@@ -50,6 +50,7 @@ def transact(
     watches: tuple[Watch, ...] = (),
     session: SessionRequest | None = None,
     once: Once | None = None,
+    outcome_timeout_s: float = 0.0,
 ) -> asyncio.Future[bytes]:
     """Run authorized commands atomically, and return the encoded reply. A disconnect does not interrupt them."""
     return node.shards.transact(
@@ -63,6 +64,7 @@ def transact(
             once,
             caller_of(node, user),
             node.settings.request_timeout_ms / 1000,
+            outcome_timeout_s,
         )
     )
 

@@ -159,7 +159,7 @@ class BlockedCommand:
         own = self._sender.but(unrestricted=True)
         async for _ in self._router.attempts():
             try:
-                return await self._router.call(own, argv, self._slot, writes=True)
+                return await self._router.call(own, argv, key_slot(argv[1]), writes=True)
             except RaftKVError as error:
                 if error.code not in {BusyError.code, NoLeaderError.code}:
                     raise

@@ -35,6 +35,7 @@ from raftkv.server.connections import (
     watch_across_slots,
 )
 from raftkv.server.proxy.blocking import BlockedCommand
+from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
 from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
 from raftkv.server.proxy.info import has_keyspace, with_all_keys
 from raftkv.server.proxy.paths import Lanes, ShardPaths
@@ -65,7 +66,16 @@ class Clients:
 class ProxiedConnection(Connection):
     """A connection with one keyspace. Server commands still describe the node that serves it."""
 
-    __slots__ = ("_blocked", "_clients", "_paths", "_router", "_subscriptions", "_transactions", "_unblocked_with")
+    __slots__ = (
+        "_blocked",
+        "_clients",
+        "_paths",
+        "_pinned",
+        "_router",
+        "_subscriptions",
+        "_transactions",
+        "_unblocked_with",
+    )
 
     _transactions: Transactions
 
@@ -78,6 +88,8 @@ class ProxiedConnection(Connection):
         self._subscriptions: RemoteSubscriptions | None = None
         self._blocked: tuple[BlockedCommand, asyncio.Task[bytes]] | None = None
         self._unblocked_with: RaftKVError | None = None
+        self._pinned: Argv | None = None
+        """The command that was blocked when the cluster became sharded, with the ``$`` of XREAD resolved."""
 
     @property
     def _sender(self) -> Sender:
@@ -148,6 +160,7 @@ class ProxiedConnection(Connection):
         self._paths = ShardPaths(self._router, self._clients.lanes)
         self._transactions = Transactions(self._router, client)
         self._kind = _NO_KIND
+        self._pinned = self.node.blocked_clients.logged_command(client.id, self.node.machine.blocked.by_origin)
         for item in client.transaction or ():  # these were queued under the rules of an unsharded cluster
             if self._refusal(item) is not None or is_cluster_wide(self.node, client, item.command):
                 client.transaction_failed = True
@@ -158,8 +171,11 @@ class ProxiedConnection(Connection):
         return self._paths
 
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
-        if isinstance(value, MovedError):  # it blocked before the cluster was sharded
-            self._backlog.appendleft(([resolved.argv], None, resolved))
+        pinned, self._pinned = self._pinned, None
+        is_refused_here = isinstance(value, RaftKVError) and value.code == CrossSlotError.code
+        if isinstance(value, MovedError) or (is_refused_here and resolved.command.blocking is not None):
+            # It blocked before the cluster was sharded.
+            self._backlog.appendleft(([pinned], None, None) if pinned else ([resolved.argv], None, resolved))
             return
         super().finish(resolved, started, value)
         if self._paths is not None and not self.client.watches:
@@ -213,7 +229,8 @@ class ProxiedConnection(Connection):
             return 0
         client = self.client
         client.socket_state.last_command = resolved.command.full_name
-        command = BlockedCommand(self._router, self._sender, resolved, timeout_ms)
+        kind = BlockedAcrossSlots if spans_slots([resolved]) else BlockedCommand
+        command = kind(self._router, self._sender, resolved, timeout_ms)
         if self.is_half_closed or has_hung_up(self):  # the client may be gone, so it must not stay blocked
             command.unblock()
         else:

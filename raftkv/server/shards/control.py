@@ -22,7 +22,9 @@ from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.messages import BEGIN_TURN, END_TURN
 from raftkv.server.shards.transactions.participant import Participant
+from raftkv.server.shards.transactions.readiness import Readiness
 from raftkv.server.shards.transactions.recovery import Recovery
+from raftkv.server.shards.transactions.waiters import Waiters
 from raftkv.server.shards.view import ClusterView
 
 ELECTION_S: Final = 3.0
@@ -51,6 +53,8 @@ class ShardControl:
         self.recovery = Recovery(replica, completion)
         self.participant = Participant(replica, rpc, self.recovery.is_in_doubt)
         self.transactions = TransactionCoordinator(replica, view, rpc, self.gossip, completion)
+        self.waiters = Waiters(replica, view, rpc)
+        self.readiness = Readiness(replica, rpc)
         self.mover = Mover(replica, view, rpc, self.participant.queue)
         self.coordinator = Coordinator(replica, view, rpc)
         self.administration = Administration(replica, rpc, self.gossip)

@@ -12,6 +12,7 @@ import msgspec
 
 from persistence.directory import write_file
 from persistence.files import OsFiles
+from raftkv.commands.registry import Argv
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.consensus.transport.tunnels import TunnelTarget
@@ -204,7 +205,13 @@ class ShardService(Component):
         """See :meth:`ShardControl.take_turn`."""
         self.control.take_turn(slots, run)
 
-    def spawn(self, steps: Steps[T]) -> asyncio.Future[T]:
+    def wait_until_ready(
+        self, database: int, argv: Argv, timeout_s: float | None, waited_s: float = 0.0
+    ) -> asyncio.Future[bool]:
+        """Wait, without consuming, until a key on any shard may serve a blocking command (:meth:`Waiters.wait`)."""
+        return self.spawn(self.control.waiters.wait(database, argv, timeout_s, waited_s), is_cancellable=True)
+
+    def spawn(self, steps: Steps[T], *, is_cancellable: bool = False) -> asyncio.Future[T]:
         """Run a coroutine of :mod:`raftkv.server.shards.tasks`, and return its result as a future."""
         future: asyncio.Future[T] = self._loop.create_future()
 
@@ -216,7 +223,9 @@ class ShardService(Component):
             else:
                 future.set_exception(error)
 
-        Task(self._call_later, steps, done)
+        task = Task(self._call_later, steps, done)
+        if is_cancellable:
+            future.add_done_callback(lambda _future: task.cancel())
         return future
 
     def pin_leader(self, node_id: str) -> None:

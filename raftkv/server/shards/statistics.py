@@ -29,6 +29,7 @@ class ShardStatistics:
     frozen_seconds: float
     requests: int
     requests_failed: int
+    waiting_clients: int
 
 
 def read_statistics(state: ShardState, control: ShardControl, *, is_leader: bool) -> ShardStatistics:
@@ -50,4 +51,5 @@ def read_statistics(state: ShardState, control: ShardControl, *, is_leader: bool
         frozen_seconds=round(counters.frozen_s, 6),
         requests=control.rpc.sent,
         requests_failed=control.rpc.failed,
+        waiting_clients=control.waiters.count,
     )

@@ -35,4 +35,5 @@ def sharding_metrics() -> tuple[Metric, ...]:
         metric("frozen_seconds", "counter", "Time from freezing the slots to committing, summed over those moves."),
         metric("requests", "counter", "Requests sent to other nodes about shards."),
         metric("requests_failed", "counter", "Requests about shards that got no response."),
+        metric("waiting_clients", "gauge", "Clients of this node that are blocked on keys in several slots."),
     )

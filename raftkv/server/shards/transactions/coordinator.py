@@ -92,6 +92,10 @@ class _Attempt:
     """The shards that may hold locks, for as long as the attempt may be aborted."""
     keeps_outcomes: bool = False
 
+    @property
+    def outcome_deadline(self) -> float:
+        return self.deadline + self.transaction.outcome_timeout_s
+
 
 @dataclass(slots=True)
 class TransactionCounters:
@@ -338,7 +342,7 @@ class TransactionCoordinator:
         call_s = CALL_S + attempt.extra_s
         try:
             outcome = await self._completion.insist(
-                attempt.decider, orders.Resolve(attempt.id), attempt.deadline, call_s
+                attempt.decider, orders.Resolve(attempt.id), attempt.outcome_deadline, call_s
             )
         except RaftKVError as error:
             self._keep_outcomes(attempt)
@@ -357,7 +361,9 @@ class TransactionCoordinator:
         self.counters.several_shards += bool(decision.others)
         self.counters.one_shard += not decision.others
         try:
-            reply = await self._completion.commit(attempt.decider, decision, attempt.deadline, CALL_S + attempt.extra_s)
+            reply = await self._completion.commit(
+                attempt.decider, decision, attempt.outcome_deadline, CALL_S + attempt.extra_s
+            )
         except RaftKVError:
             self._keep_outcomes(attempt)
             raise

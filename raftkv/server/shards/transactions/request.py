@@ -44,3 +44,5 @@ class Transaction(NamedTuple):
     """Makes a retry harmless, at any coordinator. The reply is then that of RAFT.ONCE."""
     caller: Caller | None = None
     timeout_s: float = 5.0
+    outcome_timeout_s: float = 0.0
+    """How much longer to wait for the reply once the transaction may have committed."""

@@ -1,0 +1,191 @@
+"""Blocking commands with keys in several slots, on the proxy port."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack
+
+import pytest
+
+from chaos.cluster import wait_until
+from raftkv.admin.connection import ReplyError
+from raftkv.admin.resp import encode
+
+
+@pytest.fixture(params=[(0, 1), (1, 0), (1, 1)], ids=["local-remote", "remote-local", "one-shard"])
+def keys(request, sharded):
+    return [sharded.key_in(shard, name).encode() for shard, name in zip(request.param, ("high", "low"), strict=True)]
+
+
+@pytest.fixture
+def apart(sharded):
+    return [sharded.key_in(shard, "queue").encode() for shard in (0, 1)]
+
+
+def waiting(connection):
+    """Return how many clients of the connection's node have found their keys empty, and wait for them."""
+    return int(connection.request("INFO", "sharding").partition(b"waiting_clients:")[2].split()[0])
+
+
+def block(connection, observer, *words):
+    before = waiting(observer)
+    connection.send(encode(words))
+    wait_until(lambda: waiting(observer) > before, "the command waits")
+
+
+@pytest.fixture
+def admin(sharded):
+    """A second connection to the node of ``proxy``."""
+    with sharded.connect_proxy() as connection:
+        yield connection
+
+
+def test_the_first_key_with_an_element_is_served(proxy, admin, other, keys):
+    high, low = keys
+    assert proxy.request("BLPOP", high, low, "0.05") is None
+    block(proxy, admin, "BLPOP", high, low, 0)
+    for words in (("MULTI",), ("RPUSH", low, "later"), ("RPUSH", high, "urgent"), ("EXEC",)):
+        other.request(*words)
+    assert proxy.read() == [high, b"urgent"]
+    assert proxy.request("BRPOP", high, low, 0) == [low, b"later"]
+
+
+@pytest.mark.parametrize(
+    ("wait", "write", "reply"),
+    [
+        ("BRPOP A B 0", "RPUSH B x y", ["B", "y"]),
+        ("BLMPOP 0 2 A B LEFT COUNT 5", "RPUSH B x y", ["B", ["x", "y"]]),
+        ("BZPOPMIN A B 0", "ZADD B 1 x 2 y", ["B", "x", "1"]),
+        ("BZPOPMAX A B 0", "ZADD A 1 x 2 y", ["A", "y", "2"]),
+        ("BZMPOP 0 2 A B MAX", "ZADD B 1 x 2 y", ["B", [["y", "2"]]]),
+        ("BLMOVE B A LEFT RIGHT 0", "RPUSH B x y", "x"),
+        ("BRPOPLPUSH A B 0", "RPUSH A x y", "y"),
+        ("XREAD BLOCK 0 STREAMS A B 0 0", "XADD B 1-1 f v", [["B", [["1-1", ["f", "v"]]]]]),
+    ],
+)
+def test_every_command_is_woken(proxy, admin, other, apart, wait, write, reply):
+    def named(item):
+        return (
+            [*map(named, item)] if isinstance(item, list) else {"A": apart[0], "B": apart[1]}.get(item, item.encode())
+        )
+
+    block(proxy, admin, *named(wait.split()))
+    other.request(*named(write.split()))
+    assert proxy.read() == named(reply)
+
+
+def test_xread_waits_for_entries_after_the_last_one(proxy, admin, other, apart):
+    for key in apart:
+        other.request("XADD", key, "1-1", "f", "old")
+    block(proxy, admin, "XREAD", "BLOCK", 0, "STREAMS", *apart, "$", "$")
+    other.request("XADD", apart[1], "2-1", "f", "new")
+    assert proxy.read() == [[apart[1], [[b"2-1", [b"f", b"new"]]]]]
+
+
+def test_xreadgroup_gets_new_entries_claims_idle_ones_and_fails_without_its_group(proxy, admin, other, apart):
+    for key in apart:
+        other.request("XGROUP", "CREATE", key, "g", "$", "MKSTREAM")
+    read, streams = ("XREADGROUP", "GROUP", "g", "me", "BLOCK", 0), ("STREAMS", *apart, ">", ">")
+    block(proxy, admin, *read, *streams)
+    other.request("XADD", apart[1], "1-1", "f", "v")
+    assert proxy.read() == [[apart[1], [[b"1-1", [b"f", b"v"]]]]]
+    ((key, (claimed,)),) = proxy.request(*read, "CLAIM", 300, *streams)
+    assert (key, claimed[0], claimed[2] >= 300) == (apart[1], b"1-1", True)
+    block(proxy, admin, *read, *streams)
+    other.request("XGROUP", "DESTROY", apart[1], "g")
+    assert proxy.read().startswith("NOGROUP")
+
+
+def test_a_wrong_type_is_an_error_at_first_and_is_ignored_while_waiting(proxy, admin, other, apart):
+    other.request("SET", apart[1], "text")
+    with pytest.raises(ReplyError, match="WRONGTYPE"):
+        proxy.request("BLPOP", *apart, 0)
+    other.request("DEL", apart[1])
+    block(proxy, admin, "BLPOP", *apart, 0)
+    other.request("SET", apart[1], "text")
+    other.request("RPUSH", apart[0], "job")
+    assert proxy.read() == [apart[0], b"job"]
+
+
+def test_the_longest_waiter_of_all_nodes_is_served_and_waiting_logs_nothing(sharded, admin, other, apart):
+    with ExitStack() as stack:
+        workers = [stack.enter_context(sharded.connect_proxy(number % 2)) for number in range(6)]
+        for number, worker in enumerate(workers):
+            block(worker, (admin, other)[number % 2], "BLPOP", *apart, 0)
+
+        def is_log_idle():
+            before = [shard.applied(0) for shard in sharded.shards]
+            time.sleep(1.2)  # longer than a poll is held
+            return before == [shard.applied(0) for shard in sharded.shards]
+
+        wait_until(is_log_idle, "no shard logs anything", 10)
+        for number, worker in enumerate(workers):
+            other.request("RPUSH", apart[number // 3], number)
+            assert worker.read() == [apart[number // 3], b"%d" % number]
+
+
+def test_client_unblock(proxy, admin, apart):
+    client = proxy.request("CLIENT", "ID")
+    block(proxy, admin, "BLPOP", *apart, 0)
+    assert (admin.request("CLIENT", "UNBLOCK", client), proxy.read()) == (1, None)
+    block(proxy, admin, "BLPOP", *apart, 0)
+    assert admin.request("CLIENT", "UNBLOCK", client, "ERROR") == 1
+    assert proxy.read().startswith("UNBLOCKED")
+
+
+def test_a_client_that_has_gone_takes_nothing(sharded, admin, apart):
+    with sharded.connect_proxy() as worker:
+        block(worker, admin, "BLPOP", *apart, 0)
+    wait_until(lambda: not waiting(admin), "the wait ends")
+    admin.request("RPUSH", apart[1], "job")
+    assert admin.request("BLPOP", *apart, 1) == [apart[1], b"job"]
+
+
+@pytest.mark.parametrize(("command", "rest"), [("BLPOP", (0,)), ("BLMOVE", ("LEFT", "LEFT", 0))])
+def test_an_element_popped_for_a_client_that_has_gone_is_put_back(sharded, admin, apart, command, rest):
+    admin.request("RPUSH", apart[0], "first", "second")
+    with sharded.connect_proxy() as subscriber:
+        admin.request("CONFIG", "SET", "notify-keyspace-events", "Kl")
+        try:
+            subscriber.request("SUBSCRIBE", b"__keyspace@0__:" + apart[0])
+            sharded[1].pause(0)  # holds up the pop until the client has gone
+            try:
+                with sharded.connect_proxy() as worker:
+                    worker.send(encode((command, *apart, *rest)))
+                    wait_until(lambda: b"blocked_clients:1" in admin.request("INFO", "clients"), "the pop begins")
+            finally:
+                sharded[1].resume(0)
+            assert [subscriber.read()[2] for _ in range(2)] == [b"lpop", b"lpush"]
+        finally:
+            admin.request("CONFIG", "SET", "notify-keyspace-events", "")
+    assert [admin.request("LRANGE", key, 0, -1) for key in apart] == [[b"first", b"second"], []]
+
+
+def test_waits_survive_the_first_add_a_move_and_failovers(make_sharded):
+    sharded = make_sharded(1, spares=1, proxy=True, fsync="no")
+    waits = {
+        "pop": ("BLPOP", "a", "b", "c", 0),
+        "move": ("BLMOVE", "f", "g", "LEFT", "LEFT", 0),
+        "back": ("BLMOVE", "d", "j", "LEFT", "LEFT", 0),
+        "read": ("XREAD", "BLOCK", 0, "STREAMS", "s", "w", "$", "$"),
+    }
+    with ExitStack() as stack:
+        admin, *connections = (stack.enter_context(sharded.connect_proxy()) for _ in range(len(waits) + 1))
+        workers = dict(zip(waits, connections, strict=True))
+        for name, words in waits.items():
+            workers[name].send(encode(words))
+        wait_until(lambda: b"blocked_clients:4" in admin.request("INFO", "clients"), "all are blocked")
+        sharded.add(1)
+        admin.request("RPUSH", "f", "one")
+        admin.request("RPUSH", "d", "two")
+        admin.request("XADD", "s", "1-1", "f", "v")
+        assert (workers["move"].read(), workers["back"].read()) == (b"one", b"two")
+        assert workers["read"].read() == [[b"s", [[b"1-1", [b"f", b"v"]]]]]
+
+        sharded.move_key("b", 1)
+        sharded[1].kill(0)
+        block_while_down = workers["move"]
+        block_while_down.send(encode(("BLPOP", "c", "b", 0)))
+        sharded.heal()
+        admin.request("RPUSH", "b", "job", "job")
+        assert [workers["pop"].read(), block_while_down.read()] == [[b"b", b"job"]] * 2
