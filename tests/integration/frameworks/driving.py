@@ -1,7 +1,7 @@
 """Runs the programs in programs/ against a cluster, and kills the leader while they work.
 
-A program reads its connection mode from the environment variable ``DOOR`` (follower, sentinel or cluster), and the
-nodes from ``PORTS``. It replies to each input line with one line, which is ``error ...`` if the library raised:
+A program reads its connection mode from the environment variable ``DOOR`` (follower, proxy, sentinel or cluster),
+and the nodes from ``PORTS``. It replies to each input line with one line, which is ``error ...`` if the library raised:
 
     put N     store the square of N, or submit a job that computes it; ``ok`` is the acknowledgement
     get N     return that square
@@ -35,16 +35,19 @@ LOG_CHARACTERS_SHOWN: Final = 6000
 class AppHost:
     """Simulates an application host: processes that share a directory and a connection mode."""
 
-    def __init__(self, cluster: Cluster, mode: str, directory: Path, **variables: str) -> None:
+    def __init__(self, cluster: Cluster, mode: str, directory: Path, proxy_port: int = 0, **variables: str) -> None:
+        """The mode ``proxy`` connects to ``proxy_port``."""
         self.cluster, self.mode, self.directory = cluster, mode, directory
         self.leader = cluster.leader()
         followers = [index for index in cluster.running if index != self.leader]
         # A client that knows all nodes tries the leader first, which is the node that will be killed.
         indices = followers[:1] if mode == "follower" else [self.leader, *followers]
-        ports = ",".join(str(cluster.ports[index]) for index in indices)
-        self._env = os.environ | {"DOOR": mode, "PORTS": ports, "PYTHONPATH": str(PROGRAMS)} | variables
+        ports = [proxy_port] if mode == "proxy" else [cluster.ports[index] for index in indices]
+        self._env = (
+            os.environ | {"DOOR": mode, "PORTS": ",".join(map(str, ports)), "PYTHONPATH": str(PROGRAMS)} | variables
+        )
         # Without these, a library's default connection would go to whatever listens on port 6379.
-        self._env |= dict.fromkeys(("REDIS_URL", "REDIS_OM_URL"), f"redis://127.0.0.1:{cluster.ports[indices[0]]}")
+        self._env |= dict.fromkeys(("REDIS_URL", "REDIS_OM_URL"), f"redis://127.0.0.1:{ports[0]}")
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, *args: str | Path, **streams: Any) -> subprocess.Popen[bytes]:
@@ -108,14 +111,13 @@ class Program:
             wait_until(self.put, "an acknowledgement")
 
     @contextmanager
-    def putting(self) -> Iterator[Callable[[], None]]:
+    def putting(self, pause_s: float = 0.0) -> Iterator[Callable[[], None]]:
         """Put continuously in a thread. Yields a function that waits for :data:`BATCH` more acknowledgements."""
         over = Event()
 
         def go_on() -> None:
             while not over.is_set():
-                if not self.put():
-                    over.wait(PAUSE_AFTER_ERROR_S)
+                over.wait(pause_s if self.put() else PAUSE_AFTER_ERROR_S)
 
         def wait_for_batch() -> None:
             wanted = len(self.acknowledged) + BATCH
