@@ -212,6 +212,13 @@ def test_a_script_changes_nothing_on_the_coordinator(cluster):
     assert (home.digest(), home.keyspace.library.time_us) == before
 
 
+def test_a_function_leaves_no_state_in_the_interpreter_that_applies_the_log(cluster):
+    code = b"#!lua name=l\nlocal calls = 0 redis.register_function('f', function() calls = calls + 1 return calls end)"
+    cluster.on_all([b"FUNCTION", b"LOAD", code])
+    cluster.run("FCALL f 2 a c")
+    assert cluster.run("FCALL f 1 b") == cluster.run("FCALL f 1 c")
+
+
 def test_a_script_has_the_permissions_of_its_caller(cluster):
     text = "redis.call('SET', KEYS[1], 1) return redis.call('SET', KEYS[2], 2)"
     reply = cluster.run([b"RAFT.AS", b"+@all ~a %R~b", b"alice", *script(text, "a", "b")])
