@@ -64,9 +64,12 @@ class Feed:
 
 @asynccontextmanager
 async def open_feed(router: Router, shard: int, sender: Sender) -> AsyncIterator[Feed]:
-    """Connect to a member of a shard, in RESP3. Raises RaftKVError."""
+    """Connect to a member of a shard, in RESP3. Raises RaftKVError, also for a TimeoutError within the block."""
     upstream = await router.pool.lease(Destination(shard, sender.user))
     try:
         yield Feed(upstream, sender.but(proto=3).context)
+    except TimeoutError:
+        router.pool.avoid(upstream.node_id)
+        raise BusyError(f"{upstream.node_id} does not answer") from None
     finally:
         upstream.abort()

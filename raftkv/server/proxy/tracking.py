@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv
-from raftkv.errors import BusyError, RaftKVError
+from raftkv.errors import RaftKVError
 from raftkv.machine.authors import NO_AUTHOR
 from raftkv.protocol.replies import Push
 from raftkv.server.client_state import LINEARIZABLE, Client, PendingRequest, ResolvedCommand, resolve
@@ -205,25 +205,23 @@ class ProxyTracking:
         self._live.add(shard)
         self._went_live.set()
         while True:
-            await self._listen(feed, BARRIER_EVERY_S)
+            with suppress(TimeoutError):
+                await self._listen(feed, BARRIER_EVERY_S)
             await self._ask(feed, [b"RAFT.TOKEN"])
 
     async def _ask(self, feed: Feed, argv: Argv) -> None:
         feed.send(argv)
-        if not await self._listen(feed, ANSWER_S):
-            raise BusyError("the member does not answer")
+        await self._listen(feed, ANSWER_S)
 
-    async def _listen(self, feed: Feed, timeout_s: float) -> bool:
-        """Handle invalidations until a reply arrives, and return whether one did in time. Raises an error reply."""
+    async def _listen(self, feed: Feed, timeout_s: float) -> None:
+        """Handle invalidations until a reply arrives. Raises an error reply, or TimeoutError."""
         is_answered = False
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while not is_answered:
-                    for message in await feed.receive():
-                        if isinstance(message, RaftKVError):
-                            raise message
-                        if isinstance(message, Push):
-                            self._on_invalidation(message[1])
-                        else:
-                            is_answered = True
-        return is_answered
+        async with asyncio.timeout(timeout_s):
+            while not is_answered:
+                for message in await feed.receive():
+                    if isinstance(message, RaftKVError):
+                        raise message
+                    if isinstance(message, Push):
+                        self._on_invalidation(message[1])
+                    else:
+                        is_answered = True

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
-from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError
+from raftkv.errors import CommandError, NoLeaderError, RaftKVError
 from raftkv.machine.changes import Interest
 from raftkv.protocol.change_merge import ChangeMerger, Marker, ShardStream
 from raftkv.protocol.decoder import ResponseError
@@ -159,11 +159,8 @@ class MergedWatch:
             await asyncio.sleep(RETRY_S)
 
     async def _receive(self, stream: _Stream, feed: Feed) -> None:
-        try:
-            async with asyncio.timeout(SILENCE_S):
-                messages = await feed.receive()
-        except TimeoutError:
-            raise BusyError("its member does not answer") from None
+        async with asyncio.timeout(SILENCE_S):
+            messages = await feed.receive()
         for message in messages:
             if isinstance(message, RaftKVError):
                 raise message
