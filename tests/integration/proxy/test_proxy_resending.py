@@ -131,10 +131,26 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("turn", [0, *(pytest.param(turn, marks=pytest.mark.soak) for turn in range(1, 4))])
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_failover_is_invisible(replicated, fault, turn):
-    shard, tag = replicated[1], replicated.key_in(1, f"{fault}{turn}")
+def member_with_a_blocked_client(shard):
+    for node in shard.running:
+        with shard.connect(node) as connection:
+            if b"blocked_clients:1\r" in connection.request("INFO", "clients"):
+                return [node]
+    return []
+
+
+def make_leader(shard, node):
+    if (leader := shard.leader()) != node:
+        with shard.connect(leader) as connection:
+            connection.call("RAFT.TRANSFER", shard.members[node].node_id)
+    return shard.leader() == node
+
+
+@pytest.mark.parametrize("turn", [0, *(pytest.param(turn, marks=pytest.mark.soak) for turn in range(1, 3))])
+@pytest.mark.parametrize(("fault", "role"), [*((fault, "leader") for fault in FAULTS), ("pause", "follower")])
+def test_a_failover_is_invisible(replicated, fault, role, turn):
+    """The fault hits the member at which the proxy has blocked a pop."""
+    shard, tag = replicated[1], replicated.key_in(1, f"{fault}-{role}-{turn}")
     rounds = {}
 
     def counter(name, commands, last=lambda reply: reply):
@@ -162,13 +178,12 @@ def test_a_failover_is_invisible(replicated, fault, turn):
         ]
         worker, producer = (stack.enter_context(replicated.connect_proxy()) for _ in range(2))
         worker.send(encode(("BLPOP", tag, 0)))
-        leader = shard.leader()
-        with shard.connect(leader) as direct:
-            wait_blocked(direct, 1)
+        (victim,) = wait_until(lambda: member_with_a_blocked_client(shard), "the pop has blocked")
+        wait_until(lambda: make_leader(shard, victim if role == "leader" else (victim + 1) % 3), "the roles are set")
         with repeating(*clients):
             wait_for_progress()
-            FAULTS[fault](shard, leader)
-            stack.callback(heal, shard, leader, fault)
+            FAULTS[fault](shard, victim)
+            stack.callback(heal, shard, victim, fault)
             wait_for_progress()
         assert producer.request("RPUSH", tag, "first", "second") == 2
         assert worker.read()[1] == b"first"
