@@ -24,7 +24,16 @@ from raftkv.fast.plain import Permit
 from raftkv.util.bounded_cache import BoundedCache
 
 ALWAYS_ALLOWED: Final = frozenset(
-    {"RAFT.SESSION OPEN", "RAFT.SESSION RUN", "RAFT.SLOTS", "RAFT.STATUS", "RAFT.TOKEN", "RAFT.UNWATCH", "READ"}
+    {
+        "RAFT.KEYSPACE",
+        "RAFT.SESSION OPEN",
+        "RAFT.SESSION RUN",
+        "RAFT.SLOTS",
+        "RAFT.STATUS",
+        "RAFT.TOKEN",
+        "RAFT.UNWATCH",
+        "READ",
+    }
 )
 """Commands that every user may run. They only control how other commands run, and those commands are checked."""
 UNRESTRICTED_ONLY: Final = frozenset({"RAFT.AS"})

@@ -8,7 +8,7 @@ still within its window, new transactions are refused: evicting a result early w
 The window and the capacity are settings of the node that received the request. They are written to the log with the
 transaction, so that all replicas decide alike.
 
-A retry goes to the shard that owns the transaction's keys by then, so each result records their slot and moves with it.
+A retry goes to the shard that owns the transaction's first key by then, so each result records that slot and moves with it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from raftkv.protocol.sizes import exceeds
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
-from raftkv.versions import V7
+from raftkv.versions import V7, V10
 
 RECEIPTS: Final = b"receipts"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
@@ -65,8 +65,15 @@ class _Head(NamedTuple):
     stamp_ms: int
     window_ms: int
     place: int
-    """_FIRST_SLOT plus the slot of the keys, _NO_SLOT unless they have exactly one, or _UNRECORDED before version 7."""
+    """_FIRST_SLOT plus the slot of the first key, or _UNRECORDED before version 7. It is _NO_SLOT without keys, and
+    before version 10 also for keys in several slots.
+    """
     size: int
+
+
+def digests_of(user: bytes, name: bytes, fingerprint: bytes, database: int, proto: int) -> tuple[bytes, bytes]:
+    """Return the name and the fingerprint of a request as the cache holds them."""
+    return _digest(user, name), _digest(fingerprint, b"%d" % database, b"%d" % proto)
 
 
 def idempotent_group(
@@ -86,8 +93,7 @@ def idempotent_group(
     """
     return control_group(
         RECEIPTS,
-        _digest(user, name),
-        _digest(fingerprint, b"%d" % database, b"%d" % proto),
+        *digests_of(user, name, fingerprint, database, proto),
         b"%d" % proto,
         b"%d" % window_ms,
         b"%d" % capacity,
@@ -255,8 +261,8 @@ def belongs_to(record: bytes, slots: range) -> bool:
 
 
 def _place_of(commands: Sequence[Argv], version: int) -> int:
-    slots = {key_slot(key) for argv in commands for key in slot_keys(data_command(argv, version), argv)}
-    return _FIRST_SLOT + slots.pop() if len(slots) == 1 else _NO_SLOT
+    slots = [key_slot(key) for argv in commands for key in slot_keys(data_command(argv, version), argv)]
+    return _FIRST_SLOT + slots[0] if slots and (version >= V10 or len({*slots}) == 1) else _NO_SLOT
 
 
 def _head(record: bytes) -> _Head:

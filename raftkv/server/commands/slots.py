@@ -1,13 +1,13 @@
-"""RAFT.SLOTS: the slot map for raftkv's own client.
+"""What raftkv's own client needs on a sharded cluster: the slot map, and a way to use keys in several slots.
 
-Unlike CLUSTER SLOTS, it numbers the shards, lists those without slots, and is open to every user.
+Unlike CLUSTER SLOTS, RAFT.SLOTS numbers the shards, lists those without slots, and is open to every user.
 """
 
 from __future__ import annotations
 
 from raftkv.commands.args import syntax_error
 from raftkv.commands.registry import Argv, command
-from raftkv.protocol.replies import Reply
+from raftkv.protocol.replies import OK, Reply
 from raftkv.server.context import ServerContext
 from raftkv.server.shards import ShardView
 
@@ -41,6 +41,24 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
         ],
         b"slots": [[item.first, item.last, item.shard] for item in node.shards.ranges()],
     }
+
+
+@command(
+    "RAFT.KEYSPACE",
+    arity=2,
+    flags="noscript no_multi loading stale fast",
+    group="raft",
+    since="raftkv 0.2.0",
+    scope="server",
+    syntax="<ALL | SHARD>",
+    summary="With ALL, run this connection's commands and transactions on the keys of all shards, as the proxy port "
+    "does. SHARD returns to the rules of Redis Cluster.",
+)
+def raft_keyspace(context: ServerContext, argv: Argv) -> Reply:
+    if (mode := argv[1].upper()) not in {b"ALL", b"SHARD"}:
+        raise syntax_error()
+    context.client.whole_keyspace = mode == b"ALL" and not context.client.standalone
+    return OK
 
 
 def _describe(shard: ShardView) -> Reply:

@@ -113,6 +113,10 @@ class Dispatcher(ReplySequencer):
                 consumed = 0
             elif (error := self._admit(resolved)) is not None:
                 consumed = self._reject(resolved.argv, resolved, error)
+            elif self.client.whole_keyspace and (handler := self.node.proxy.handler_of(self.client, resolved)):
+                waits = self._requests or self._routing.defer_if_paused(resolved.command, self.retry)
+                self.client.socket_state.last_command = resolved.command.full_name
+                consumed = 0 if waits else self._execute(resolved, handler)
             elif resolved.command.scope == "data" and self.client.transaction is None:
                 consumed = self._route_data(resolved, commands, at, raw)
             else:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import Protocol
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
 
 from raftkv.consensus.transport.tunnels import Tunnels, TunnelTarget
 from raftkv.fast import ClientSocket
 from raftkv.fast.plain import Lane
-from raftkv.server.client_state import BatchedConnection, Consistency, PendingRequest
+from raftkv.protocol.replies import Reply
+from raftkv.server.client_state import BatchedConnection, Client, Consistency, PendingRequest, ResolvedCommand
 from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.routing import Routing
 from raftkv.server.context import Node
@@ -80,6 +81,14 @@ class SocketReader(Protocol):
         ...
 
 
+class OtherShards(Protocol):
+    """Runs the commands of the clients that have sent RAFT.KEYSPACE ALL."""
+
+    def handler_of(self, client: Client, resolved: ResolvedCommand) -> Callable[[Any, ResolvedCommand], Reply] | None:
+        """Return the function to call with the connection and the command, or None if the command stays on this node."""
+        ...
+
+
 class ConnectionHost(Node, Protocol):
     """The interface that a client connection needs from the node: everything in :class:`Node`, plus command routing,
     read execution and socket reading.
@@ -93,6 +102,11 @@ class ConnectionHost(Node, Protocol):
     readers: Readers
     batch_reader: SocketReader
     tunnels: Tunnels
+
+    @property
+    def proxy(self) -> OtherShards:
+        """The way to the keys of other shards."""
+        ...
 
     def tunnel_target(self, node_id: str) -> TunnelTarget | None:
         """Return where to open a tunnel to another member, or None if it is unknown."""

@@ -9,10 +9,12 @@ from typing import Final
 
 from raftkv.errors import CommandError
 from raftkv.machine.batch import SessionRequest
-from raftkv.machine.idempotency import idempotent_group
+from raftkv.machine.idempotency import digests_of, idempotent_group
+from raftkv.machine.shards.transaction_orders import Once
 from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import ResolvedCommand
+from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections.across_slots import exec_across_slots
 from raftkv.server.connections.authorization import authorize
 from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer
 from raftkv.server.connections.single_slot import submit_group
@@ -26,20 +28,8 @@ def exec_once(connection: ReplySequencer, resolved: ResolvedCommand, run: Sessio
     key ``name``. A retry gets the cached replies.
     """
     client, node = connection.client, connection.node
-    queue, failed, watches = client.transaction, client.transaction_failed, bool(client.watches)
-    if queue is None:
-        raise CommandError("RAFT.ONCE without MULTI")
+    queue = _checked_queue(client)
     leave_transaction(client)
-    if failed:
-        raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
-    if client.eventual:
-        raise CommandError(
-            "an idempotency key needs consensus, and this database is eventual; use a linearizable database"
-        )
-    if watches or client.tracking is not None:
-        raise CommandError("RAFT.ONCE may return cached replies, so it cannot be used with WATCH or CLIENT TRACKING")
-    if any(item.command.scope != "data" or item.command.group == "scripting" for item in queue):
-        raise CommandError("the transaction of RAFT.ONCE may hold data commands only, and no scripts")
     for item in queue:  # the permissions may have changed since the commands were queued
         authorize(node, client, item)
     _, name, fingerprint = resolved.argv
@@ -62,3 +52,34 @@ def exec_once(connection: ReplySequencer, resolved: ResolvedCommand, run: Sessio
     )
     submit_group(connection, group._replace(run=run), commands, connection.defer_reply(resolved, show_to_monitors))
     return PENDING
+
+
+def exec_once_across_slots(connection: ReplySequencer, resolved: ResolvedCommand, slot: int) -> Reply:
+    """Like :func:`exec_once`, for keys in any slots. The result is kept with ``slot``, so a retry must name the same."""
+    client, settings = connection.client, connection.node.settings
+    _checked_queue(client)
+    _, name, fingerprint = resolved.argv
+    digests = digests_of(client.user.encode(errors="surrogateescape"), name, fingerprint, client.db, client.proto)
+    once = Once(*digests, settings.idempotency_window_s * 1000, settings.idempotency_max_bytes, slot)
+    return exec_across_slots(connection, once=once)
+
+
+def _checked_queue(client: Client) -> list[ResolvedCommand]:
+    """Return the commands of the open transaction. If RAFT.ONCE cannot run them, discard it and raise CommandError."""
+    queue = client.transaction
+    if queue is None:
+        raise CommandError("RAFT.ONCE without MULTI")
+    if client.transaction_failed:
+        error = CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
+    elif client.eventual:
+        error = CommandError(
+            "an idempotency key needs consensus, and this database is eventual; use a linearizable database"
+        )
+    elif client.watches or client.tracking is not None:
+        error = CommandError("RAFT.ONCE may return cached replies, so it cannot be used with WATCH or CLIENT TRACKING")
+    elif any(item.command.scope != "data" or item.command.group == "scripting" for item in queue):
+        error = CommandError("the transaction of RAFT.ONCE may hold data commands only, and no scripts")
+    else:
+        return queue
+    leave_transaction(client)
+    raise error

@@ -193,6 +193,7 @@ class ReplySequencer(ReplyWriter):
             and not client.in_subscribed_mode
             and not client.script_debug
             and not client.deselected
+            and not client.whole_keyspace
             and (tracking is None or (tracking.broadcast and not tracking.no_loop))
             and (self.node.access.up_to_date or client.eventual)
             and not (self.redirects and self.node.routing.redirects)

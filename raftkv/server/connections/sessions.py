@@ -86,7 +86,7 @@ def _signed(client: Client, reply: bytes | Raw) -> bytes:
 def session_run(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     """RAFT.SESSION RUN id sequence acknowledged command [arg ...]: run at most once; a retry gets the first reply."""
     client, node = connection.client, connection.node
-    run = _parse_run(resolved.argv)
+    run = parse_run(resolved.argv)
     if isinstance(resolved.wrapped, ResolvedCommand) and resolved.wrapped.command.full_name == "EXEC":
         return exec_(connection, resolved.wrapped, run)
     if client.transaction is not None:
@@ -123,7 +123,8 @@ def is_pipelined_session_request(client: Client, resolved: ResolvedCommand) -> b
     return blocking_timeout_ms(client, wrapped) is None and cluster_wide_handler(wrapped.command) is None
 
 
-def _parse_run(argv: Argv) -> Run:
+def parse_run(argv: Argv) -> Run:
+    """Return the session and sequence numbers of RAFT.SESSION RUN. Raises CommandError."""
     try:
         identity = bytes.fromhex(argv[2].decode())
         if len(identity) == 2 * SESSION_ID_BYTES:  # with its signature

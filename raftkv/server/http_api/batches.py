@@ -24,7 +24,7 @@ _REMEDIES: Final = {
     "RAFT.BACKUP BEGIN, RAFT.BACKUP READ, RAFT.BACKUP END, RAFT.PAST",
     "it changes a connection, and each request has a new one": "HELLO, RESET, QUIT, READONLY, READWRITE, ASKING, "
     "CLIENT REPLY, CLIENT TRACKING, CLIENT CACHING, CLIENT SETNAME, CLIENT SETINFO, CLIENT NO-EVICT, CLIENT NO-TOUCH, "
-    "SCRIPT DEBUG",
+    "SCRIPT DEBUG, RAFT.KEYSPACE",
     'send the transaction\'s commands in one request, with "atomic": true': "MULTI, EXEC, DISCARD, RAFT.ONCE",
     "each request carries its own credentials": "AUTH",
     "choose the database with ?db=, or the field database in gRPC": "SELECT",

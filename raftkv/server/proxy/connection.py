@@ -29,6 +29,7 @@ from raftkv.server.connections import (
     ReplySequencer,
     blocking_timeout_ms,
     exec_across_slots,
+    exec_once_across_slots,
     has_hung_up,
     is_cluster_wide,
     spans_slots,
@@ -43,7 +44,7 @@ from raftkv.server.proxy.refusals import is_refused, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
-from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, needs_shard
+from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, first_slot_in, needs_shard
 
 Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
 
@@ -306,15 +307,22 @@ class ProxiedConnection(Connection):
     def _exec(self, resolved: ResolvedCommand) -> Reply:
         client, queue = self.client, self.client.transaction or []
         is_coordinated = client.watch_shards if client.watches else spans_slots(queue)
-        if is_coordinated and not client.eventual and resolved.command.name == "EXEC":
+        transactions, is_once = self._transactions, resolved.command.name != "EXEC"
+        if queue or not is_once:
+            transactions.was_coordinated = bool(is_coordinated) and not client.eventual
+        if transactions.was_coordinated:
             try:
                 check_portable(queue)
             except CommandError:
                 leave_transaction(client)
                 raise
+            if queue:
+                transactions.last_slot = first_slot_in(queue)
+            if is_once:
+                return exec_once_across_slots(self, resolved, transactions.last_slot or 0)
             return exec_across_slots(self)
         try:
-            prepared = self._transactions.prepare(self.client.transaction or [])
+            prepared = transactions.prepare(queue)
         finally:
             leave_transaction(self.client)
         return self._to_completion(prepared.run(self._sender, resolved.argv))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 
-from raftkv.server.client_state import LINEARIZABLE, Client
-from raftkv.server.connections import Connection, ConnectionHost
+from raftkv.protocol.replies import Reply
+from raftkv.server.client_state import LINEARIZABLE, Client, ResolvedCommand
+from raftkv.server.connections import Connection, ConnectionHost, ReplySequencer
+from raftkv.server.proxy import whole_keyspace
 from raftkv.server.proxy.connection import Clients, ProxiedConnection, RelayedProxiedConnection
 from raftkv.server.proxy.context import REQUEST_KEY, sender_of
 from raftkv.server.proxy.proxy_port import ProxyPortConnection
@@ -94,6 +96,15 @@ class Proxy(Component):
         """Return the protocol for a connection with one keyspace that has yet to log in."""
         self._reload()
         return ProxiedConnection(self._clients)
+
+    def handler_of(
+        self, client: Client, resolved: ResolvedCommand
+    ) -> Callable[[ReplySequencer, ResolvedCommand], Reply] | None:
+        """Implement :class:`raftkv.server.connections.host.OtherShards`."""
+        if not self._node.shards.enabled:
+            return None
+        self._reload()
+        return whole_keyspace.handler_of(self.router, client, resolved)
 
     async def token(self, client: Client, slots: Collection[int]) -> bytes:
         """Return the RAFT.TOKEN of the owners of ``slots``, or else of this shard, whether or not the user may run

@@ -19,7 +19,7 @@ from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
 from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import lost
-from raftkv.server.proxy.router import STILL_MOVING, Router, each_reply, keys_in
+from raftkv.server.proxy.router import STILL_MOVING, Router, each_reply, first_slot, keys_in
 from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.upstream import Destination, Upstream
 from raftkv.store.slots import key_slot
@@ -30,6 +30,11 @@ _PORTABLE: Final = frozenset({"SELECT", "UNWATCH", "PING", "ECHO", "TIME", "PUBL
 
 def _slots_in(queue: list[ResolvedCommand]) -> set[int]:
     return {key_slot(key) for item in queue for key in keys_in(item.command, item.argv)}
+
+
+def first_slot_in(queue: list[ResolvedCommand]) -> int | None:
+    """Return the slot of a transaction's first key, with which the result of RAFT.ONCE is kept."""
+    return first_slot(key for item in queue for key in keys_in(item.command, item.argv))
 
 
 def needs_shard(queue: list[ResolvedCommand]) -> bool:
@@ -66,6 +71,8 @@ class Transactions:
         """The connection that holds the watched keys. If there are such keys, None means that they were lost."""
         self.last_slot: int | None = None
         """The slot of the last transaction. RAFT.ONCE without commands looks for its result there."""
+        self.was_coordinated = False
+        """Whether it went to the coordinator, which alone can find a result whose decision is not confirmed yet."""
 
     def release(self) -> None:
         """Give back the connection of the watched keys. Its next exchange discards them."""

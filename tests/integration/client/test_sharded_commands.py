@@ -17,7 +17,7 @@ import pytest
 from chaos.cluster import wait_until
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.shell.repl import Options, Shell
-from raftkv.client import AsyncRaftKV, BoltClient, CrossSlotError, DiskDB, RaftKV, VoltClient, WatchError
+from raftkv.client import AsyncRaftKV, BoltClient, DiskDB, RaftKV, VoltClient, WatchError
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
 
@@ -74,23 +74,6 @@ def test_pipelines_keep_the_order_of_results_and_of_each_key(sharded, client):
 
     assert queue(client.pipeline()).execute() == [number // 30 + 1 for number in range(1500)] + [30, "50"]
     assert asyncio.run(run_async()) == [number // 30 + 51 for number in range(1500)] + [30, "100"]
-
-
-def test_keys_of_several_slots_raise_crossslot_and_change_nothing(client):
-    for attempt in (
-        lambda: client.mset({"a": 1, "b": 2}),
-        lambda: client.mget(["a", "b"]),
-        client.pipeline(transaction=True).set("a", 1).set("b", 2).execute,
-        client.pipeline(transaction=True).set("a", 1).flushdb().execute,
-        lambda: client.transaction(lambda tx: tx.multi().set("b", 1).execute(), "a"),
-        lambda: client.transaction(lambda _tx: None, "a", "b"),
-        lambda: client.eval("return 1", 2, "a", "b"),
-    ):
-        with pytest.raises(CrossSlotError, match="CROSSSLOT") as caught:
-            attempt()
-        assert caught.value.definite
-    assert client.dbsize() == 0
-    assert client.mset({"{t}a": 1, "{t}b": 2})
 
 
 def test_a_watched_transaction_fails_when_its_slot_moves_and_is_retried(sharded, client):
@@ -240,9 +223,8 @@ def test_facades(sharded, client):
         with disk.pipeline() as pipeline:
             for key in keys:
                 pipeline.incr(key)
-        with pytest.raises(CrossSlotError):
-            disk.transaction().incr(keys[0]).incr(keys[1]).commit()
-    assert [client.get(key) for key in keys] == ["2"] * 3
+        disk.transaction().incr(keys[0]).incr(keys[1]).commit()
+    assert [client.get(key) for key in keys] == ["3", "3", "2"]
 
 
 def test_the_shell_follows_redirects_with_its_database_and_transaction(sharded):

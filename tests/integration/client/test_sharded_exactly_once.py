@@ -10,24 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from chaos.patches import Patch
-from raftkv.client import ConnectionLostError, RaftKV, ResponseError, policy
+from raftkv.client import RaftKV, ResponseError, policy
 from raftkv.client.effects import Outcome
 from raftkv.client.router import Router
 from tests.injected import bugs
-
-LOST = Outcome((), ConnectionLostError("the test has dropped the reply"))
-
-
-def intercept(client, *steps):
-    """Hand the next exchanges that carry a session's write to ``steps``, as (exchange, function that performs it)."""
-    perform, waiting = client._pool.perform, list(steps)
-
-    def intercepted(exchange):
-        if waiting and b"\r\nRUN\r\n" in exchange.payload:
-            return waiting.pop(0)(exchange, perform)
-        return perform(exchange)
-
-    client._pool.perform = intercepted
+from tests.integration.client.lost_replies import LOST, intercept
 
 
 def lose_reply_then_move(cluster, client, key, target):

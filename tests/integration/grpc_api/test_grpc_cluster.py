@@ -96,9 +96,10 @@ def test_any_node_serves_the_keys_of_all_shards(tmp_path):
             assert [reply.integer for reply in both.replies[:2]] == [1, 2]
             assert re.fullmatch(r"0:\d+,1:\d+", db.execute(f"GET {near}", f"GET {far}").token)
             assert [db.execute(f"INCR {far}", idempotency_key="a").replies[0].integer for _ in range(2)] == [3, 3]
-            crossing = ("INVALID_ARGUMENT", "CROSSSLOT", True)
-            assert failure(db.execute, f"INCR {near}", f"INCR {far}", atomic=True) == crossing
-            assert failure(db.delete, near.encode(), far.encode()) == crossing
+            for is_retry in (False, True):
+                both = db.execute(f"INCR {near}", f"INCR {far}", atomic=True, idempotency_key="b")
+                assert ([reply.integer for reply in both.replies], both.replayed) == ([2, 4], is_retry)
+            assert db.delete(near.encode(), far.encode()).deleted == 2
             assert failure(next, db.watch(prefixes=[b""])) == ("FAILED_PRECONDITION", "CONFLICT", True)
     finally:
         for shard in sharded.shards:

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
+
+import pytest
 
 NAMES = sorted(f"name{number}" for number in range(40))
 
@@ -57,12 +60,51 @@ def test_compare_and_set(webs, key):
     assert [web("POST /transaction", body).ok["applied"] for web in webs] == [True, False]
 
 
-def test_a_batch_over_several_slots_is_refused(webs):
-    items = [{"key": name, "value": "1"} for name in ("a", "b")]
-    for response in (webs[0]("POST /batch/set", {"items": items}), webs[0]("POST /batch/get", {"keys": ["a", "b"]})):
-        assert response.refused == (400, "CROSSSLOT")
-        assert "hash tag" in response.problem["detail"]
-    assert webs[1]("POST /batch/set", {"items": [{"key": f"{{a}}{n}", "value": "1"} for n in (1, 2)]}).status == 200
+def test_batches_take_keys_of_several_shards(sharded, webs):
+    names = [sharded.key_in(0), sharded.key_in(1)]
+    written = webs[0]("POST /batch/set", {"items": [{"key": name, "value": name} for name in names]})
+    assert re.fullmatch(r"0:\d+,1:\d+", token := written.headers["Raft-Index"])
+    for web in webs:
+        assert web(f"POST /batch/get?consistency=at-least-{token}", {"keys": names}).ok == {"values": names}
+    assert webs[1]("POST /batch/delete", {"keys": [*names, "missing"]}).ok["deleted"] == 2
+
+
+def test_transactions_take_keys_of_several_shards(sharded, webs):
+    a, b = sharded.key_in(0), sharded.key_in(1)
+    body = {"commands": [["INCR", a], ["INCR", b]], "expect": [{"command": ["GET", b], "reply": None}]}
+    assert [web("POST /transaction", body).ok["applied"] for web in webs] == [True, False]
+    commands = [["RENAMENX", a, b], ["DEL", a], ["MGET", a, b]]
+    assert webs[0]("POST /commands", {"commands": commands, "atomic": True}).ok["replies"] == [0, 1, [None, "1"]]
+
+
+@pytest.mark.parametrize("first", [0, 1])
+def test_an_idempotency_key_across_shards_moves_with_the_first_key(sharded, webs, proxy, first):
+    names, once = [sharded.key_in(first, "once"), sharded.key_in(1 - first, "once")], f"across{first}"
+
+    def delete(web):
+        proxy.request("MSET", names[0], 1, names[1], 1)
+        response = web("POST /batch/delete", {"keys": names}, idempotency_key=once)
+        return response.ok["deleted"], response.headers.get("Idempotent-Replayed"), proxy.request("EXISTS", *names)
+
+    assert delete(webs[0]) == (2, None, 0)
+    assert delete(webs[1]) == (2, "true", 2)
+    for name in names:
+        sharded.move_key(name, 1 - sharded.owner(name))
+        assert [delete(web) for web in webs] == [(2, "true", 2)] * 2
+    assert webs[0]("POST /batch/delete", {"keys": [*names, "more"]}, idempotency_key=once).refused[1] == "REUSED"
+
+
+def test_raft_once_without_commands_finds_a_result_across_shards(sharded, proxy):
+    def once(name, *keys):
+        proxy.request("MULTI")
+        for key in keys:
+            proxy.request("INCR", key)
+        return proxy.call("RAFT.ONCE", name, "fingerprint")
+
+    index, *result = once("looked up", sharded.key_in(1), sharded.key_in(0))
+    assert result == [0, [1, 1]]
+    assert once("looked up") == [index, 1, [1, 1]]
+    assert once("unknown") is None
 
 
 def test_the_consoles_other_routes_work_on_any_shard(webs):

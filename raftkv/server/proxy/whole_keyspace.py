@@ -1,0 +1,145 @@
+"""RAFT.KEYSPACE ALL: a connection on the client port runs its commands as the proxy would, and may use sessions.
+
+The Python client needs both at once, because its sessions belong to the shard that it talks to. That shard decides the
+transaction of a session request, and redirects one that has none of its keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import Raw, Reply
+from raftkv.server.client_state import LINEARIZABLE, Client, ResolvedCommand, slot_of_result
+from raftkv.server.commands.common import while_blocked
+from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections import (
+    ReplySequencer,
+    blocking_timeout_ms,
+    ends_transaction,
+    exec_across_slots,
+    exec_once_across_slots,
+    is_cluster_wide,
+    moved_to,
+    parse_run,
+    transact,
+    watch_across_slots,
+)
+from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
+from raftkv.server.proxy.context import Sender, login_of, sender_of
+from raftkv.server.proxy.pipelines import run_parsed
+from raftkv.server.proxy.router import Router
+from raftkv.server.proxy.spanning import spanning_handler
+from raftkv.server.proxy.transactions import check_portable, check_queued, first_slot_in
+
+
+def handler_of(
+    router: Router, client: Client, resolved: ResolvedCommand
+) -> Callable[[ReplySequencer, ResolvedCommand], Reply] | None:
+    """Return the handler of an admitted command, or None if it runs as on any connection."""
+    inner = resolved.wrapped if isinstance(resolved.wrapped, ResolvedCommand) else resolved
+    command, run = inner.command, None
+    if router.is_eventual(client.db):
+        run = _ask_shards if _spans_shards(client, resolved, eventual=True) else None
+    elif client.transaction is not None:
+        run = _exec if ends_transaction(resolved) and not client.transaction_failed else None
+    elif command.scope == "data" and not is_cluster_wide(router.node, client, command):
+        run = _run if inner is resolved else _run_in_session
+    elif _spans_shards(client, resolved, eventual=False):
+        run = _ask_shards
+    elif resolved.command.name == "WATCH":
+        return watch_across_slots
+    return run and partial(run, router)
+
+
+def _spans_shards(client: Client, resolved: ResolvedCommand, *, eventual: bool) -> bool:
+    return client.transaction is None and spanning_handler(resolved.command.full_name, eventual=eventual) is not None
+
+
+def _sender(connection: ReplySequencer) -> Sender:
+    client = connection.client
+    sender = sender_of(client, LINEARIZABLE if client.watches else client.consistency)
+    return sender if connection.node.access.up_to_date else sender.but(login=login_of(client))
+
+
+def _ask_shards(router: Router, connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+    handler = spanning_handler(resolved.command.full_name, eventual=False)
+    assert handler is not None
+    return handler(router, _sender(connection), resolved.argv)
+
+
+def _check_not_tracking(client: Client) -> None:
+    if client.tracking is not None:
+        raise CommandError("CLIENT TRACKING covers one shard on this port; use the proxy port, or RAFT.KEYSPACE SHARD")
+
+
+# ---------------------------------------------------------------- commands
+async def _run(router: Router, connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+    _check_not_tracking(connection.client)
+    sender, timeout_ms = _sender(connection), blocking_timeout_ms(connection.client, resolved)
+    if timeout_ms is None:
+        return Raw((await asyncio.shield(router.spawn(run_parsed(router, sender, [resolved.authorized]))))[0])
+    command = BlockedAcrossSlots(router, sender, resolved, timeout_ms)
+    if connection.is_half_closed:
+        command.unblock()
+    running = router.spawn(command.run())
+
+    async def put_back() -> None:
+        await command.undo(await running)
+
+    async def reply() -> Reply:
+        return Raw(await asyncio.shield(running))
+
+    try:
+        return await while_blocked(connection.context, reply())
+    except asyncio.CancelledError:  # the client has disconnected
+        command.unblock()
+        router.spawn(put_back())
+        raise
+
+
+async def _run_in_session(router: Router, connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+    """Run a command once. A blocking one waits first, and finds nothing if another client is faster: the session stores
+    whatever its only attempt returns.
+    """
+    node, client = connection.node, connection.client
+    session, inner = parse_run(resolved.argv), resolved.unwrap()
+    timeout_ms = blocking_timeout_ms(client, inner)
+    if timeout_ms not in {None, 1} and not connection.is_half_closed:  # the shortest timeout asks for no wait
+        ready = node.shards.wait_until_ready(client.db, inner.argv, timeout_ms / 1000 if timeout_ms else None)
+        await while_blocked(connection.context, ready)
+    await router.scripts.share([inner.authorized])
+    pending = transact(node, client.user, client.db, client.proto, [inner.authorized], session=session)
+    return _redirected(router, Raw(await pending))
+
+
+def _redirected(router: Router, reply: Reply) -> Reply:
+    """Turn the refusal that a session has stored into MOVED, which lets the client start anew."""
+    if (slot := slot_of_result(reply)) is None:
+        return reply
+    shards = router.node.shards
+    router.node.metrics.commands_moved += 1
+    return moved_to(slot, shards.client_address(shards.owner(slot)) or "?:0")
+
+
+# ---------------------------------------------------------------- transactions
+async def _exec(router: Router, connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+    client = connection.client
+    queue = client.transaction or []
+    try:
+        session = None if resolved.wrapped is None else parse_run(resolved.argv)
+        _check_not_tracking(client)
+        check_portable(queue)
+        for item in queue:
+            check_queued(item.command.full_name, eventual=False)
+        await router.scripts.share(item.authorized for item in queue)
+        if resolved.command.name == "RAFT.ONCE":
+            pending = exec_once_across_slots(connection, resolved, first_slot_in(queue) or 0)
+        else:
+            pending = exec_across_slots(connection, session=session)
+    finally:
+        leave_transaction(client)
+    assert isinstance(pending, Awaitable)
+    return _redirected(router, await pending)

@@ -1,0 +1,236 @@
+"""The client sees one keyspace: commands, transactions and scripts with keys in any slots take effect exactly once."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from chaos.cluster import wait_until
+from raftkv.admin.endpoint import Endpoint
+from raftkv.cli.shell.repl import Options, Shell
+from raftkv.client import AsyncRaftKV, AuthError, RaftKV, ResponseError, WatchError
+from tests.integration.client.lost_replies import LOST, intercept
+
+TRANSFER = "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])"
+
+
+@pytest.fixture
+def client(sharded):
+    with RaftKV(sharded[1].addresses, decode_responses=True) as client:
+        client.flushall()
+        yield client
+
+
+@pytest.fixture
+def keys(sharded):
+    """One key of each shard."""
+    return [sharded.key_in(shard) for shard in range(3)]
+
+
+@pytest.mark.quick
+def test_commands_scripts_and_transactions_take_keys_of_all_shards(client, keys):
+    a, b, c = keys
+    assert client.mset({a: 1, b: 2, c: 3})
+    assert client.mget([c, "missing", a, b]) == ["3", None, "1", "2"]
+    assert client.pipeline(transaction=True).incr(a).get(c).incr(b).execute() == [2, "3", 3]
+    assert client.pipeline(transaction=True).get(a).get(b).execute() == ["2", "3"]
+    assert client.register_script(TRANSFER)(keys=[c, a], args=[2]) == 4
+    assert client.rename(a, c)
+    with pytest.raises(ResponseError, match="no such key"):
+        client.rename(a, b)
+    assert client.pipeline().incr(c).mget(keys).delete(*keys).incr(c).execute() == [5, [None, "3", "5"], 2, 1]
+
+
+def test_the_asyncio_client_does_the_same(sharded, client, keys):
+    async def increment(db):
+        async def body(transaction):
+            first, last = await transaction.mget([keys[0], keys[2]])
+            await transaction.multi().set(keys[0], int(first) + 1).set(keys[2], int(last) + 1).execute()
+
+        await db.transaction(body, keys[0], keys[2])
+        await db.pipeline(transaction=True).incr(keys[1]).incr(keys[0]).execute()
+
+    async def run():
+        async with AsyncRaftKV(sharded[0].addresses) as db:
+            await db.mset(dict.fromkeys(keys, 0))
+            await asyncio.gather(*(increment(db) for _ in range(5)))
+
+    asyncio.run(run())
+    assert client.mget(keys) == ["10", "5", "5"]
+
+
+def test_other_clients_of_the_port_keep_the_rules_of_redis_cluster(sharded, client, keys):
+    with sharded.connect(0) as connection:
+        assert connection.call("MGET", *keys).startswith("CROSSSLOT")
+        connection.request("RAFT.KEYSPACE", "ALL")
+        connection.request("SET", keys[1], "x")
+        assert connection.request("MGET", *keys) == [None, b"x", None]
+        assert connection.request("DBSIZE") == 1
+        connection.request("RAFT.KEYSPACE", "SHARD")
+        assert connection.call("GET", keys[1]).startswith("MOVED")
+        connection.request("RAFT.KEYSPACE", "ALL")
+        connection.request("RESET")
+        assert connection.call("MGET", *keys).startswith("CROSSSLOT")
+
+
+@pytest.mark.parametrize("watched", [[0], [0, 1], [1, 2]])
+def test_a_change_of_any_watched_key_fails_the_transaction(client, keys, watched):
+    names = [keys[at] for at in watched]
+    for changed in names:
+        with client.watch(*names) as transaction:
+            transaction.get(changed)
+            client.incr(changed)
+            with pytest.raises(WatchError):
+                transaction.multi().set(keys[2], "lost").set("other", "lost").execute()
+    with client.watch(*names) as transaction:
+        assert [transaction.get(name) for name in names] == ["1"] * len(names)
+        assert transaction.multi().incr(keys[2], 10).incr("other").execute() == [10 + (2 in watched), 1]
+
+
+def test_a_blocked_pop_takes_one_element_from_any_of_its_shards(sharded, client, keys):
+    def blocked():
+        with sharded.connect(2) as connection:
+            return b"blocked_clients:1" in bytes(connection.request("INFO", "clients"))
+
+    assert client.blpop(keys, 0.05) is None
+    with ThreadPoolExecutor(1) as pool:
+        pop = pool.submit(client.blpop, keys, 20)
+        wait_until(blocked, "the pop is blocked")
+        client.pipeline(transaction=True).rpush(keys[1], "second").rpush(keys[0], "first").execute()
+        assert list(pop.result()) == [keys[0], "first"]
+        assert client.blmove(keys[1], keys[2], 20, "LEFT", "LEFT") == "second"
+        entry = client.xadd(keys[0], {"a": 1})
+        assert entry in str(client.xread({keys[0]: "0", keys[1]: "$"}, block=20_000))
+    client.set(keys[1], "text")
+    with pytest.raises(ResponseError, match="WRONGTYPE"):
+        client.blpop(keys[1:], 0)
+
+
+def test_permissions_cover_every_key(sharded, client, keys):
+    client.execute("ACL", "SETUSER", "two", "on", ">secret", f"~{keys[0]}", f"~{keys[1]}", "+@all", "-del")
+    with RaftKV(sharded[0].addresses, username="two", password="secret") as limited:
+        assert limited.mset(dict.fromkeys(keys[:2], 1))
+        for forbidden in (
+            lambda: limited.mset(dict.fromkeys(keys, 2)),
+            lambda: limited.mget(keys),
+            limited.pipeline(transaction=True).incr(keys[0]).incr(keys[2]).execute,
+            limited.watch(*keys).__enter__,
+        ):
+            with pytest.raises(AuthError):
+                forbidden()
+        with pytest.raises(ResponseError, match="user executing the script"):
+            limited.eval("return redis.call('DEL', KEYS[1])", 2, *keys[:2])
+    assert client.mget(keys) == ["1", "1", None]
+
+
+WRITES = {
+    "transaction": (lambda db, a, b: db.pipeline(transaction=True).lpop(a).rpush(b, "x").execute(), ["x", 1], 1),
+    "lmove": (lambda db, a, b: db.lmove(a, b, "LEFT", "LEFT"), "x", 1),
+    "blmove": (lambda db, a, b: db.blmove(a, b, 20, "LEFT", "LEFT"), "x", 1),
+    "rename": (lambda db, a, b: db.rename(a, b), True, 2),
+}
+
+
+@pytest.mark.parametrize("name", WRITES)
+@pytest.mark.parametrize("moves", [False, True])
+def test_a_retry_gets_the_reply_that_was_lost(sharded, client, name, moves):
+    (write, reply, count), a, b = WRITES[name], sharded.key_in(0, name), sharded.key_in(2, name)
+    client.rpush(a, "x", "y")
+
+    def lose_reply(exchange, perform):
+        assert perform(exchange).error is None
+        if moves:  # the shard of the session is left without any of the keys
+            sharded.move_key(b, 1)
+            client.exists(b)
+        return LOST
+
+    intercept(client, lose_reply)
+    assert write(client, a, b) == reply
+    assert (client.llen(a), client.llen(b)) == (2 - count, count)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_delayed_attempt_does_not_run_after_its_retry(sharded, client, fails):
+    a, b, delayed = sharded.key_in(0, "late"), sharded.key_in(2, "late"), []
+
+    def delay(exchange, _perform):
+        delayed.append(exchange)
+        if not fails:
+            sharded.move_key(b, 1)
+        return LOST
+
+    client.set(a, "first") if not fails else client.delete(a)
+    intercept(client, delay)
+    assert (client.pipeline().rename(a, b).execute(raise_on_error=False) == [True]) is not fails
+    if not fails:
+        sharded.move_key(b, 2)
+    with RaftKV(sharded[0].addresses) as other:  # a write of the same client would acknowledge the request
+        other.set(a, "second")
+    assert client._pool.perform(delayed[0]).error is None
+    assert client.mget([a, b]) == ["second", None if fails else "first"]
+
+
+def test_the_shell_reaches_keys_of_several_shards(sharded, client, keys):
+    (a, b, c), output = keys, io.BytesIO()
+    host, port = sharded[0].addresses[0].split(":")
+    shell = Shell(Options(Endpoint(host, int(port))), output)
+    shell.execute_lines([f"MSET {a} 1 {b} 2", "MULTI", f"INCR {a}", f"INCR {c}", "EXEC"])
+    shell.execute_lines([f"WATCH {b}", f"GET {c}", "MULTI", f"INCR {b}", f"INCR {c}", "EXEC", "DBSIZE"])
+    shell.close()
+    assert output.getvalue().decode().split() == [
+        "OK",
+        "OK",
+        "QUEUED",
+        "QUEUED",
+        "2",
+        "1",
+        "OK",
+        "1",
+        "OK",
+        "QUEUED",
+        "QUEUED",
+        "3",
+        "2",
+        "1",
+    ]
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_counters_stay_exact_while_coordinators_and_leaders_are_killed(make_sharded, nodes):
+    cluster = make_sharded(2, nodes, fsync="no")
+    a, b, stop, done = cluster.key_in(0), cluster.key_in(1), threading.Event(), []
+
+    def work(db, by_script):
+        while not stop.is_set():
+            if by_script:
+                done.append(db.eval(TRANSFER, 2, a, b, 1))
+            else:
+                left, right = db.pipeline(transaction=True).decr(a).incr(b).execute()
+                assert left == -right
+                done.append(right)
+
+    def progress(workers):
+        count = len(done)
+        wait_until(lambda: len(done) > count + 20 or any(item.done() for item in workers), "progress", 60)
+
+    with RaftKV(cluster.addresses, deadline_s=60) as db, ThreadPoolExecutor(4) as pool:
+        workers = [pool.submit(work, db, number % 2) for number in range(4)]
+        try:
+            for shard in (1, 0, 1):  # the leader of shard 1 coordinates
+                progress(workers)
+                cluster[shard].kill(cluster[shard].leader())
+                if nodes > 1:
+                    progress(workers)
+                cluster.heal()
+            cluster.move_key(b, 0)
+            progress(workers)
+        finally:
+            stop.set()
+        for worker in workers:
+            worker.result()
+        assert sorted(done) == [*range(1, len(done) + 1)]
+        assert db.mget([a, b]) == [b"-%d" % len(done), b"%d" % len(done)]
