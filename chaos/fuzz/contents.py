@@ -41,6 +41,11 @@ def live_contents(keyspace: Keyspace, now_ms: int, slots: Collection[int]) -> Co
     return found
 
 
+def stored_contents(keyspace: Keyspace, slots: Collection[int]) -> Contents:
+    """Return the keys that are in ``slots``, including those that have expired but are not removed yet."""
+    return live_contents(keyspace, -1, slots)
+
+
 def differences(one: Contents, other: Contents) -> list[Location]:
     """Return the keys that were added, changed or deleted."""
     return sorted({location for location, _ in one.items() ^ other.items()})

@@ -13,13 +13,15 @@ from typing import Final
 from chaos.sim.faults.guards import GUARDS
 from chaos.sim.profiles import PROFILES, Profile
 from chaos.sim.shards.guards import SHARD_GUARDS
+from chaos.sim.shards.transactions import matrix
+from chaos.sim.shards.transactions.guards import TRANSACTION_GUARDS
 from chaos.sim.variants.mistakes import MISTAKE_GUARDS
 from raftkv.errors import ConfigError
 
 NODES: Final = (3, 5)
 SHARD_NODES: Final = (1, *NODES)
 SHARDS_MAX: Final = 64
-ALL_GUARDS: Final = GUARDS | SHARD_GUARDS | MISTAKE_GUARDS
+ALL_GUARDS: Final = GUARDS | SHARD_GUARDS | TRANSACTION_GUARDS | MISTAKE_GUARDS
 CLIENTS_MAX: Final = 100
 STORM_MAX_S: Final = 10_000.0
 JOBS_MAX: Final = 256
@@ -33,7 +35,9 @@ EVENTUAL: Final = "eventual"
 """Eventual databases, which use no Raft engine (:mod:`chaos.sim.variants.eventual`)."""
 MISTAKES: Final = "mistakes"
 """raftkv under an operator's mistakes (:mod:`chaos.sim.variants.mistakes`)."""
-ENGINES: Final = (RAFTKV, STOCK, EVENTUAL, MISTAKES)
+TRANSACTIONS: Final = "transactions"
+"""The crash matrix of transactions across shards (:mod:`chaos.sim.shards.transactions.matrix`)."""
+ENGINES: Final = (RAFTKV, STOCK, EVENTUAL, MISTAKES, TRANSACTIONS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,18 +115,24 @@ class PlanSet:
         for name in self.off:
             if name in SHARD_GUARDS and not is_sharded:
                 raise ConfigError(f"--off is {name}, which guards slot migration: add --shards 2 or more")
+            if name in TRANSACTION_GUARDS and not is_sharded:
+                raise ConfigError(f"--off is {name}, which guards transactions across shards: add --shards 2 or more")
             if name in MISTAKE_GUARDS and self.engine != MISTAKES:
                 raise ConfigError(
                     f"--off is {name}, which guards against an operator's mistakes: add --engine mistakes"
                 )
-            more = SHARD_GUARDS if is_sharded else MISTAKE_GUARDS if self.engine == MISTAKES else {}
+            more = (
+                SHARD_GUARDS | TRANSACTION_GUARDS if is_sharded else MISTAKE_GUARDS if self.engine == MISTAKES else {}
+            )
             _one_of("--off", name, sorted(GUARDS | more))
         _one_of("--engine", self.engine, ENGINES)
         if self.off and self.engine in {STOCK, EVENTUAL}:
             raise ConfigError(
                 f"--off is {self.off[0]}; --engine {self.engine} has no guards: omit one of the two options"
             )
-        if is_sharded and self.engine != RAFTKV:
+        if self.engine == TRANSACTIONS and (self.shards, self.profiles) != (matrix.SHARDS, ("calm",)):
+            raise ConfigError(f"--engine {TRANSACTIONS} injects its own faults: add --shards 3 --profile calm")
+        if is_sharded and self.engine not in {RAFTKV, TRANSACTIONS}:
             raise ConfigError(
                 f"--shards is {self.shards}; --engine {self.engine} has no shards: omit one of the two options"
             )

@@ -13,7 +13,7 @@ from multiprocessing import get_context
 from typing import Final
 
 from chaos.sim.explore.coverage import matrix
-from chaos.sim.explore.plan import ALL_GUARDS, EVENTUAL, MISTAKES, STOCK, Plan, PlanSet
+from chaos.sim.explore.plan import ALL_GUARDS, EVENTUAL, MISTAKES, STOCK, TRANSACTIONS, Plan, PlanSet
 from chaos.sim.explore.report import (
     PlanResult,
     Totals,
@@ -29,6 +29,7 @@ from chaos.sim.explore.shrink import Shrinker, size
 from chaos.sim.faults.guards import switched_off
 from chaos.sim.profiles import PROFILES
 from chaos.sim.shards.simulation import simulate_shards
+from chaos.sim.shards.transactions.matrix import simulate_steps
 from chaos.sim.simulation import Result, simulate
 from chaos.sim.variants.eventual import simulate_eventual
 from chaos.sim.variants.mistakes import simulate_mistakes
@@ -60,6 +61,8 @@ def run(plan: Plan, lines: int = 0) -> Result:
     with switched_off(plan.off, ALL_GUARDS):
         if plan.engine == MISTAKES:
             return simulate_mistakes(plan.seed, plan.effective_profile(), plan.nodes, plan.faults, lines=lines)
+        if plan.engine == TRANSACTIONS:
+            return simulate_steps(plan.seed, plan.effective_profile(), plan.nodes, plan.faults, lines=lines)
         if plan.shards > 1:
             return simulate_shards(
                 plan.seed, plan.effective_profile(), plan.nodes, plan.shards, plan.faults, lines=lines

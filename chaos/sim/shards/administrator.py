@@ -6,6 +6,7 @@ from random import Random
 from typing import Any, Final
 
 from chaos.sim.shards.group import ShardGroup
+from chaos.sim.shards.transactions.workloads import TRANSACTION_SLOTS
 from chaos.sim.shards.workloads import HOT_SLOTS, World
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory
@@ -62,7 +63,7 @@ class Administrator:
             return self.add(spares[0])
         if len(active) > 2 and choice > 0.95:
             return Remove(rng.choice(active[1:]).number)
-        slot, width = rng.choice(HOT_SLOTS), rng.choice(MOVE_WIDTHS)
+        slot, width = rng.choice(rng.choice((HOT_SLOTS, HOT_SLOTS, TRANSACTION_SLOTS))), rng.choice(MOVE_WIDTHS)
         targets = [shard.number for shard in active if shard.cluster_id != ownership.owner(slot)]
         if not targets or 0.85 < choice < 0.95:
             return Rebalance()

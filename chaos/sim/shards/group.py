@@ -16,14 +16,18 @@ from chaos.sim.faults.basic import InjectedFault
 from chaos.sim.profiles import Profile
 from chaos.sim.shards.agreement import CatalogAgreement
 from chaos.sim.shards.checkers import Ownership
+from chaos.sim.shards.transactions.checkers import Atomicity
 from chaos.sim.shards.tunnels import Tunnels
 from chaos.sim.simulation import Simulation
+from persistence.directory import DataDirectory
 from raftkv.consensus.outcomes import Cause
 from raftkv.errors import RaftKVError, UnknownOutcomeError
-from raftkv.machine.batch import Group, encode_group
+from raftkv.machine.batch import ORDER, Group, commands_in, encode_group
+from raftkv.machine.shards.transaction_orders import TRANSACTIONS, decode_order
 from raftkv.server.catalog import CatalogControl
 from raftkv.server.connections import Redirector
 from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl
+from raftkv.server.shards.tasks import Steps, Task
 from raftkv.server.telemetry import Metrics
 
 STEP_S: Final = 0.1
@@ -45,6 +49,7 @@ class Surroundings(Protocol):
     tunnels: Tunnels
     ownership: Ownership
     agreement: CatalogAgreement
+    atomicity: Atomicity
     only_faults: frozenset[int] | None
     size: int
     """The number of shards."""
@@ -88,6 +93,14 @@ class ShardNode(SimMember):
         """Return the client address of a shard's leader, or else of another member. It is empty if none is known."""
         return next((member.client_address for member in self.control.view.members(shard)), "")
 
+    def start_task(self, steps: Callable[[], Steps[Any]], done: Done) -> None:
+        """Run a coroutine for a client. If the node crashes first, ``done`` gets an unknown outcome."""
+        reply = self._track_request(done)
+        self.later(0.0, lambda: Task(self.later, steps(), reply))
+
+    def configure(self, directory: DataDirectory) -> None:  # noqa: ARG002 -- overrides a method
+        self.group.atomicity.attach(self)
+
     def _boot(self) -> None:
         super()._boot()
         self.control = ShardControl(
@@ -100,7 +113,7 @@ class ShardNode(SimMember):
                 status=self._status,
                 send=partial(self.group.tunnels.request, self),
                 log=_TracedLog(self),
-                run_id=f"{self._status().cluster_id}/{self.node_id}/{self.incarnation}".encode(),
+                run_id=f"{self.id}/{self.incarnation}".encode(),
             )
         )
         self.catalog = CatalogControl(self.control, lambda done: done(None, None))  # no node has connections to close
@@ -149,6 +162,7 @@ class ShardNode(SimMember):
         Orders claim to be safe when they are repeated or late, so they suffer the faults of messages between shards.
         """
         waiting, incarnation = [done], self.incarnation
+        tunnels, step = self.group.tunnels, _transaction_step(order)
 
         def end(result: Any, error: RaftKVError | None) -> None:
             if waiting:
@@ -164,11 +178,18 @@ class ShardNode(SimMember):
         def send(reply: Done) -> None:
             leader = self.others.get(self.replica.leader_id)
             if leader is not None and leader.up and (leader is self or self.group.network.reaches(self.id, leader.id)):
-                self.scheduler.after(0.0, _propose, leader, encode_group(order), reply)
+                self.scheduler.after(0.0, propose, leader, reply)
             else:
                 reply(None, Cause.WAIT_HOPELESS.error())
 
-        first_s, *copies_s = self.group.tunnels.delays_s() or [0.0]
+        def propose(leader: SimMember, reply: Done) -> None:
+            if leader.up:
+                leader.propose(encode_group(order), reply)
+            if leader.up and step:
+                tunnels.on_step(leader, f"appends {step}", can_wait=False)
+
+        first_s, *copies_s = tunnels.delays_s() or [0.0]
+        first_s += tunnels.on_step(self, f"submits {step}", can_wait=True) if step else 0.0
         self.later(first_s, send, on_reply)
         for delay_s in copies_s:
             self.later(delay_s, send, _ignore_result)
@@ -177,9 +198,12 @@ class ShardNode(SimMember):
         self.later(patience_s, end, None, UnknownOutcomeError("the order was not confirmed"))
 
 
-def _propose(leader: SimMember, order: bytes, done: Done) -> None:
-    if leader.up:
-        leader.propose(order, done)
+def _transaction_step(record: Group) -> str:
+    """Return the name of the order about a transaction that a record holds, if any."""
+    match commands_in(record) if record.kind == ORDER else []:
+        case [[component, order]] if component == TRANSACTIONS:
+            return type(decode_order(order)).__name__
+    return ""
 
 
 def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
@@ -187,17 +211,19 @@ def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
 
 
 class _ShardChecker(InvariantChecker):
-    """Also reports each step to the checkers of slot ownership and of the catalog."""
+    """Also reports each step to the checkers of slot ownership, of the catalog and of transactions."""
 
     def __init__(self, group: ShardGroup, world: Surroundings) -> None:
         super().__init__(group.on_leader)
         self._observe = partial(world.ownership.observe, group.cluster_id)
         self._agreement = world.agreement
+        self._atomicity = world.atomicity
 
     def after_step(self, member: Node) -> None:
         super().after_step(member)
         self._observe(member)
         self._agreement.observe(member)
+        self._atomicity.observe(member)
 
 
 class ShardGroup(Simulation):
@@ -207,7 +233,7 @@ class ShardGroup(Simulation):
         self._surroundings = world
         self._position = position
         self.cluster_id = f"g{position}"
-        self.tunnels = world.tunnels
+        self.tunnels, self.atomicity = world.tunnels, world.atomicity
         super().__init__(world.seed, profile, nodes, world.only_faults, world.timeline, f"{self.cluster_id}-")
         self.clients.clear()  # the clients of a sharded cluster belong to no shard
 

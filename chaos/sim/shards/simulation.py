@@ -29,6 +29,8 @@ from chaos.sim.shards.catalog import CatalogClient
 from chaos.sim.shards.checkers import Ownership, check_placement, unfinished_work
 from chaos.sim.shards.faults import SHARD_FAULTS, sharded_profile
 from chaos.sim.shards.group import ShardGroup
+from chaos.sim.shards.transactions.checkers import Atomicity, unfinished_transactions
+from chaos.sim.shards.transactions.workloads import TransactionWorkloads, opening_entry
 from chaos.sim.shards.tunnels import Tunnels
 from chaos.sim.shards.workloads import HOT_SLOTS, Workloads
 from chaos.sim.simulation import Result, limits_of, run_checked
@@ -74,6 +76,7 @@ class ShardedSimulation:
         self.tunnels = Tunnels(timeline, profile, Random(f"{self.label}/tunnels"))  # noqa: S311 -- seeded on purpose
         self.ownership = Ownership(self.note, HOT_SLOTS)
         self.agreement = CatalogAgreement()
+        self.atomicity = Atomicity(timeline)
         self.history = History()
         self.storming = self.draining = False
         self.groups = [ShardGroup(self, position, profile, nodes) for position in range(size)]
@@ -82,6 +85,8 @@ class ShardedSimulation:
             self, self.agreement, lambda: [node for group in self.groups for node in group.nodes]
         )
         self.workloads = Workloads(self, has_queue=profile.needs_server_layer)
+        self.transactions = TransactionWorkloads(self)
+        self.clients = [*self.workloads.clients, *self.transactions.clients]
 
     def note(self, kind: str, where: str, text: str) -> None:
         self.timeline.note(kind, where, text)
@@ -109,7 +114,7 @@ class ShardedSimulation:
     def run(self) -> None:
         """Run all phases. Raises Violation."""
         self.start()
-        for client in self.workloads.clients:
+        for client in self.clients:
             client.pause(0.05)
         self.storming = self.tunnels.is_faulty = True
         for group in self.groups:
@@ -123,14 +128,15 @@ class ShardedSimulation:
         self.run_for(self.profile.calm_s)
         self.drain()
         self.workloads.check_final_state()
+        self.transactions.check_final_state()
 
     def start(self) -> None:
-        """Start all nodes, and commit an entry in each group. The first group's entry holds the ballast."""
+        """Start all nodes, and commit an entry in each group. The first group's entry holds the first keys."""
         for group in self.groups:
             for node in group.nodes:
                 node.start()
         unwritten = dict.fromkeys(self.groups, encode_group(tick_group()))
-        unwritten[self.groups[0]] += ballast_entry(self.ballast_keys)
+        unwritten[self.groups[0]] += ballast_entry(self.ballast_keys) + opening_entry()
         proposed: set[ShardGroup] = set()
 
         def done(group: ShardGroup, _result: object, error: RaftKVError | None) -> None:
@@ -197,14 +203,15 @@ class ShardedSimulation:
         self._stop_clients()
 
         def unsettled() -> Iterator[str]:
-            yield from (f"{client.name} has no reply" for client in self.workloads.clients if client.busy)
+            yield from (f"{client.name} has no reply" for client in self.clients if client.busy)
             yield from (group.describe_nodes() for group in self.groups if not group.is_settled())
             yield from unfinished_work(self._machines())
+            yield from unfinished_transactions(self._machines())
             yield from stale_catalogs(self._machines())
 
         self._await(self.profile.drain_s, "left behind", unsettled)
         for group in self.groups:
-            if len({node.machine.shards.packed() for node in group.nodes}) > 1:
+            if len({(node.machine.shards.packed(), node.machine.transactions.packed()) for node in group.nodes}) > 1:
                 raise Violation("digest", f"the replicas of {group.cluster_id} differ in their state about shards")
             group.check_final_state()
         check_placement({group.cluster_id: group.nodes[0].machine for group in self.groups})
@@ -230,6 +237,7 @@ class ShardedSimulation:
         totals = {name: sum((getattr(part, name) for part in others), getattr(first, name)) for name in SUMMED}
         totals["guards"].update({f"moves_{phase}": count for phase, count in self.ownership.moves.items()})
         totals["guards"]["catalog_changes"] = self.catalog_client.acknowledged
+        totals["guards"].update(self.atomicity.counts)
         history = self.history
         done = {number: time_s for part in parts for number, time_s in part.done.items()}
         return replace(

@@ -2,6 +2,9 @@
 
 While faults are injected, messages are lost, delivered twice and delayed for seconds, whatever the profile says about
 the links inside a shard. A node that is partitioned from its own shard can still reach the others.
+
+Only ``Decide`` is never delivered twice. Its coordinator aborts after a refusal that is not logged, which relies on real
+tunnels never repeating a request.
 """
 
 from __future__ import annotations
@@ -12,11 +15,15 @@ from functools import partial
 from random import Random
 from typing import Final, Protocol
 
+import msgspec
+
 from chaos.sim.cluster.node import Done, Node
 from chaos.sim.cluster.sim_cluster import Timeline
 from chaos.sim.profiles import Profile
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.machine.shards.transaction_orders import Decide
+from raftkv.server.shards.transactions.messages import SUBMIT
 
 LOSS: Final = (0.0, 0.0, 0.005, 0.02)
 DUPLICATES: Final = (0.1, 0.5)
@@ -38,6 +45,22 @@ class TunnelEnd(Node, Protocol):
     def serve(self, data: bytes, reply: Callable[[bytes], None]) -> None: ...
 
 
+class StepObserver(Protocol):
+    """Is told of each step of a transaction. If the step can wait, it returns a delay in seconds for it."""
+
+    def __call__(self, member: Node, event: str, /, *, can_wait: bool) -> float: ...
+
+
+def _ignore_step(_member: Node, _event: str, /, *, can_wait: bool) -> float:  # noqa: ARG001 -- a StepObserver
+    return 0.0
+
+
+def _order_in(request: bytes) -> str:
+    """Return the name of the order about a transaction that a request carries, if any."""
+    method, _, body, *_ = msgspec.msgpack.decode(request)
+    return body[0][0] if method == SUBMIT.name else ""
+
+
 class Tunnels:
     """The network between shards."""
 
@@ -51,6 +74,9 @@ class Tunnels:
         self.is_faulty = False
         self.cuts: Counter[tuple[str, str]] = Counter()
         """The number of faults that block the traffic from one cluster id to another."""
+        self.isolated: set[str] = set()
+        """The nodes that no message leaves or reaches."""
+        self.on_step: StepObserver = _ignore_step
         self.messages = self.bytes = 0
 
     def request(self, source: TunnelEnd, target: TunnelTarget, data: bytes, timeout_s: float, done: Done) -> None:
@@ -66,11 +92,13 @@ class Tunnels:
             source.later(self._latency_s(), end, None, RaftKVError(f"{target.address} refused the connection"))
             return
 
+        order = _order_in(data)
+
         def respond(response: bytes) -> None:
-            self._transmit(node, source, response, partial(end, response, None))
+            self._transmit(node, source, response, partial(end, response, None), order and f"the answer to {order}")
 
         source.later(timeout_s, end, None, UnknownOutcomeError(f"{target.node_id} did not respond in time"))
-        self._transmit(source, node, data, partial(node.serve, data, respond))
+        self._transmit(source, node, data, partial(node.serve, data, respond), order)
 
     def delays_s(self) -> list[float]:
         """Return the delay of each copy of a message that arrives."""
@@ -85,14 +113,23 @@ class Tunnels:
     def _latency_s(self) -> float:
         return self._profile.latency_s + self._profile.jitter_s * self._rng.expovariate(1.0)
 
-    def _transmit(self, source: TunnelEnd, target: TunnelEnd, data: bytes, deliver: Callable[[], None]) -> None:
+    def _transmit(
+        self, source: TunnelEnd, target: TunnelEnd, data: bytes, deliver: Callable[[], None], step: str
+    ) -> None:
+        """``step`` names a message of a transaction, and is empty for others."""
         self.messages += 1
         self.bytes += len(data)
 
         def arrive() -> None:
+            if target.id in self.isolated:
+                return
+            if step:
+                self.on_step(target, f"receives {step}", can_wait=False)
             self._timeline.trace.note(self._scheduler.now, f"from {source.id}", target.id, f"{len(data)} bytes")
             deliver()
 
-        if not (self.is_faulty and self.cuts[source.cluster_id, target.cluster_id]):
-            for delay_s in self.delays_s():
-                target.later(delay_s, arrive)
+        if source.id in self.isolated or (self.is_faulty and self.cuts[source.cluster_id, target.cluster_id]):
+            return
+        held_s = self.on_step(source, f"sends {step}", can_wait=True) if step else 0.0
+        for delay_s in self.delays_s()[: 1 if step == Decide.__name__ else None]:
+            target.later(held_s + delay_s, arrive)

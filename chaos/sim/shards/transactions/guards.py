@@ -1,0 +1,241 @@
+"""Switches that each break one rule of transactions across shards, to prove that the simulator can detect it."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator
+from typing import Any, Final
+from unittest import mock
+
+from msgspec.structs import replace
+
+from chaos.sim.faults.guards import GuardSwitch
+from raftkv.commands.registry import Context
+from raftkv.errors import RaftKVError
+from raftkv.machine import expiry, memory
+from raftkv.machine.runner import Runner
+from raftkv.machine.shards import guard, transactions
+from raftkv.machine.shards import transaction_orders as orders
+from raftkv.machine.shards.locks import Claim, Locks
+from raftkv.machine.shards.outcomes import Outcomes
+from raftkv.machine.shards.state import ShardState
+from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
+from raftkv.machine.shards.transactions import TransactionState
+from raftkv.server.shards.transactions import coordinator
+from raftkv.server.shards.transactions.completion import Completion
+from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
+from raftkv.server.shards.transactions.recovery import Recovery
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import LOCKED, OWNED
+
+_refuses = Locks.refuses
+_claim_of_part = transactions.claim_of_part
+_admit = TransactionState._admit
+_apply = TransactionState.apply
+_commit = TransactionState._commit
+_confirm = TransactionState._confirm
+_keep = TransactionState._keep
+_restore = TransactionState.restore
+_complete = Completion.commit
+_find = Outcomes.find
+
+
+# -- locks
+def _refuses_no_read(self: Locks, keyspace: Keyspace, claim: Claim, own: Hashable = None) -> bool:
+    return (own is not None or claim.writes) and _refuses(self, keyspace, claim, own)
+
+
+def _refuses_no_write(self: Locks, keyspace: Keyspace, claim: Claim, own: Hashable = None) -> bool:
+    return (own is not None or not claim.writes) and _refuses(self, keyspace, claim, own)
+
+
+def _refuses_no_transaction(self: Locks, keyspace: Keyspace, claim: Claim, own: Hashable = None) -> bool:
+    return own is None and _refuses(self, keyspace, claim, own)
+
+
+def _no_blockers(_self: Locks, _claim: Claim) -> Iterator[Hashable]:
+    return iter(())
+
+
+def _claim_without_watches(keyspace: Keyspace, part: Part, version: int) -> Claim:
+    return _claim_of_part(keyspace, replace(part, watches=()), version)
+
+
+def _uses_only_decisions(self: TransactionState, slots: range) -> bool:
+    return any(slot in slots for decision in self.decisions.values() for slot in decision.slots)
+
+
+def _uses_only_locks(self: TransactionState, slots: range) -> bool:
+    return any(slot in slots for slot in self.locks.by_slot)
+
+
+def _all_are_or_locked(self: ShardState, state: int, first: int, last: int) -> bool:
+    return {*self._states[first : last + 1]} <= ({state, LOCKED} if state == OWNED else {state})
+
+
+def _restore_nothing(self: TransactionState, _packed: bytes, keyspace: Keyspace) -> None:
+    _restore(self, b"", keyspace)
+
+
+# -- participants
+def _admit_without_watches(
+    self: TransactionState, context: Context, order: orders.Prepare | orders.Decide, claim: Claim, time_ms: int
+) -> Outcome | None:
+    return _admit(self, context, replace(order, part=replace(order.part, watches=())), claim, time_ms)
+
+
+def _commit_now(self: TransactionState, context: Context, transaction: TransactionId) -> Outcome:
+    if (prepared := self.prepared.get(transaction)) is not None:
+        prepared.time_ms = context.now_ms
+    return _commit(self, context, transaction)
+
+
+def _commit_under_alarm(self: TransactionState, context: Context, transaction: TransactionId) -> Outcome:
+    with mock.patch.object(Runner, "set_refusal", _do_nothing):
+        return _commit(self, context, transaction)
+
+
+def _find_only_forgotten(self: Outcomes, transaction: TransactionId, now_ms: int) -> Outcome | None:
+    found = _find(self, transaction, now_ms)
+    return found if found is not None and found.state == "forgotten" else None
+
+
+def _find_only_kept(self: Outcomes, transaction: TransactionId, now_ms: int) -> Outcome | None:
+    found = _find(self, transaction, now_ms)
+    return None if found is not None and found.state == "forgotten" else found
+
+
+# -- the decision
+def _resolve_without_record(self: TransactionState, context: Context, args: list[bytes]) -> Any:
+    if not isinstance(orders.decode_order(args[0]), orders.Resolve):
+        return _apply(self, context, args)
+    with mock.patch.object(Outcomes, "record", _do_nothing):
+        return _apply(self, context, args)
+
+
+async def _abort_unasked(self: Recovery, transaction: TransactionId, _decider: int) -> None:
+    await self._replica.commit_group(orders.transaction_group(orders.Abort(transaction)))
+
+
+async def _presume_abort(_self: TransactionCoordinator, _attempt: object) -> Outcome:
+    return Outcome("aborted")
+
+
+async def _confirm_first(self: Completion, decider: int, decision: Decision, *times: float) -> bytes:
+    self.confirm(decider, decision, b"", _do_nothing)
+    return await _complete(self, decider, decision, *times)
+
+
+# -- retries
+def _keep_without_request(self: TransactionState, decision: Decision) -> None:
+    _keep(self, decision)
+    self._by_request.clear()
+
+
+def _confirm_without_reply(self: TransactionState, context: Context, order: orders.Confirm) -> Outcome:
+    host = self._host
+    with (
+        mock.patch.object(type(host.sessions), "store_late_reply", _do_nothing),
+        mock.patch.object(type(host.idempotency), "add", _do_nothing),
+    ):
+        return _confirm(self, context, order)
+
+
+async def _refuse_unasked(_self: TransactionCoordinator, attempt: Any, refusal: RaftKVError, _hints: object) -> bytes:
+    return coordinator._reply_for(attempt.transaction, refusal)
+
+
+def _do_nothing(*_args: object) -> None:
+    return None
+
+
+async def _skip(*_args: object) -> None:
+    return None
+
+
+def _no_slot(_key: bytes) -> int:
+    return -1
+
+
+def _switch(stops: str, *replacements: tuple[Any, str, Any]) -> GuardSwitch:
+    return GuardSwitch(stops, replacements)
+
+
+TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
+    "lock-read": _switch(
+        "a read sees a transaction on its decider, and then misses it on another shard",
+        (Locks, "refuses", _refuses_no_read),
+    ),
+    "lock-write": _switch(
+        "a command changes a key that a transaction has prepared", (Locks, "refuses", _refuses_no_write)
+    ),
+    "lock-conflict": _switch(
+        "two transactions hold conflicting locks",
+        (Locks, "refuses", _refuses_no_transaction),
+        (Locks, "blockers", _no_blockers),
+    ),
+    "lock-watch": _switch(
+        "a watched key changes between PREPARE and the decision",
+        (transactions, "claim_of_part", _claim_without_watches),
+    ),
+    "lock-expiry": _switch("expiry removes a locked key", (expiry, "key_slot", _no_slot)),
+    "lock-eviction": _switch("eviction removes a locked key", (memory, "key_slot", _no_slot)),
+    "lock-flush": _switch("FLUSHDB removes a locked key", (guard, "writes_all_shards", _do_nothing)),
+    "lock-move": _switch(
+        "a slot moves away from its prepared part",
+        (TransactionState, "uses", _uses_only_decisions),
+        (Locks, "blockers", _no_blockers),
+        (ShardState, "_all_are", _all_are_or_locked),
+    ),
+    "lock-snapshot": _switch(
+        "a restart from a snapshot loses prepared parts and decisions", (TransactionState, "restore", _restore_nothing)
+    ),
+    "prepare-owner": _switch(
+        "a part runs on a shard that has given away its keys", (TransactionState, "_unserved", _do_nothing)
+    ),
+    "prepare-watch": _switch(
+        "a transaction commits although a watched key has changed", (TransactionState, "_admit", _admit_without_watches)
+    ),
+    "outcome-kept": _switch(
+        "a late PREPARE or DECIDE runs a transaction that has ended", (Outcomes, "find", _find_only_forgotten)
+    ),
+    "outcome-dropped": _switch(
+        "a late order runs a transaction whose outcome has been dropped", (Outcomes, "find", _find_only_kept)
+    ),
+    "commit-time": _switch(
+        "a key that PREPARE has seen expires before its part runs", (TransactionState, "_commit", _commit_now)
+    ),
+    "commit-alarm": _switch(
+        "a full disk refuses one part of a decided transaction", (TransactionState, "_commit", _commit_under_alarm)
+    ),
+    "resolve-record": _switch(
+        "a late DECIDE commits a transaction that RESOLVE has reported as aborted",
+        (TransactionState, "apply", _resolve_without_record),
+    ),
+    "resolve-participant": _switch(
+        "a participant that tires of waiting aborts a decided transaction", (Recovery, "_resolve", _abort_unasked)
+    ),
+    "resolve-coordinator": _switch(
+        "a coordinator aborts a transaction because its DECIDE was not answered",
+        (TransactionCoordinator, "_resolve", _presume_abort),
+    ),
+    "confirm-last": _switch(
+        "the decider forgets a decision that a participant still needs", (Completion, "commit", _confirm_first)
+    ),
+    "decision-move": _switch(
+        "an idempotency key moves away from its decision, and a retry runs again",
+        (TransactionState, "uses", _uses_only_locks),
+    ),
+    "retry-decision": _switch(
+        "a retry runs again while the first attempt is unconfirmed", (TransactionState, "_keep", _keep_without_request)
+    ),
+    "retry-reply": _switch(
+        "a retry runs again after the first attempt is confirmed",
+        (TransactionState, "_confirm", _confirm_without_reply),
+    ),
+    "retry-error": _switch(
+        "a retry reports an error that its own first attempt has caused",
+        (TransactionCoordinator, "_refuse", _refuse_unasked),
+    ),
+    "recover-locks": _switch("the locks of a dead coordinator stay", (Recovery, "_resolve", _skip)),
+    "recover-decision": _switch("the decision of a dead coordinator stays", (Recovery, "_finish", _skip)),
+}
