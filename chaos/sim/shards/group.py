@@ -80,6 +80,7 @@ class ShardNode(SimMember):
         self.control: ShardControl
         self.catalog: CatalogControl
         self.redirector: Redirector
+        self._last_task: tuple[Task, Done]
 
     @property
     def is_serving(self) -> bool:
@@ -95,8 +96,20 @@ class ShardNode(SimMember):
 
     def start_task(self, steps: Callable[[], Steps[Any]], done: Done) -> None:
         """Run a coroutine for a client. If the node crashes first, ``done`` gets an unknown outcome."""
+
+        def start() -> None:
+            task = Task(self.later, steps(), reply)
+            self._last_task = task, reply
+
         reply = self._track_request(done)
-        self.later(0.0, lambda: Task(self.later, steps(), reply))
+        self.later(0.0, start)
+
+    def cancel_task(self) -> None:
+        """Abandon the last coroutine of :meth:`start_task`, as a node does that is shutting down."""
+        task, reply = self._last_task
+        if task.running:
+            task.cancel()
+            reply(None, UnknownOutcomeError("the request was abandoned"))
 
     def configure(self, directory: DataDirectory) -> None:  # noqa: ARG002 -- overrides a method
         self.group.atomicity.attach(self)
@@ -107,11 +120,11 @@ class ShardNode(SimMember):
             Replica(
                 machine=self.machine,
                 clock=self.serving.time,
-                call_later=self.later,
-                submit=self._submit,
+                call_later=self._while_alive(self.later),
+                submit=self._while_alive(self._submit),
                 read_barrier=self.read_barrier,
                 status=self._status,
-                send=partial(self.group.tunnels.request, self),
+                send=self._while_alive(partial(self.group.tunnels.request, self)),
                 log=_TracedLog(self),
                 run_id=f"{self.id}/{self.incarnation}".encode(),
             )
@@ -129,6 +142,11 @@ class ShardNode(SimMember):
 
         self.replica.on_leader_change = on_leader_change
         self.later(STEP_S * self.rng.random(), self._step)
+
+    def _while_alive(self, act: Callable[..., None]) -> Callable[..., None]:
+        """Bind an action to this process. After a crash, Python still runs the ``finally`` blocks of its coroutines."""
+        incarnation = self.incarnation
+        return lambda *args: act(*args) if self.incarnation == incarnation else None
 
     def _step(self) -> None:
         self.later(STEP_S, self._step)

@@ -1,7 +1,7 @@
 """The crash matrix of transactions: one transaction at a time, interrupted at each of its steps in turn.
 
 A step is a message that is sent or arrives, or an order that is submitted, appended, replicated or applied. A case
-combines a kind of transaction with an interruption: a role is killed, paused or cut off, or else the step is delayed
+combines a kind of transaction with an interruption: a role is killed, paused, cut off or cancelled, or else the step is delayed
 while something else happens to the keys. Afterwards all orders are logged again, in reverse. The transaction must be
 atomic and serializable, apply once however often it is retried, and release its locks in time.
 
@@ -84,7 +84,7 @@ KINDS: Final = {
     "lease in two rounds": Kind((0, 2), "lease script"),
 }
 ROLES: Final = ("coordinator", "participant", "decider")
-FAULTS: Final = tuple(f"{fault} {role}" for fault in ("kill", "pause", "isolate") for role in ROLES)
+FAULTS: Final = (*(f"{fault} {role}" for fault in ("kill", "pause", "isolate") for role in ROLES), "cancel coordinator")
 DELAYS: Final = ("late", "move participant", "move decider", "snapshot", "alarm")
 INTERRUPTIONS: Final = {
     **dict.fromkeys(("multi", "watch", "script"), (*FAULTS, *DELAYS, "read", "write", "rival")),
@@ -299,6 +299,9 @@ class CrashMatrix(ShardedSimulation):
         shard = self._kind.shards[0 if role == "participant" else -1]
         node = self._coordinator if role == "coordinator" else self._leader(shard)
         group, outage_s = node.group, OUTAGE_S
+        if fault == "cancel":
+            node.call(node.cancel_task)
+            return
         if fault == "kill":
             group.crash(node, power=len(self._done) % 2 == 0)
             outage_s = RESTART_S if len(group.ids) == 1 else RELEASE_S
