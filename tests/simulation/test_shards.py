@@ -46,7 +46,8 @@ BUGS = {
 
 
 def two_shards(profile: str = "calm") -> Simulator:
-    return Simulator(replace(PROFILES[profile], storm_s=STORM_S), range(1, 134), 1, partial(simulate_shards, shards=2))
+    simulate = partial(simulate_shards, shards=2, transactions=False)  # they would only slow down the moves
+    return Simulator(replace(PROFILES[profile], storm_s=STORM_S), range(1, 134), 1, simulate)
 
 
 def passing(plan: Plan) -> Result:
@@ -64,10 +65,12 @@ def first_failure(guard: str, profile: str) -> tuple[Plan, Result]:
 
 
 @pytest.mark.parametrize(("profile", "nodes", "shards"), [("crashes", 1, 3), ("storm", 3, 2), ("members", 3, 2)])
-def test_slots_migrate_amid_faults(profile, nodes, shards):
+def test_slots_migrate_and_transactions_commit_amid_faults(profile, nodes, shards):
     result = passing(Plan(1, profile, nodes, storm_s=STORM_S, shards=shards))
     assert result.guards["moves_given"] > 1
     assert result.guards["catalog_changes"]
+    assert result.guards["decided_in_round_1"]
+    assert result.guards["decided_in_round_2"]
     assert result.faults
     assert result.acknowledged > 50
 

@@ -6,8 +6,7 @@ from random import Random
 from typing import Any, Final
 
 from chaos.sim.shards.group import ShardGroup
-from chaos.sim.shards.transactions.workloads import TRANSACTION_SLOTS
-from chaos.sim.shards.workloads import HOT_SLOTS, World
+from chaos.sim.shards.workloads import World
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory
 from raftkv.server.shards import Add, Cancel, Change, MoveSlots, Rebalance, Remove
@@ -26,8 +25,10 @@ class Administrator:
     random node, which may be in any shard.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, slots: tuple[int, ...]) -> None:
+        """``slots`` are those that clients use."""
         self._world = world
+        self._slots = slots
         self._rng = Random(f"{world.label}/administrator")  # noqa: S311 -- seeded on purpose
         world.ownership.allows_cancelling = self._rng.random() < CANCELLING_RUNS
         self.accepted = 0
@@ -63,7 +64,7 @@ class Administrator:
             return self.add(spares[0])
         if len(active) > 2 and choice > 0.95:
             return Remove(rng.choice(active[1:]).number)
-        slot, width = rng.choice(rng.choice((HOT_SLOTS, HOT_SLOTS, TRANSACTION_SLOTS))), rng.choice(MOVE_WIDTHS)
+        slot, width = rng.choice(self._slots), rng.choice(MOVE_WIDTHS)
         targets = [shard.number for shard in active if shard.cluster_id != ownership.owner(slot)]
         if not targets or 0.85 < choice < 0.95:
             return Rebalance()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from itertools import count
 from random import Random
@@ -93,6 +93,9 @@ class ShardNode(SimMember):
     def client_address(self, shard: int) -> str:
         """Return the client address of a shard's leader, or else of another member. It is empty if none is known."""
         return next((member.client_address for member in self.control.view.members(shard)), "")
+
+    def take_turn(self, slots: Collection[int], run: Callable[[], None]) -> None:
+        self.control.take_turn(slots, run)
 
     def start_task(self, steps: Callable[[], Steps[Any]], done: Done) -> None:
         """Run a coroutine for a client. If the node crashes first, ``done`` gets an unknown outcome."""

@@ -30,7 +30,7 @@ from chaos.sim.shards.checkers import Ownership, check_placement, unfinished_wor
 from chaos.sim.shards.faults import SHARD_FAULTS, sharded_profile
 from chaos.sim.shards.group import ShardGroup
 from chaos.sim.shards.transactions.checkers import Atomicity, unfinished_transactions
-from chaos.sim.shards.transactions.workloads import TransactionWorkloads, opening_entry
+from chaos.sim.shards.transactions.workloads import TRANSACTION_SLOTS, TransactionWorkloads, opening_entry
 from chaos.sim.shards.tunnels import Tunnels
 from chaos.sim.shards.workloads import HOT_SLOTS, Workloads
 from chaos.sim.simulation import Result, limits_of, run_checked
@@ -64,8 +64,16 @@ class ShardedSimulation:
     ballast_keys = BALLAST_KEYS
 
     def __init__(
-        self, seed: int, profile: Profile, nodes: int, size: int, only_faults: frozenset[int] | None = None
+        self,
+        seed: int,
+        profile: Profile,
+        nodes: int,
+        size: int,
+        only_faults: frozenset[int] | None = None,
+        *,
+        transactions: bool = False,
     ) -> None:
+        """With ``transactions``, there are also clients whose keys are in several slots."""
         self.seed = seed
         self.size = size
         self.only_faults = only_faults
@@ -80,13 +88,13 @@ class ShardedSimulation:
         self.history = History()
         self.storming = self.draining = False
         self.groups = [ShardGroup(self, position, profile, nodes) for position in range(size)]
-        self.administrator = Administrator(self)
+        self.administrator = Administrator(self, 2 * HOT_SLOTS + TRANSACTION_SLOTS if transactions else HOT_SLOTS)
         self.catalog_client = CatalogClient(
             self, self.agreement, lambda: [node for group in self.groups for node in group.nodes]
         )
         self.workloads = Workloads(self, has_queue=profile.needs_server_layer)
-        self.transactions = TransactionWorkloads(self)
-        self.clients = [*self.workloads.clients, *self.transactions.clients]
+        self.transactions = TransactionWorkloads(self) if transactions else None
+        self.clients = [*self.workloads.clients, *(self.transactions.clients if self.transactions else ())]
 
     def note(self, kind: str, where: str, text: str) -> None:
         self.timeline.note(kind, where, text)
@@ -128,7 +136,8 @@ class ShardedSimulation:
         self.run_for(self.profile.calm_s)
         self.drain()
         self.workloads.check_final_state()
-        self.transactions.check_final_state()
+        if self.transactions:
+            self.transactions.check_final_state()
 
     def start(self) -> None:
         """Start all nodes, and commit an entry in each group. The first group's entry holds the first keys."""
@@ -136,7 +145,7 @@ class ShardedSimulation:
             for node in group.nodes:
                 node.start()
         unwritten = dict.fromkeys(self.groups, encode_group(tick_group()))
-        unwritten[self.groups[0]] += ballast_entry(self.ballast_keys) + opening_entry()
+        unwritten[self.groups[0]] += ballast_entry(self.ballast_keys) + (opening_entry() if self.transactions else b"")
         proposed: set[ShardGroup] = set()
 
         def done(group: ShardGroup, _result: object, error: RaftKVError | None) -> None:
@@ -257,8 +266,15 @@ def scaled_down(seed: int, profile: Profile, nodes: int) -> Iterator[None]:
 
 
 def simulate_shards(
-    seed: int, profile: Profile, nodes: int, shards: int, only_faults: frozenset[int] | None = None, *, lines: int = 0
+    seed: int,
+    profile: Profile,
+    nodes: int,
+    shards: int,
+    only_faults: frozenset[int] | None = None,
+    *,
+    lines: int = 0,
+    transactions: bool = True,
 ) -> Result:
     """Run and check one simulation of ``shards`` shards. See :func:`chaos.sim.simulation.simulate`."""
-    make = partial(ShardedSimulation, seed, profile, nodes, shards, only_faults)
+    make = partial(ShardedSimulation, seed, profile, nodes, shards, only_faults, transactions=transactions)
     return run_checked(make, lines, scaled_down(seed, profile, nodes))

@@ -1,5 +1,5 @@
 """Simulates transactions across shards, with the shipped coordinator, participant, lock queue and recovery.
 
-Every sharded run has the clients of :mod:`.workloads` and the invariants of :mod:`.checkers`. :mod:`.matrix` interrupts
+Runs of ``raftkv sim --shards`` have the clients of :mod:`.workloads` and the invariants of :mod:`.checkers`. :mod:`.matrix` interrupts
 single transactions at each of their steps, and :mod:`.guards` injects a bug into each rule of the protocol.
 """

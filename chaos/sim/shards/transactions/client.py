@@ -159,6 +159,6 @@ def _result_of(reply: Any) -> Any:
     match reply:
         case [int(index), 0 | 1, result] if index > 0:
             return result
-        case RaftKVError():
+        case RaftKVError() | None:
             return reply
     raise Violation("reply", f"a request with an idempotency key was answered {reply!r}")

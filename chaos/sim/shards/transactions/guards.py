@@ -179,7 +179,9 @@ TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
     ),
     "lock-expiry": _switch("expiry removes a locked key", (expiry, "key_slot", _no_slot)),
     "lock-eviction": _switch("eviction removes a locked key", (memory, "key_slot", _no_slot)),
-    "lock-flush": _switch("FLUSHDB removes a locked key", (guard, "writes_all_shards", _do_nothing)),
+    "lock-flush": _switch(
+        "FLUSHDB removes a locked key", (guard, "writes_all_shards", _do_nothing), (guard, "check_flush", _do_nothing)
+    ),
     "lock-move": _switch(
         "a slot moves away from its prepared part",
         (TransactionState, "uses", _uses_only_decisions),

@@ -79,19 +79,22 @@ KINDS: Final = {
     "once on one shard": Kind((2,), "multi", "once"),
     "once in two rounds": Kind((2, 0), "rename", "once"),
     "session": Kind((2, 0), "multi", "session"),
+    "session with watch": Kind((0, 2), "watch", "session"),
     "session in two rounds": Kind((0, 2), "rename", "session"),
     "lease": Kind((0, 2), "lease"),
     "lease in two rounds": Kind((0, 2), "lease script"),
 }
 ROLES: Final = ("coordinator", "participant", "decider")
 FAULTS: Final = (*(f"{fault} {role}" for fault in ("kill", "pause", "isolate") for role in ROLES), "cancel coordinator")
-DELAYS: Final = ("late", "move participant", "move decider", "snapshot", "alarm")
+DELAYS: Final = ("late", "orphan", "move participant", "move decider", "snapshot", "alarm")
 INTERRUPTIONS: Final = {
     **dict.fromkeys(("multi", "watch", "script"), (*FAULTS, *DELAYS, "read", "write", "rival")),
     "rename": FAULTS + DELAYS,
     **dict.fromkeys(("lease", "lease script"), ("expire", "evict", "flush")),
 }
-"""By form. All but the faults delay a step, and use the time for what their names say."""
+"""By form. All but the faults delay a step, and use the time for what their names say. An orphan is a late step whose
+coordinator is dead.
+"""
 CASES: Final = tuple(
     (name, interruption)
     for name, kind in KINDS.items()
@@ -167,9 +170,10 @@ class CrashMatrix(ShardedSimulation):
             self._settle()
             self.await_rebalance()
         for step in count(1) if self.only_faults is None else sorted(self.only_faults):
-            if not self._run_once(step):
-                break
             self._done[step] = 0.0
+            if not self._run_once(step):
+                del self._done[step]
+                break
         self.drain()
 
     def _run_once(self, step: int) -> bool:
@@ -222,7 +226,8 @@ class CrashMatrix(ShardedSimulation):
         keys.insert(0, self._new_key(kind.shards[0]))
         appends = [client.append_to(key) for key in keys[1:]]
         if kind.form == "watch":
-            client.run_watched(keys[0], appends, self._expect())
+            watched = keys[0 if kind.retry == "never" else 1]  # a retry finds that its first attempt has changed it
+            client.run_watched(watched, appends, kind.retry, self._expect())
         else:
             run = client.run_script if kind.form == "script" else client.run_multi
             run([(keys[0], b""), *appends], kind.retry, self._expect())
@@ -231,9 +236,13 @@ class CrashMatrix(ShardedSimulation):
     def _begin_rename(self) -> Callable[[], None]:
         (source, target), replies, done = self._keys, list[Any](), self._expect()
 
+        def on_reply(reply: Any) -> None:
+            replies.append(reply)
+            done()
+
         def rename(_reply: object) -> None:
             transaction = single(b"RENAME", source, target)
-            self._client.transact(transaction, self._kind.retry, lambda reply: done(replies.append(reply)))
+            self._client.transact(transaction, self._kind.retry, on_reply)
 
         def check() -> None:
             found = [*replies, *(self.query(0, key, [b"GET", key]) for key in (source, target))]
@@ -273,7 +282,7 @@ class CrashMatrix(ShardedSimulation):
                 self._await_replication(cast("ShardNode", member), member.log.last_index)
             return 0.0
         self.note(self._interruption, member.id, f"which {event}")
-        delay_s = 0.0 if is_fault else OUTAGE_S if self._interruption == "late" else DELAY_S
+        delay_s = 0.0 if is_fault else OUTAGE_S if self._interruption in {"late", "orphan"} else DELAY_S
         self._ended_s = self.scheduler.now + delay_s
         self.scheduler.after(delay_s, self._expect())
         self.scheduler.after(0.0, self._fail if is_fault else self._intrude, *self._interruption.split())
@@ -303,7 +312,7 @@ class CrashMatrix(ShardedSimulation):
             node.call(node.cancel_task)
             return
         if fault == "kill":
-            group.crash(node, power=len(self._done) % 2 == 0)
+            group.crash(node, power=max(self._done) % 2 == 0)
             outage_s = RESTART_S if len(group.ids) == 1 else RELEASE_S
             group.plan_restart(node, outage_s)
         elif fault == "pause":
@@ -318,7 +327,7 @@ class CrashMatrix(ShardedSimulation):
 
     def _await_leader(self, group: ShardGroup, failed: ShardNode, back_s: float) -> None:
         """Count the time without a leader as a part of the interruption."""
-        self._ended_s, leader = self.scheduler.now, group.leader()
+        self._ended_s, leader = max(self._ended_s, self.scheduler.now), group.leader()
         if leader is None or (leader is failed and self.scheduler.now < back_s):
             self.scheduler.after(POLL_S / 5, self._await_leader, group, failed, back_s)
 
@@ -326,6 +335,8 @@ class CrashMatrix(ShardedSimulation):
         client, keys, first = self._new_client(), self._keys, self._kind.shards[0]
         reads = [(key, b"") for key in reversed(keys)]
         match intrusion:
+            case "orphan":
+                self._fail("kill", "coordinator")
             case "read":
                 self._in_turn(client, reads)
             case "write":
@@ -359,7 +370,12 @@ class CrashMatrix(ShardedSimulation):
         """Run single-slot commands, one after another."""
         if accesses:
             done = self._expect()
-            client.run_alone(accesses[0], lambda _reply: done(self._in_turn(client, accesses[1:])))
+
+            def resume() -> None:
+                self._in_turn(client, accesses[1:])
+                done()
+
+            client.run_alone(accesses[0], lambda _reply: self.scheduler.after(0.001, resume))
 
     def result(self, violation: str, lines: int) -> Result:
         return replace(super().result(violation, lines), done=self._done)

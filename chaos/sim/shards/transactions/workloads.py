@@ -128,7 +128,7 @@ class Appender(TransactionClient):
         elif choice < 0.4:
             self.run_multi([(key, b"") for key in LISTS], "never", pause)
         elif choice < 0.55:
-            self.run_watched(keys[0], accesses[1:], pause)
+            self.run_watched(keys[0], accesses[1:], rng.choice(RETRIES), pause)
         else:
             (self.run_multi if choice < 0.8 else self.run_script)(accesses, rng.choice(RETRIES), pause)
 
@@ -163,7 +163,7 @@ class Appender(TransactionClient):
         keys, elements = zip(*accesses, strict=True)
         self.transact(script(APPEND_SCRIPT, keys, *elements), retry, self._recorder(accesses, done))
 
-    def run_watched(self, key: bytes, accesses: Sequence[Access], done: Finish) -> None:
+    def run_watched(self, key: bytes, accesses: Sequence[Access], retry: Retry, done: Finish) -> None:
         """Read ``key`` under WATCH. If EXEC succeeds, the read counts as a part of its transaction."""
         record = self._recorder([(key, b""), *accesses], done)
 
@@ -171,7 +171,7 @@ class Appender(TransactionClient):
             def on_exec(replies: Any) -> None:
                 record([elements, *replies] if isinstance(replies, list) else replies)
 
-            self.transact(multi([*map(command_of, accesses)], watches), "never", on_exec)
+            self.transact(multi([*map(command_of, accesses)], watches), retry, on_exec)
 
         self.watch_keys([key], lambda watches: self.read(command_of((key, b"")), partial(on_read, watches)))
 
