@@ -101,6 +101,7 @@ nav:
       - internals/consensus.md
       - internals/storage.md
       - internals/sharding.md
+      - internals/transactions.md
       - internals/eventual.md
       - internals/formats.md
       - internals/performance.md

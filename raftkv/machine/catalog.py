@@ -35,6 +35,7 @@ from raftkv.machine.components import control_group
 from raftkv.machine.runner import Runner
 from raftkv.machine.shards.directory import Natural
 from raftkv.machine.shards.state import ShardState
+from raftkv.machine.shards.transactions import TransactionState
 from raftkv.machine.users import Users
 from raftkv.protocol.replies import OK, Reply
 from raftkv.schemas.commands import has_version_10_schema
@@ -51,6 +52,10 @@ SCRIPT_BYTES: Final = 1 << 20
 """The size at which a piece of scripts ends."""
 DELETED_MAX: Final = 256
 """How many names of deleted libraries are remembered, so that a repeated FUNCTION DELETE succeeds."""
+LOCKS_HELD: Final = (
+    "hooks, schemas and functions cannot change while a transaction across shards is prepared; nothing was done. "
+    "RAFT.SHARDS STATUS lists those in doubt"
+)
 _UNREADABLE: Final = "this change of the catalog cannot be read"
 
 
@@ -157,6 +162,13 @@ class Content(NamedTuple):
         )
 
 
+def _changes_verdicts(order: Order) -> bool:
+    """Return whether an order could make a hook refuse a write that it has already accepted in a prepared part."""
+    if isinstance(order, Run):
+        return unwrap_script(order.argv or [b""])[0].upper().startswith((b"HOOK.", b"SCHEMA.", b"FUNCTION"))
+    return isinstance(order, ExtendedCopy) or (isinstance(order, Copy) and order.functions is not None)
+
+
 def _has_version_10_index(copy: Copy) -> bool:
     return any(isinstance(item, SearchDefinition) and item.needs_version_10 for item in chain(*copy.indexes or ()))
 
@@ -175,6 +187,7 @@ class Host(Protocol):
     runner: Runner
     users: Users
     shards: ShardState
+    transactions: TransactionState
 
 
 class Catalog:
@@ -226,6 +239,8 @@ class Catalog:
         number = self._host.shards.number
         if number is None or isinstance(order, Run) != (number == 0):
             raise CommandError("only shard 0 changes the catalog, and only other shards copy it")
+        if any(part.writes for part in self._host.transactions.prepared.values()) and _changes_verdicts(order):
+            raise CommandError(LOCKS_HELD, code="TRYAGAIN")
         if isinstance(order, Run):
             return self._run(context, order)
         if isinstance(order, AddScripts):

@@ -11,6 +11,8 @@ from raftkv.cli.cluster.health import DEGRADED, HEALTHY, UNAVAILABLE
 BAR_WIDTH: Final = 20
 RANGES_SHOWN: Final = 4
 TRANSFERS_SHOWN: Final = 40
+IN_DOUBT_SHOWN: Final = 5
+"""How many transactions are listed for each shard. ``--json`` has them all."""
 
 
 def assess(status: Json) -> tuple[str, list[str]]:
@@ -26,9 +28,16 @@ def assess(status: Json) -> tuple[str, list[str]]:
             (outages if shard["slots"] else problems).append(reason)
         elif down := [member["node_id"] for member in shard["members"] if not member["reachable"]]:
             problems.append(f"{name}: {', '.join(down)} cannot be reached")
+        problems += [f"{name}: {_in_doubt_text(item)}" for item in shard.get("in_doubt", ())[:IN_DOUBT_SHOWN]]
     reported = {shard["error"] for shard in status["shards"]}
     problems += [error for error in status["errors"] if error not in reported]
     return UNAVAILABLE if outages else DEGRADED if problems else HEALTHY, outages + problems
+
+
+def _in_doubt_text(item: Json) -> str:
+    locked = ", ".join(item["keys"]) or _count(item["slots"], "slot")
+    age_s = item["age_ms"] / 1000
+    return f"transaction {item['id']} has locked {locked} for {age_s:.0f} s, and waits for shard {item['decider']}"
 
 
 def status_text(status: Json) -> str:

@@ -17,11 +17,12 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, CommandError, NoLeaderError, PartialError, RaftKVError
-from raftkv.machine.catalog import AddScripts, Copy, ExtendedCopy, Run, Version10Copy, catalog_group
+from raftkv.machine.catalog import LOCKS_HELD, AddScripts, Copy, ExtendedCopy, Order, Run, Version10Copy, catalog_group
 from raftkv.machine.users import UserTable, change_group
 from raftkv.protocol.encoder import encode
 from raftkv.server.catalog.publisher import Publisher
 from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, Task, gather
+from raftkv.store.slots import SLOTS
 from raftkv.versions import V10
 
 CALL_S: Final = 10.0
@@ -32,6 +33,8 @@ RETRY_S: Final = 0.1
 BACKGROUND_RETRY_S: Final = 1.0
 RETIRED_RETRY_S: Final = 60.0
 """A retired shard that does not answer has probably been shut down."""
+TURNS_MAX: Final = 8
+"""How often a change waits for its turn among transactions across shards."""
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -72,6 +75,7 @@ class CatalogControl:
         """``confirm_users`` calls back once every member of this shard enforces the users committed so far."""
         self._replica = replica = shards.replica
         self._rpc = rpc = shards.rpc
+        self._begin_turn = shards.begin_turn
         self._catalog = replica.machine.catalog
         self._publisher = Publisher(
             replica, lambda shard, order, timeout_s: rpc.request(shard, _INSTALL, _Install(order), timeout_s)
@@ -160,7 +164,7 @@ class CatalogControl:
             self._replica.machine.cluster_version >= V10 and await self._others_have_version_10()
         ):
             raise CommandError("history needs cluster version 10 on every shard; upgrade or start their nodes")
-        reply = await self._replica.commit_group(catalog_group(order))
+        reply = await self._commit(order)
         return bytes(encode(reply, 2))  # on a follower it is a Raw, which msgspec cannot encode
 
     async def _others_have_version_10(self) -> bool:
@@ -205,4 +209,19 @@ class CatalogControl:
     async def _serve_install(self, request: _Install) -> int:
         if request.order is None:
             return self._catalog.revision
-        return int(await self._replica.commit_group(catalog_group(request.order)))
+        return int(await self._commit(request.order))
+
+    async def _commit(self, order: Order) -> Any:
+        """Commit an order to this shard's log, between transactions if they are in its way."""
+        group = catalog_group(order)
+        for attempt in range(TURNS_MAX + 1):
+            end_turn = await self._begin_turn(range(SLOTS)) if attempt else None
+            try:
+                return await self._replica.commit_group(group)
+            except RaftKVError as error:
+                if error.message != LOCKS_HELD:
+                    raise
+            finally:
+                if end_turn is not None:
+                    end_turn()
+        raise BusyError(LOCKS_HELD)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
@@ -111,19 +112,24 @@ class ShardControl:
         Task(self._replica.call_later, self._take_turn([*slots], run))
 
     async def _take_turn(self, slots: list[int], run: Callable[[], None]) -> None:
+        end_turn = await self.begin_turn(slots)
+        self._replica.call_later(0, run)
+        await self._replica.sleep(TURN_GRACE_S)
+        with suppress(RaftKVError):
+            await self._replica.barrier()  # the reads that began earlier have then passed theirs
+        end_turn()
+
+    async def begin_turn(self, slots: Collection[int]) -> Callable[[], object]:
+        """Have this shard's leader clear ``slots`` of locks for a moment, and return the function that ends that. If
+        it cannot do so soon, return anyway: apply refuses whatever must not run.
+        """
         replica, own = self._replica, self._replica.state.number or 0
         try:
-            turn = await self.rpc.request(own, BEGIN_TURN, slots)
+            turn = await self.rpc.request(own, BEGIN_TURN, [*slots])
         except RaftKVError:
             await replica.sleep(TURN_GRACE_S)
-            return
-        finally:
-            replica.call_later(0, run)
-        await replica.sleep(TURN_GRACE_S)
-        try:
-            await replica.barrier()  # the reads that began earlier have then passed theirs
-        finally:
-            Task(replica.call_later, self.rpc.request(own, END_TURN, turn))
+            return lambda: None
+        return lambda: Task(replica.call_later, self.rpc.request(own, END_TURN, turn))
 
     # ------------------------------------------------------------ administration
     def status(self, done: Done) -> None:

@@ -29,11 +29,19 @@ class ShardStatistics:
     frozen_seconds: float
     requests: int
     requests_failed: int
+    transactions_one_shard: int
+    transactions_several_shards: int
+    transaction_retries: int
+    transactions_unknown: int
+    transactions_prepared: int
+    transactions_in_doubt: int
+    transactions_recovered: int
+    lock_waits: int
     waiting_clients: int
 
 
 def read_statistics(state: ShardState, control: ShardControl, *, is_leader: bool) -> ShardStatistics:
-    shards, counters = control.view.shards(), control.mover.counters
+    shards, counters, coordinated = control.view.shards(), control.mover.counters, control.transactions.counters
     return ShardStatistics(
         number=state.number or 0,
         count=len(shards),
@@ -51,5 +59,13 @@ def read_statistics(state: ShardState, control: ShardControl, *, is_leader: bool
         frozen_seconds=round(counters.frozen_s, 6),
         requests=control.rpc.sent,
         requests_failed=control.rpc.failed,
+        transactions_one_shard=coordinated.one_shard,
+        transactions_several_shards=coordinated.several_shards,
+        transaction_retries=coordinated.retries,
+        transactions_unknown=coordinated.unknown,
+        transactions_prepared=len(control.replica.machine.transactions.prepared),
+        transactions_in_doubt=len(control.recovery.in_doubt()),
+        transactions_recovered=control.recovery.resolved,
+        lock_waits=control.participant.queue.waits,
         waiting_clients=control.waiters.count,
     )

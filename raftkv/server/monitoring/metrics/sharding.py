@@ -9,7 +9,7 @@ from raftkv.server.monitoring.metrics.declaration import Labels, Metric, Scrape,
 
 
 def sharding_metrics() -> tuple[Metric, ...]:
-    """Return the metrics of this node's shard and its slot moves."""
+    """Return the metrics of this node's shard, its slot moves and its transactions."""
 
     def metric(field: str, kind: Literal["counter", "gauge"], meaning: str) -> Metric:
         def read(scrape: Scrape) -> Iterable[tuple[Labels, Value]]:
@@ -35,5 +35,13 @@ def sharding_metrics() -> tuple[Metric, ...]:
         metric("frozen_seconds", "counter", "Time from freezing the slots to committing, summed over those moves."),
         metric("requests", "counter", "Requests sent to other nodes about shards."),
         metric("requests_failed", "counter", "Requests about shards that got no response."),
+        metric("transactions_one_shard", "counter", "Transactions that this node coordinated within one shard."),
+        metric("transactions_several_shards", "counter", "Transactions that it coordinated by two-phase commit."),
+        metric("transaction_retries", "counter", "Attempts at those that were aborted and repeated."),
+        metric("transactions_unknown", "counter", "Transactions whose client got UNKNOWN."),
+        metric("transactions_prepared", "gauge", "Transactions that hold locks on this shard."),
+        metric("transactions_in_doubt", "gauge", "Those that have outlived their time; see RAFT.SHARDS STATUS."),
+        metric("transactions_recovered", "counter", "Prepared transactions that this leader ended by itself."),
+        metric("lock_waits", "counter", "Requests that have waited in this leader's lock queue."),
         metric("waiting_clients", "gauge", "Clients of this node that are blocked on keys in several slots."),
     )

@@ -39,12 +39,12 @@ class Completion:
     ) -> Outcome:
         """Send an order until it is answered. Raises the last error once the deadline has passed."""
         while True:
-            listed = self._view.directory.shard(shard)
-            if listed is not None and listed.state == "retired":  # it had no slots left, so no locks or decisions
-                return Outcome("forgotten")
             try:
                 return (await self._rpc.request(shard, SUBMIT, Submission(order), call_s)).outcome
             except RaftKVError:
+                listed = self._view.directory.shard(shard)
+                if listed is not None and listed.state == "retired":  # its slots could not leave with an open decision
+                    return Outcome("forgotten")
                 if self._replica.clock.monotonic() >= deadline:
                     raise
             await self._replica.sleep(RETRY_S)

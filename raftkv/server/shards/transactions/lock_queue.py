@@ -66,11 +66,13 @@ class LockQueue:
         return release
 
     async def acquire(self, claim: Claim, purpose: Purpose, timeout_s: float) -> Release | None:
-        """Wait for a claim. Return the function that gives it up, which may be called twice, or None on a timeout."""
+        """Wait for a claim. Return the function that gives it up, which may be called twice, or None if it stays taken."""
         entry = _Entry(claim, purpose)
         if not self._waiting and self._is_free(entry):
             self._granted[entry] = None
             return partial(self._remove, entry)
+        if purpose is not Purpose.TURN and self._waits_for_doubt(entry):  # it may hold locks on other shards
+            return None
         try:
             is_granted: bool = await Operation(partial(self._enqueue, entry, timeout_s))
         except GeneratorExit:
@@ -82,6 +84,9 @@ class LockQueue:
         if self._locks.by_slot and next(self._locks.blockers(entry.claim), None) is not None:
             return False
         return not any(map(entry.excludes, self._granted))
+
+    def _waits_for_doubt(self, entry: _Entry) -> bool:
+        return any(map(self._is_in_doubt, self._locks.blockers(entry.claim)))
 
     def _enqueue(self, entry: _Entry, timeout_s: float, done: Done) -> None:
         entry.granted, self._waiting[entry] = done, None
@@ -114,5 +119,5 @@ class LockQueue:
                 self._granted[entry] = None
                 assert entry.granted is not None
                 entry.granted(True, None)
-            elif not any(map(self._is_in_doubt, self._locks.blockers(entry.claim))):  # or the outage would spread
+            elif not self._waits_for_doubt(entry):  # or the outage would spread
                 ahead.append(entry)

@@ -1,0 +1,108 @@
+"""Transactions whose coordinator or decider fails, and what waits for their locks meanwhile."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.cli.shards.render import assess
+from raftkv.errors import RaftKVError
+from raftkv.machine.catalog import Run, catalog_group
+from raftkv.machine.shards.guard import SlotError
+from raftkv.server.catalog.control import CatalogControl
+from raftkv.server.shards import MoveSlots, Task, Transaction
+from raftkv.store.slots import key_slot
+from tests.unit.server.shards.harness import World
+
+
+@pytest.fixture
+def world():
+    world = World(3)
+    world.tasks = []
+    return world
+
+
+def key_in(world, shard, prefix="k"):
+    names = (f"{prefix}{number}".encode() for number in range(100))
+    return next(name for name in names if world[0].nodes[0].view.owner(key_slot(name)) == shard)
+
+
+def start(world, via, *commands):
+    """Start a transaction, and return the list that gets its reply or error."""
+    control, results = world.node(via).control, []
+    steps = control.transactions.run(Transaction(0, [*map(list, commands)], is_multi=True))
+    # A dead node's task must not be freed, because closing its coroutine would abort the transaction.
+    world.tasks.append(Task(control.replica.call_later, steps, lambda reply, error: results.append(error or reply)))
+    return results
+
+
+def run(world, via, *commands):
+    results = start(world, via, *commands)
+    world.until(lambda: results)
+    return results[0]
+
+
+def leave_prepared(world):
+    """Kill the coordinator, which is shard 2, once shard 0 has prepared a transaction that shard 1 was to decide."""
+    keys = key_in(world, 0), key_in(world, 1)
+    start(world, 2, *([b"INCR", key] for key in keys))
+    world.until(lambda: world[0].machine.transactions.prepared)
+    world[2].kill_leader()
+    return keys
+
+
+def test_the_locks_of_a_dead_coordinator_are_released(world):
+    keys = leave_prepared(world)
+    assert isinstance(world[0].run(["GET", keys[0]])[0], SlotError)
+    world.until(lambda: not world[0].machine.transactions.prepared, within_s=3)
+    world.until(lambda: world.node(0).control.recovery.resolved == 1)
+    assert run(world, 0, [b"MGET", *keys]) == b"*1\r\n*2\r\n$-1\r\n$-1\r\n"
+
+
+def test_a_transaction_in_doubt_is_listed_and_blocks_only_its_keys(world):
+    locked, _ = leave_prepared(world)
+    world[1].elect("")
+    world.wait(3)
+    status = world.status()
+    (listed,) = status["shards"][0]["in_doubt"]
+    assert (listed["keys"], listed["decider"]) == ([locked.decode()], 1)
+    assert any(f"has locked {locked.decode()}" in reason for reason in assess(status)[1])
+
+    neighbor, other, began = b"{%b}neighbor" % locked, key_in(world, 0, "other"), world.now
+    waiting = start(world, 0, [b"INCR", locked], [b"INCR", other])
+    assert run(world, 0, [b"INCR", neighbor], [b"INCR", other]) == b"*2\r\n:1\r\n:1\r\n"
+    assert world.now - began < 0.1
+    world[1].elect(world[1].nodes[0].node_id)
+    world.until(lambda: waiting)
+    assert waiting == [b"*2\r\n:1\r\n:2\r\n"]
+
+
+def test_waiting_for_a_shard_without_a_leader_holds_no_locks(world):
+    keys = key_in(world, 0), key_in(world, 1)
+    world[1].elect("")
+    results = start(world, 0, [b"MSET", keys[0], b"1", keys[1], b"1"])
+    world.wait(0.5)
+    assert not world[0].machine.transactions.prepared
+    world.until(lambda: results)
+    assert (results[0].code, results[0].definite) == ("CLUSTERDOWN", True)
+
+
+def test_a_move_waits_for_the_locks_on_its_slots(world):
+    locked, _ = leave_prepared(world)
+    world[2].nodes[0].up = True
+    world[2].elect(world[2].nodes[0].node_id)
+    world.change(MoveSlots(key_slot(locked), key_slot(locked), 1))
+    world.finish()
+    assert world[1].state.map.owner(key_slot(locked)) == 1
+    assert run(world, 0, [b"EXISTS", locked, key_in(world, 1)]) in {b"*1\r\n:0\r\n", b"*1\r\n:2\r\n"}
+
+
+def test_a_schema_waits_for_the_writes_that_were_prepared_without_it(world):
+    control = world.node(0).control
+    catalog = CatalogControl(control, lambda done: done(None, None))
+    leave_prepared(world)
+    argv = [b"SCHEMA.SET", b"rule", b"k*", b'{"type":"object"}']
+    refusal = world[0].apply(catalog_group(Run(0, argv)))
+    assert isinstance(refusal, RaftKVError)
+    assert refusal.code == "TRYAGAIN"
+    assert world.call(lambda done: Task(control.replica.call_later, catalog.commit(0, argv), done)) == b"+OK\r\n"
+    assert not world[0].machine.transactions.prepared
