@@ -35,10 +35,12 @@ _KINDS: Final = dict.fromkeys(WRITES, RequestKind.WRITE) | dict.fromkeys(READS, 
 SPANNING: Final = FOR_ALL_SHARDS | {b"SCRIPT|LOAD"}
 """The commands that a node runs for all shards. Any node can, so none of them depends on a particular shard."""
 _CONTAINERS: Final = frozenset(name.partition(b"|")[0] for name in SPANNING if b"|" in name)
+REVERT: Final = b"HISTORY.REVERT"
+"""It needs all shards if it names a prefix instead of a key."""
 ORDINARY: Final = {
     name: kind
     for name, kind in _KINDS.items()
-    if name not in BLOCKING and name not in SPANNING and name not in _CONTAINERS
+    if name not in BLOCKING and name not in SPANNING and name not in _CONTAINERS and name != REVERT
 }
 """The kinds of the commands that neither block nor span shards."""
 

@@ -25,6 +25,10 @@ class Route(Enum):
     """
     ALL_SHARDS = auto()
     """Every shard runs it. The replies to a data command that reads must cover each slot exactly once."""
+    PREFIX = auto()
+    """A call that names a key prefix instead of a key is a transaction on all shards, and its reply is the sum of their
+    maps. The only option of the command is DRYRUN, with which every shard checks its part before any runs it.
+    """
     ANY_SHARD = auto()
     """All shards give the same reply, so one is enough."""
     THIS_SHARD = auto()

@@ -10,7 +10,7 @@ from raftkv.commands.routing import ANY_SHARD, Route
 from raftkv.errors import CommandError
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, OWNED, key_slot
-from raftkv.versions import LATEST
+from raftkv.versions import LATEST, V10
 
 _GLOB_SYNTAX: Final = re.compile(rb"[*?[\\]")
 HASH_TAG_ADVICE: Final = "give them a common hash tag, as in {user:1}:name and {user:1}:email"
@@ -64,6 +64,22 @@ def slot_keys(command: Command | None, argv: Argv) -> list[bytes]:
 def writes_all_shards(command: Command) -> bool:
     """Return whether a data command changes whole databases, as FLUSHDB does."""
     return command.write and command.routing is not None and command.routing.route is Route.ALL_SHARDS
+
+
+def writes_prefix(command: Command | None, argv: Argv) -> bool:
+    """Return whether a call changes the keys with some prefix, which may be on any shard."""
+    if command is None or command.routing is None or command.routing.route is not Route.PREFIX:
+        return False
+    return command.key_prefixes is not None and bool(command.key_prefixes(argv))
+
+
+def check_prefix(command: Command | None, argv: Argv, version: int) -> None:
+    """Refuse a write to a key prefix that would run on this shard alone."""
+    if version >= V10 and writes_prefix(command, argv):
+        raise CommandError(
+            f"{argv[0].upper().decode()} with a prefix needs every shard, so send it to the proxy port, outside "
+            "transactions and scripts"
+        )
 
 
 def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:

@@ -11,8 +11,9 @@ from typing import Any, Final
 
 from raftkv.commands.events import GENERIC, emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.routing import Route, Routing
 from raftkv.commands.traits import Growth, KeyPrefix, KeywordKeys
-from raftkv.commands.write_sets import KeyWrite, write_all
+from raftkv.commands.write_sets import KeyWrite, check_writes, write_all
 from raftkv.errors import CommandError
 from raftkv.history.limits import WorkLimit
 from raftkv.history.lookup import covering_rule, parse_point
@@ -93,6 +94,7 @@ def _target(kind: bytes, argv: Argv) -> list[bytes]:
     script_cost=lambda run: 2000 + 2 * run.examined,
     checks_writes=True,
     growth=Growth.REPORTED,
+    routing=Routing(Route.PREFIX),
 )
 def revert(ctx: Context, argv: Argv) -> Reply:
     kind, name, options = argv[3].upper(), argv[4], [word.upper() for word in argv[5:]]
@@ -107,5 +109,7 @@ def revert(ctx: Context, argv: Argv) -> Reply:
     writes = _plan(ctx, rule, point, keys)
     if not options:
         write_all(ctx, ctx.db_index, writes)
+    elif ctx.keyspace.slot_states is not None:  # a dry run decides whether a revert across shards may commit
+        check_writes(ctx, ctx.db_index, writes)
     deleted = sum(write.value is None for write in writes)
     return {b"restored": len(writes) - deleted, b"deleted": deleted}

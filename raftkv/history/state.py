@@ -147,7 +147,14 @@ class History(Extension):
         limits = self.keyspace.job_limits
         return limits is not None and limits.is_paused
 
+    @property
+    def _is_locked(self) -> bool:
+        """Whether a revert across shards may be prepared, whose point must stay readable until it commits."""
+        return len(self.keyspace.locked_slots) == SLOTS
+
     def housekeep(self, _index: int, /) -> None:
+        if self._is_locked:
+            return
         recorder = Recorder(self._entry_index, self.keyspace.now_ms, 0 if self._is_paused else SCANNING_WORK)
         for number, rule in self._all:
             if rule.is_scanning:
@@ -157,6 +164,8 @@ class History(Extension):
 
     @property
     def next_due_ms(self) -> int | None:
+        if self._is_locked:
+            return None
         if not self._is_paused and any(rule.is_scanning for _, rule in self._all):
             return 0
         return min((due for _, rule in self._all if (due := rule.next_due_ms) is not None), default=None)

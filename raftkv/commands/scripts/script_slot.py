@@ -15,6 +15,7 @@ from raftkv.commands.registry import Argv
 from raftkv.commands.slots import (
     HASH_TAG_ADVICE,
     check_flush,
+    check_prefix,
     check_sees_all_keys,
     data_command,
     is_served,
@@ -54,6 +55,7 @@ class ScriptSlot:
             return
         command = data_command(argv, version)
         check_flush(keyspace, command, CommandError.code)
+        check_prefix(command, argv, version)
         slots = {key_slot(key) for key in slot_keys(command, argv)}
         if not slots:
             if self._via_proxy and command is not None:

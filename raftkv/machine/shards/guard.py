@@ -15,6 +15,7 @@ from raftkv.commands.registry import Argv, Context
 from raftkv.commands.slots import (
     HASH_TAG_ADVICE,
     check_flush,
+    check_prefix,
     data_command,
     is_served,
     single_key_commands,
@@ -121,4 +122,5 @@ def _checked_keys(context: Context, argv: Argv) -> list[bytes]:
     if (locked := context.keyspace.locked_slots) and command is not None and writes_all_shards(command):
         raise SlotError(min(locked))
     check_flush(context.keyspace, command, "TRYAGAIN")
+    check_prefix(command, argv, context.version)
     return slot_keys(command, argv)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Command
-from raftkv.commands.slots import data_command, slot_keys, writes_all_shards
+from raftkv.commands.slots import data_command, slot_keys, writes_all_shards, writes_prefix
 from raftkv.errors import CommandError
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import LOCKED, OWNED, SLOTS, key_slot
@@ -52,7 +52,7 @@ def claim_of(
     names, is_exact = {*keys}, True
     for argv in map(unwrap_script, commands):
         command = data_command(argv, version)
-        if command is not None and writes_all_shards(command):
+        if command is not None and (writes_all_shards(command) or writes_prefix(command, argv)):
             return EVERYTHING
         try:
             names.update(slot_keys(command, argv))

@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Context
-from raftkv.commands.slots import data_command
+from raftkv.commands.slots import data_command, writes_prefix
 from raftkv.errors import CommandError, InvariantError, MissingDatabaseError
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.blocked_clients import BlockedClients
@@ -283,6 +283,8 @@ class TransactionState:
         host.runner.growth.admit(context, part.commands)
         now_ms, keyspace.now_ms, context.db_index = keyspace.now_ms, time_ms, part.database
         try:
+            if claim.is_everything:
+                _try_prefix_write(context, part)
             refusal = admit_transaction(host, context, part.commands, part.watches, all_or_nothing=part.all_or_nothing)
         finally:
             keyspace.now_ms = now_ms
@@ -401,6 +403,13 @@ class TransactionState:
         for decision in state.decisions:
             self._keep(decision)
         self._notify()
+
+
+def _try_prefix_write(context: Context, part: Part) -> None:
+    """Raise the error with which a write to a key prefix would fail on this shard. It is its part's only command."""
+    for argv in part.commands:
+        if (command := data_command(argv, context.version)) is not None and writes_prefix(command, argv):
+            command.function(context, argv if len(argv) > -command.arity else [*argv, b"DRYRUN"])
 
 
 def _request_of(item: orders.Decide | Decision) -> Hashable:

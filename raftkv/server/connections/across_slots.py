@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv.access.scripts import mark_proxied
 from raftkv.commands.registry import Argv
-from raftkv.commands.slots import writes_all_shards
+from raftkv.commands.slots import writes_all_shards, writes_prefix
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast import split_replies
 from raftkv.machine.batch import SessionRequest, WatchedKey
@@ -35,6 +35,8 @@ _LOGGED: Final = frozenset({"SELECT", "PUBLISH", "SPUBLISH"})
 def spans_slots(queue: Sequence[ResolvedCommand]) -> bool:
     """Return whether commands use the keys of several slots."""
     if any(item.command.scope == "data" and writes_all_shards(item.command) for item in queue):
+        return True
+    if any(writes_prefix(item.command, item.argv) for item in queue):
         return True
     return len({key_slot(key) for item in queue for key in keys_of(item.argv)}) > 1
 

@@ -17,6 +17,7 @@ from typing import Final
 from raftkv.access.permissions import SCRIPTS
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, all_commands
+from raftkv.commands.slots import writes_prefix
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.fast import merge_replies, split_by_shard
 from raftkv.fast.plain_proxy import Part
@@ -244,7 +245,8 @@ class _Step:
             self.handler = spanning_handler(resolved.command.full_name, eventual=eventual)
             keys = keys_in(resolved.command, script)
             self.slot, self.writes = first_slot(keys), resolved.command.write
-            if not eventual and any(key_slot(key) != self.slot for key in keys):
+            spans_slots = any(key_slot(key) != self.slot for key in keys) or writes_prefix(resolved.command, script)
+            if spans_slots and not eventual:
                 self.argv, self.handler = argv, _across_slots
 
 

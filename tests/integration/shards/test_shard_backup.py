@@ -123,7 +123,9 @@ def test_the_archives_of_all_shards_restore_to_one_time(tmp_path):
     finally:
         sharded.close()
     early = [f"{archive}@{moment:.3f}" for archive in archives]
-    assert "they moved" in run("backup", "combine", "-o", tmp_path / "then", archives[0], early[1], code=1)
+    assert "they moved" in run(
+        "backup", "combine", "-o", tmp_path / "then", sharded[0].members[0].data, early[1], code=1
+    )
     run("backup", "combine", "-o", tmp_path / "then", *early)
     assert "verified" in run("backup", "verify", tmp_path / "then")
     restore_and_check(tmp_path / "then", tmp_path / "new", b"first")

@@ -11,11 +11,12 @@ from raftkv.access.scripts import mark_proxied, unwrap_script
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD
-from raftkv.commands.slots import HASH_TAG_ADVICE, writes_all_shards
+from raftkv.commands.slots import HASH_TAG_ADVICE, data_command, writes_all_shards, writes_prefix
 from raftkv.errors import CommandError
 from raftkv.hooks.arguments import key_modes
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import OK
+from raftkv.server.shards.transactions.replies import Merge
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.server.shards.transactions.splitting import Split, split
 from raftkv.store.keyspace import Keyspace
@@ -86,6 +87,10 @@ class Resolver:
                     keyspace[number := parse_int(argv[1])]
                     database = number
                     calls.append(encode(OK, 2))
+                elif len(transaction.commands) == 1 and writes_prefix(command := data_command(argv), argv):
+                    shards = sorted(self._shards)
+                    pieces = Split([(shard, argv) for shard in shards], Merge.COUNTS)
+                    calls.append(Call(database, argv, command, [], shards, pieces))
                 else:
                     calls.append(self.resolve(database, argv))
             except UnsupportedError:

@@ -30,6 +30,8 @@ class Merge(IntEnum):
     """Each reply is an array with an item for each key."""
     STREAMS = 3
     """Each reply is that of XREAD for one stream."""
+    COUNTS = 4
+    """Each reply is a map with the same names, and integers to add up."""
 
 
 class Merged(Struct, array_like=True, omit_defaults=True, gc=False):
@@ -96,9 +98,15 @@ def _streams(replies: list[bytes], _order: list[int]) -> bytes:
     return b"%c%d\r\n%b" % (found[0][0], len(found), b"".join([reply[4:] for reply in found]))
 
 
+def _counts(replies: list[bytes], _order: list[int]) -> bytes:
+    rows = zip(*(reply.split(b"\r\n") for reply in replies), strict=True)
+    return b"\r\n".join([b":%d" % sum(int(item[1:]) for item in row) if row[0][:1] == b":" else row[0] for row in rows])
+
+
 _MERGES: Final[dict[Merge, Callable[[list[bytes], list[int]], bytes]]] = {
     Merge.FIRST: lambda replies, _: replies[0],
     Merge.SUM: lambda replies, _: b":%d\r\n" % sum(int(reply[1:]) for reply in replies),
     Merge.KEY_ORDER: _in_key_order,
     Merge.STREAMS: _streams,
+    Merge.COUNTS: _counts,
 }
