@@ -9,6 +9,7 @@ from chaos.patches import Patch
 from chaos.shards import slot_of
 from raftkv.errors import RaftKVError
 from tests.injected import faults
+from tests.integration.conftest import wait_for_version
 from tests.ports import free_ports
 
 CLOCK_AHEAD = Patch.of(faults.skew_clock, 3000)
@@ -122,3 +123,20 @@ def test_a_rebalance_waits_for_a_shard_without_quorum_and_survives_failovers(mak
     with cluster.connect(1) as target:
         target.request("RAFT.TRANSFER", chosen)
     wait_until(lambda: cluster.status()["shards"][1]["pinned_leader"] == chosen, "the chosen leader is recorded")
+
+
+def test_history_from_before_the_first_added_shard_stays_readable(make_sharded):
+    cluster, keys = make_sharded(shards=1, spares=1, proxy=True), [f"key{number}" for number in range(20)]
+    for shard in cluster.shards:
+        wait_for_version(shard)
+    with cluster.connect(1) as spare:
+        spare.request("HISTORY.KEEP", "k", "AGE", 1)
+    with cluster.connect_proxy() as proxy:
+        proxy.request("HISTORY.KEEP", "key")
+        for value in ("old", "new"):
+            proxy.request("MSET", *(word for key in keys for word in (key, value)))
+        cluster.add(1)
+        assert {cluster.owner(key) for key in keys} == {0, 1}
+        _, (_, index, *_) = proxy.request("HISTORY.LIST", keys[0])
+        assert proxy.request("HISTORY.AT", "INDEX", index, "MGET", *keys) == [b"old"] * len(keys)
+        assert len(proxy.request("HISTORY.INFO")) == 1
