@@ -99,6 +99,7 @@ from raftkv.store.cold import ColdStore
 from raftkv.store.dump_format import COLD_VERSION, EXTENSIONS_VERSION, FULL_SEARCH_VERSION
 from raftkv.store.jobs import JobLimits
 from raftkv.store.rdb.rebuild import index_commands
+from raftkv.store.slots import key_slot
 from raftkv.versions import V4, V7, V8, V9, V10
 
 HERE = Path(__file__).parent
@@ -331,6 +332,23 @@ def shard_orders() -> list[orders.Order]:
 def write_shard_orders(path: Path) -> None:
     groups = map(orders.order_group, shard_orders())
     path.write_bytes(header(STAMP_MS, V7) + b"".join(map(encode_group, groups)))
+
+
+def write_history_orders(path: Path) -> None:
+    """Write the orders with which a new shard gets a history rule, and a slot with the versions of its key."""
+    directory, source, slot = Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))), StateMachine(), key_slot(b"a")
+    lines = (b"HISTORY.KEEP a", b"SET a 1", b"SET a 2")
+    steps = [*(plain_group(line.split()) for line in lines), orders.order_group(orders.Enlist(0, directory))]
+    for index, group in enumerate(steps, 1):
+        source.apply(index, header(STAMP_MS + index, V10) + encode_group(group))
+    (part,) = pack_slots(source, slot, slot)
+    groups = [
+        orders.order_group(orders.Enlist(1, directory)),
+        *map(catalog.catalog_group, source.catalog.content().orders_after(None)),
+        orders.order_group(orders.Stage(0, 7, slot, slot, 0, part)),
+        orders.order_group(orders.Take(0, 7, slot, slot, 1, STAMP_MS + 9, 1)),
+    ]
+    path.write_bytes(header(STAMP_MS + 9, V10) + b"".join(map(encode_group, groups)))
 
 
 def write_shard_snapshot(path: Path) -> None:
@@ -619,7 +637,7 @@ def read_shard_orders(path: Path) -> Any:
         "shards": _shard_state(machine),
         "keys": list(as_json(machine.keyspace)),
         "receipts": {name.hex(): item.hex() for name, item in machine.idempotency.by_name.items()},
-    }
+    } | ({"history": history} if (history := _history(machine)) else {})
 
 
 def _history(machine: StateMachine) -> Any:
@@ -854,6 +872,7 @@ def current() -> Iterator[tuple[str, Any]]:
     plugin = load_group(b"empty", b"\0asm\1\0\0\0", [b"f", b"g"], replace=False)
     yield "snapshot-1-state-6-plugins", lambda path: write_snapshot(path, plugin, cluster_version=V9)
     yield f"orders-{V7}", write_shard_orders
+    yield f"orders-{V10}-history", write_history_orders
     yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
     yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())
     yield (

@@ -18,6 +18,7 @@ import resource
 import struct
 import tracemalloc
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -53,6 +54,7 @@ from raftkv.machine.batch import (
     Group,
     SessionRequest,
     WatchedKey,
+    commands_in,
     encode_group,
     groups,
     header,
@@ -61,6 +63,7 @@ from raftkv.machine.batch import (
 from raftkv.machine.blocked_clients import block_group, origin_exited_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.rdb_export import export_rdb
+from raftkv.machine.shards import orders as shard_orders
 from raftkv.machine.summary import StateSummary
 from raftkv.machine.validation import validate_group
 from raftkv.migration.file_source import ImportSource
@@ -332,6 +335,20 @@ def test_keyspace_with_extension(checksums, make, mutation):
         for extension in keyspace.extensions.values():
             extension.housekeep(1 << 62)
         b"".join(raftkv.store.dump.dump(keyspace))
+
+
+@FUZZ
+@given(mutation=mutations)
+def test_history_that_moves_with_a_slot(mutation):
+    """What a shard has staged, it can take, and then load from its own snapshot."""
+    entry = Path(golden.__file__).with_name("orders-10-history").read_bytes()
+    *before, stage, take = groups(memoryview(entry))
+    order = shard_orders.decode_order(commands_in(stage)[0][1])
+    stage = shard_orders.order_group(msgspec.structs.replace(order, data=mutated(order.data, mutation)))
+    target = StateMachine()
+    with bounded_rss():
+        target.apply(1, header(STAMP_MS, 10) + b"".join(map(encode_group, (*before, stage, take))))
+        StateMachine().load([*target.dump()])
 
 
 @functools.cache
