@@ -32,7 +32,7 @@ class RateLimiter:
         A rejected request is not counted.
         """
         window, into = divmod(now_s, self._window_s)
-        # The hash tag in braces keeps both keys in one slot, as a transaction on a sharded cluster requires.
+        # The hash tag in braces keeps both keys in one slot, which is faster on a sharded cluster.
         this, before = f"rate:{{{who}}}:{window:.0f}", f"rate:{{{who}}}:{window - 1:.0f}"
         batch = self._client.pipeline(transaction=True)
         batch.incr(this)

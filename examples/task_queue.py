@@ -23,7 +23,7 @@ class TaskQueue:
 
     def __init__(self, client: RaftKV[str], name: str, alive_ms: int) -> None:
         self._client = client
-        self._name = f"{{{name}}}"  # a hash tag: on a sharded cluster, the keys of a transaction must share a slot
+        self._name = f"{{{name}}}"  # a hash tag: on a sharded cluster, a transaction within one slot is faster
         self._alive_ms = alive_ms
 
     def clear(self) -> None:

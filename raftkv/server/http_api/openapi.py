@@ -34,7 +34,7 @@ _IDEMPOTENCY_KEY: Final = {
 }
 _INDEX: Final = {
     INDEX: {
-        "description": "A log index that covers this response; on a sharded cluster, SHARD:INDEX.",
+        "description": "A log index that covers this response; with shards, SHARD:INDEX for each, joined by commas.",
         "schema": {"type": "string", "pattern": "^([0-9]+:)?[0-9]+$"},
     }
 }

@@ -358,7 +358,7 @@ type DeleteRequest struct {
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// 1 to 10,000 keys. In a sharded cluster they must share a slot.
+	// 1 to 10,000 keys.
 	Keys           [][]byte `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	Database       string   `protobuf:"bytes,2,opt,name=database,proto3" json:"database,omitempty"`
 	IdempotencyKey string   `protobuf:"bytes,3,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
