@@ -33,6 +33,14 @@ _REJECTIONS: Final = frozenset({"ASK", "CLUSTERDOWN", "CROSSSLOT", "MOVED", "NOS
 _DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES_MAX))
 
 
+class _Coordinated(PendingRequest):
+    __slots__ = ("client",)
+
+    def __init__(self, client: Client, database: int, argv: Argv) -> None:
+        super().__init__([argv], None, database)
+        self.client = client
+
+
 class Accounting:
     """Records statistics about the commands that a node has served.
 
@@ -102,6 +110,10 @@ class Accounting:
                 self._show(requests, int(seconds * 1e6))
         except Exception as error:  # noqa: BLE001 -- the replies have been sent
             containment.handle("listener", error)
+
+    def record_coordinated(self, client: Client, database: int, argv: Argv, started: float) -> None:
+        """Record a command that this node has run as a transaction across slots."""
+        self.record_requests((_Coordinated(client, database, argv),), started)
 
     def _show(self, requests: Sequence[PendingRequest], micros: int) -> None:
         """Pass finished requests to MONITOR clients and to the slow log."""

@@ -100,15 +100,21 @@ def exec_across_slots(
     if not all(is_logged) and (session is not None or once is not None):
         raise CommandError("a transaction that may be retried can hold data commands only")
     commands, database = [item.authorized for item in compress(queue, is_logged)], client.db
+    monitors, sent = node.account.monitors, [item.argv for item in queue]
+    if monitors.clients:
+        monitors.submitted(client, sent)
     pending = transact(
         node, client.user, database, client.proto, commands, is_multi=True, watches=watches, session=session, once=once
     )
 
     async def finish() -> Reply:
         reply = await pending
+        if monitors.clients:
+            monitors.finished(client, sent, database)
         if not reply.startswith(b"*") or reply.startswith(b"*-"):
             return Raw(reply)
         node.account.record_transaction(client, database, commands)
+        node.account.count_errors_in_transaction(Raw(reply))
         if once is not None or all(item.command.scope == "data" for item in queue):
             return Raw(reply)
         parts = split_replies(reply[reply.index(b"\n") + 1 :], [1] * len(commands)) if commands else []

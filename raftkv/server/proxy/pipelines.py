@@ -23,7 +23,7 @@ from raftkv.fast import merge_replies, split_by_shard
 from raftkv.fast.plain_proxy import Part
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Raw, Reply
-from raftkv.server.client_state import PendingRequest, ResolvedCommand, SharedBatch, resolve
+from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand, SharedBatch, resolve
 from raftkv.server.connections import transact
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import Exchange
@@ -105,14 +105,14 @@ class Scatter:
         """
         router, request = self._router, self._request
         if not isinstance(request, SharedBatch):
-            self._finish_later(request, run_parsed(router, self._sender, request.commands))
+            self._finish_later(request, run_parsed(router, self._sender, request.commands, request.client))
             return
         plain = []
         for at, (row, raw, size) in enumerate(zip(request.split(), request.rows, request.sizes, strict=True)):
             if split_by_shard(raw, size, router.owners, key_positions()) and router.scripts.are_shared(raw):
                 plain.append(at)
             else:
-                self._finish_later(row, run_parsed(router, self._sender, row.commands))
+                self._finish_later(row, run_parsed(router, self._sender, row.commands, row.client))
         if plain:  # they keep the benefit of their batch
             Scatter(router, self._sender, request.select(plain), self._done, writes=self._writes).start()
 
@@ -208,8 +208,10 @@ class _Row:
                     self.replies[at] = next(replies)
 
 
-async def run_parsed(router: Router, sender: Sender, commands: list[Argv]) -> list[bytes]:
-    """Run any data commands. One without a key, or with keys in several slots, waits for those before it, and those after it wait for it."""
+async def run_parsed(router: Router, sender: Sender, commands: list[Argv], client: Client | None = None) -> list[bytes]:
+    """Run any data commands. One without a key, or with keys in several slots, waits for those before it, and those
+    after it wait for it. No shard sees the latter whole, so this node accounts for them as commands of ``client``.
+    """
     if not (eventual := router.is_eventual(sender.context.db)):
         await router.scripts.share(commands)
     steps = [_Step(argv, eventual=eventual) for argv in commands]
@@ -222,10 +224,13 @@ async def run_parsed(router: Router, sender: Sender, commands: list[Argv]) -> li
             continue
         size = sum(map(len, replies))
         for step in same:
+            started = router.node.clock.monotonic()
             try:
                 replies.append(encode(await handler(router, sender, step.argv), sender.context.proto))
             except RaftKVError as error:
                 replies.append(encode(error, 2))
+            if handler is _across_slots and client is not None:
+                router.node.account.record_coordinated(client, sender.context.db, step.argv, started)
             if (size := size + len(replies[-1])) > router.node.settings.client_output_buffer_limit:
                 return replies  # completing the request disconnects its client
     return replies
