@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
-from raftkv.access.scripts import mark_proxied, unwrap_script
+from raftkv.access.scripts import unwrap_script
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD
@@ -36,7 +36,7 @@ class Call:
 
     database: int
     argv: Argv
-    """As it enters the log, so a script is wrapped in RAFT.AS."""
+    """As it enters the log, so a script may be wrapped in RAFT.AS."""
     command: Command | None
     """The declaration, of the script if one is wrapped. None for PUBLISH and SPUBLISH."""
     keys: list[bytes]
@@ -106,8 +106,6 @@ class Resolver:
             return Call(database, argv, None, [], shards, Split([(shards[0], argv)]) if shards else None)
         unwrapped = unwrap_script(argv)
         command = lookup(unwrapped)
-        if command.group == "scripting":
-            argv = mark_proxied(argv)
         keys = command.keys_of(unwrapped)
         if not keys:
             shards = self._shards_without_keys(command)

@@ -18,6 +18,8 @@ from raftkv.store.slots import key_slot
 from tests.repetition import scaled, soak_after
 from tests.unit.server.shards.planned_cluster import SHARDS, PlannedCluster, execute
 
+pytestmark = pytest.mark.extended
+
 DATA = [*(argv for commands in fixtures.SMALL for argv in commands), *fixtures.PROBABILISTIC]
 DATA = [argv for argv in DATA if argv[0] != b"TOPK.ADD"]
 DATA += [line.split() for line in (b"TS.ADD {t}series 5 1", b"RPUSH {t}list x y", b"SADD {t}set b c")]
