@@ -109,8 +109,11 @@ class Redirector(Component):
 
     def for_session(self, connection: Redirected, slot: int, verdict: RaftKVError | None) -> RaftKVError:
         """Return the reply to a session request. It is always MOVED, if need be to this shard: the session has stored
-        the refusal, and only MOVED tells the client to send the command anew.
+        the refusal, and only MOVED tells the client to send the command anew. A proxy needs no such sign, and must
+        not wait for a second time.
         """
+        if isinstance(verdict, BusyError) and not connection.redirects:
+            return verdict
         return verdict if isinstance(verdict, MovedError | SlotError) else self._moved(connection, slot)
 
     def _moved(self, connection: Redirected, slot: int) -> RaftKVError:

@@ -53,19 +53,22 @@ class BlockedCommand:
         router, db = self._router, self._sender.context.db
         try:
             argv, shard, is_resent = await self._pin_last_ids(), router.owner(db, self._slot), False
+            asked = shard
+
+            def has_turn() -> bool:
+                return reply is not None and shard == asked
+
             while True:
-                async for _ in router.attempts():
-                    began = self._loop.time()
+                async for _ in router.attempts(has_turn):
+                    began, asked = self._loop.time(), shard
                     reply = await self._wait_at(shard, argv, is_resent=is_resent)
                     if reply is not None:
                         if (redirect := router.redirect_in(reply)) is None:
                             return reply
                         shard = redirect.shard
                     is_resent = True
-                    if (
-                        self._loop.time() - began > UNBLOCK_S
-                    ):  # it was blocked there, so this is another move or failure
-                        break
+                    if self._loop.time() - began > UNBLOCK_S:
+                        break  # it was blocked there, so this is another move or failure
                 else:
                     raise BusyError(STILL_MOVING)
         except RaftKVError as error:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections import defaultdict
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.commands.registry import Argv, Command
@@ -34,7 +34,7 @@ EVENTUAL_SHARD: Final = 0
 IMMEDIATE_ATTEMPTS: Final = 3
 BACKOFF_S: Final = 0.005
 BACKOFF_S_MAX: Final = 0.1
-STILL_MOVING: Final = "slots are moving between shards; the command did not run, so send it again"
+STILL_MOVING: Final = "slots are moving between shards, or stay locked; the command did not run, so send it again"
 _T = TypeVar("_T")
 
 
@@ -124,13 +124,17 @@ class Router:
             self.node.shards.refresh(redirect.shard)
         return redirect
 
-    async def attempts(self) -> AsyncIterator[int]:
-        """Count attempts, with growing pauses, until request_timeout_ms has passed since the first one failed."""
+    async def attempts(self, has_turn: Callable[[], bool] = bool) -> AsyncIterator[int]:
+        """Count attempts, with growing pauses, until request_timeout_ms has passed since the first one failed.
+
+        ``has_turn`` returns whether a shard has just redirected to itself. It has then waited for a lock, and holds
+        back new locks only for a moment, so there is no pause.
+        """
         yield 0
         clock = self.node.clock
         deadline, attempt = clock.monotonic() + self.node.settings.request_timeout_ms / 1000, 1
         while clock.monotonic() < deadline:
-            if attempt >= IMMEDIATE_ATTEMPTS:
+            if attempt >= IMMEDIATE_ATTEMPTS and not has_turn():
                 await asyncio.sleep(min(BACKOFF_S * attempt, BACKOFF_S_MAX))
             yield attempt
             attempt += 1
@@ -191,10 +195,18 @@ class Router:
         self, sender: Sender, commands: list[Argv], replies: list[bytes], *, writes: bool, patient: bool = False
     ) -> list[bytes]:
         """Run the commands whose reply is MOVED where it says, and return the final replies."""
-        async for _ in self.attempts():
-            if not (shards := self._redirected(replies)):
-                return replies
+        asked: dict[int, int] = {}
+        if not (shards := self._redirected(replies)):
+            return replies
+
+        def has_turn() -> bool:
+            return shards.items() <= asked.items()
+
+        async for _ in self.attempts(has_turn):
             await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
+            asked, shards = shards, self._redirected(replies)
+            if not shards:
+                return replies
         return [encode(BusyError(STILL_MOVING), 2) if reply.startswith(MOVED) else reply for reply in replies]
 
     async def call(self, sender: Sender, argv: Argv, slot: int | None, *, writes: bool) -> Any:

@@ -124,7 +124,7 @@ def test_a_shards_idle_timeout_spares_the_proxy(sharded, proxy):
     assert proxy.request("EXEC") == [1]
 
 
-def test_an_unanswered_write_is_not_sent_again(make_sharded):
+def test_a_write_that_no_member_answers_has_an_unknown_outcome(make_sharded):
     sharded = make_sharded(2, proxy=True, request_timeout_ms=500)
     here, there = sharded.key_in(0), sharded.key_in(1)
     with sharded.connect_proxy() as proxy, sharded.connect_proxy() as bystander:
@@ -155,10 +155,7 @@ def test_a_shard_fails_over(make_sharded):
             sharded[1].kill(sharded[1].leader())
             before = len(outcomes)
             wait_until(lambda: sum(isinstance(item, int) for item in outcomes[before:]) > 20, "writes succeed again")
-        counts = [item for item in outcomes if isinstance(item, int)]
-        unknown = sum(str(item).startswith("UNKNOWN") for item in outcomes)
-        assert counts == sorted(set(counts))
-        assert len(counts) <= int(proxy.request("GET", key)) <= len(counts) + unknown
+        assert outcomes == [*range(1, int(proxy.request("GET", key)) + 1)]
         proxy.request("XADD", stream, "1-0", "field", "value")
         assert reader.read() == [[stream, [[b"1-0", [b"field", b"value"]]]]]
 

@@ -202,6 +202,34 @@ def heal(shard, node, fault):
     shard.wait_converged()
 
 
+# ---------------------------------------------------------------- refusals
+def test_writes_keep_their_order_while_transactions_lock_their_key(sharded, proxy, other):
+    here, there = sharded.key_in(0), sharded.key_in(1)
+    queue, locked = f"{{{there}}}queue", count(1)
+
+    def lock():
+        commands = ["MULTI"], ("INCR", here), ("INCR", there), ("LTRIM", queue, 0, -1), ["EXEC"]
+        assert exchange(other, *commands)[-1][0] == next(locked)
+
+    with repeating(lock):
+        for n in range(30):
+            replies = exchange(proxy, ("INCR", there), ("RPUSH", queue, n), ("INCR", there), ("BLPOP", queue, 0))
+            assert (replies[2] - replies[0] > 0, replies[1], int(replies[3][1])) == (True, 1, n)
+            assert exchange(proxy, ["MULTI"], ("INCR", there), ["EXEC"])[-1][0] > replies[2]
+    assert int(proxy.request("GET", there)) == 90 + int(proxy.request("GET", here))
+
+
+def test_a_command_that_the_shard_rejects_fails_alone(make_sharded):
+    sharded = make_sharded(2, proxy=True, fsync="no")
+    key = sharded.key_in(1)
+    with sharded.connect_proxy() as proxy, sharded.connect(1) as direct:
+        proxy.request("RPUSH", key, "a", "b")
+        direct.request("CONFIG", "SET", "disk_high_bytes", 2**40, "disk_low_bytes", 2**40)
+        wait_until(lambda: direct.request("RAFT.ALARM", "LIST"), "the disk counts as full")
+        refused, popped = exchange(proxy, ("RPUSH", key, "c"), ("LPOP", key))
+    assert (refused.split()[0], popped) == ("NOSPACE", b"a")
+
+
 # ---------------------------------------------------------------- the life of a session
 def test_a_pop_keeps_its_session_alive(make_sharded):
     sharded = make_sharded(2, proxy=True, fsync="no", session_ttl_s=1)
