@@ -35,3 +35,22 @@ def test_arity_flags_keys_and_categories_match(oracle, name):
     reader.feed(encode(info_entry(TABLE[name]), 2))
     ours, (theirs,) = reader.gets(), oracle.execute_command("COMMAND", "INFO", name)
     assert (ours[:6], sorted(ours[6]), ours[8]) == (theirs[:6], sorted(theirs[6]), theirs[8])
+
+
+def test_the_tips_for_cluster_clients_match(oracle):
+    """Redis also sends to all nodes what raftkv replicates by itself, or treats as a matter of one node."""
+    entries = [entry for parent in oracle.execute_command("COMMAND") for entry in (parent, *parent[9])]
+    theirs = {entry[0]: [tip for tip in entry[7] if b"_policy:" in tip] for entry in entries}
+    differing = set()
+    for item in with_subcommands(all_commands()):
+        name, _, _, _, _, _, _, tips, *_ = info_entry(item)
+        if name in theirs and [*tips] != theirs[name] and (tips or item.scope == "data"):
+            differing.add(item.full_name)
+    replicated = {name for name in differing if name.startswith(("FUNCTION ", "SCRIPT "))}
+    assert "SCRIPT EXISTS" not in replicated
+    assert differing - replicated == {
+        "MSETEX",  # its NX and XX concern all keys together
+        "SWAPDB",  # Redis Cluster has one database
+        "HOTKEYS",  # another command of the same name
+        *(f"PUBSUB {name}" for name in ("CHANNELS", "NUMPAT", "NUMSUB", "SHARDCHANNELS", "SHARDNUMSUB")),
+    }
