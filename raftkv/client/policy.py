@@ -633,8 +633,10 @@ class Policy:
         if self.topology.sharded and watched and not self.topology.eventual:
             slots = {*map(key_slot, watched)}
             if request.atomic and request.spans_shards:
-                request.finish(CrossSlotError(NOT_IN_TRANSACTION))
-                return False
+                if not self.topology.has_transactions:
+                    request.finish(CrossSlotError(NOT_IN_TRANSACTION))
+                    return False
+                request.spans_shards, request.whole_keyspace = False, True
             if not request.atomic and (request.spans_shards or (request.slots and slots.isdisjoint(request.slots))):
                 yield from nested(self.run([request]))  # a read of keys that are not watched
                 return False

@@ -26,8 +26,8 @@ from raftkv.client.errors import CrossSlotError, ResponseError
 from raftkv.client.key_slots import keys_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import Request, RequestKind
-from raftkv.client.spanning import MERGED, Part, merger_of
 from raftkv.client.topology import READ_MAP, Shard, Topology
+from raftkv.client.version9_spanning import MERGED, Part, merger_of
 from raftkv.errors import BusyError, PartialError, RaftKVError
 
 Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outcome, list[Request]]]
@@ -152,10 +152,8 @@ class Router:
     def _span(self, request: Request) -> Flow:
         if self._is_eventual(request):
             request.spans_shards = False
-        elif request.atomic:
-            request.reject(CrossSlotError(NOT_IN_TRANSACTION))
-        elif request.commands[0][0].upper() in WRITE_ALL_SHARDS:
-            request.finish((yield from self._gather(request)))
+        elif request.atomic or request.commands[0][0].upper() in WRITE_ALL_SHARDS:
+            yield from self._span_atomically(request)
         else:
             reply = yield from self._ask_any_shard(request.commands[0], request.kind)
             if not (isinstance(reply, RaftKVError) and reply.code == "CROSSSLOT"):
@@ -178,8 +176,21 @@ class Router:
             yield from self._send(shards[turn % len(shards)], [request])
             if request.done:
                 break
-            yield from self.refresh()
+            if (turn + 1) % len(shards) == 0:  # no sooner, as the shard that has just failed might be asked
+                yield from self.refresh()
         return request.reply
+
+    def _span_atomically(self, request: Request) -> Flow:
+        """Make a flush, or a transaction with a command for all keys, a transaction across shards."""
+        if not self._topology.has_transactions:
+            self._topology.doubt(self._topology.first, urgent=True)
+            yield from self.refresh()
+        if self._topology.has_transactions and not request.in_doubt:  # or else shard 0 may have run it alone
+            request.spans_shards, request.whole_keyspace = False, True
+        elif request.atomic:
+            request.reject(CrossSlotError(NOT_IN_TRANSACTION))
+        else:
+            request.finish((yield from self._gather(request)))
 
     def _find_script(self, request: Request) -> Flow:
         """Run an EVALSHA again if another shard has its script, of which SCRIPT EXISTS gives every shard a copy."""

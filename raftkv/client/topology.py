@@ -69,6 +69,11 @@ class Topology:
         """Whether the slots of a sharded cluster are known."""
         return bool(self._owners)
 
+    @property
+    def has_transactions(self) -> bool:
+        """Whether all shards are known to have cluster version 10, with which each gets an incarnation."""
+        return all(shard.number in self._incarnations for shard in self.active())
+
     def owner(self, slot: int) -> Shard:
         """Return the shard that is believed to own ``slot``."""
         return self.shards[self._owners[slot]] if self._owners else self.first

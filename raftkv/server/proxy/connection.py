@@ -213,7 +213,7 @@ class ProxiedConnection(Connection):
             return refusal_of(resolved.command)
         if self.client.transaction is not None:
             try:
-                check_queued(resolved.command.full_name, eventual=self.client.eventual)
+                check_queued(resolved.command, eventual=self.client.eventual)
             except CommandError as refusal:
                 return refusal
         return None
@@ -305,6 +305,18 @@ class ProxiedConnection(Connection):
         return is_lookup or client.eventual or bool(client.watches) or needs_shard(client.transaction)
 
     def _exec(self, resolved: ResolvedCommand) -> Reply:
+        queue = self.client.transaction or []
+        if self.client.eventual or not any(item.command.name.startswith("EVALSHA") for item in queue):
+            return self._start_transaction(resolved)
+
+        async def after_sharing() -> Reply:
+            await self._router.scripts.share(item.argv for item in queue)
+            reply = self._start_transaction(resolved)
+            return await reply if isinstance(reply, Awaitable) else reply
+
+        return after_sharing()
+
+    def _start_transaction(self, resolved: ResolvedCommand) -> Reply:
         client, queue = self.client, self.client.transaction or []
         is_coordinated = client.watch_shards if client.watches else spans_slots(queue)
         transactions, is_once = self._transactions, resolved.command.name != "EXEC"

@@ -22,6 +22,7 @@ from raftkv.commands.search.version9 import results as version9_results
 from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.tokens import format_token, parse_token
+from raftkv.server.connections import transact
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
 from raftkv.store.slots import SLOTS, key_slot
@@ -31,6 +32,7 @@ Handler: TypeAlias = Callable[[Router, Sender, Argv], Awaitable[Reply]]
 
 REPORT_WAIT_S: Final = 2.0
 """How long a report waits for a shard."""
+_TOO_OLD: Final = b"-CROSSSLOT "
 _OWNED: Final = [b"RAFT.SLOTS", b"OWNED"]
 
 
@@ -230,7 +232,13 @@ async def _token(_routing: Routing, router: Router, sender: Sender, argv: Argv) 
 
 # ------------------------------------------------------------------ writes
 async def _write_all(_routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
-    """Run a write on every shard. It is not atomic, so the reply says if only some have run it."""
+    """Run a write on all shards as one transaction, if they all have cluster version 10."""
+    reply = await transact(router.node, sender.user, sender.context.db, sender.context.proto, [argv])
+    return await _write_each(router, sender, argv) if reply.startswith(_TOO_OLD) else Raw(reply)
+
+
+async def _write_each(router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Run a write on each shard by itself. The reply says if only some have run it."""
     shards = router.shards()
     asked = (router.ask(shard, sender, [argv], writes=True) for shard in shards)
     replies = {shard: reply for shard, (reply,) in zip(shards, await asyncio.gather(*asked), strict=True)}

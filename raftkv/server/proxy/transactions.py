@@ -11,7 +11,8 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
-from raftkv.commands.registry import Argv
+from raftkv.commands.registry import Argv, Command
+from raftkv.commands.slots import writes_all_shards
 from raftkv.errors import BusyError, CommandError, RaftKVError
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode
@@ -37,16 +38,22 @@ def first_slot_in(queue: list[ResolvedCommand]) -> int | None:
     return first_slot(key for item in queue for key in keys_in(item.command, item.argv))
 
 
+def _flushes(queue: list[ResolvedCommand]) -> bool:
+    return any(writes_all_shards(item.command) for item in queue)
+
+
 def needs_shard(queue: list[ResolvedCommand]) -> bool:
-    """Return whether a transaction has keys, or a script. Only a relayed script is kept from taking one shard's keys
-    for all keys.
+    """Return whether a transaction has keys, a flush or a script. Only a relayed script is kept from taking one shard's
+    keys for all keys.
     """
-    return any(keys_in(item.command, item.argv) or item.argv[0].upper() in SCRIPTS for item in queue)
+    return _flushes(queue) or any(keys_in(item.command, item.argv) or item.argv[0].upper() in SCRIPTS for item in queue)
 
 
-def check_queued(name: str, *, eventual: bool) -> None:
+def check_queued(command: Command, *, eventual: bool) -> None:
     """Raise CommandError for a command that no transaction can hold."""
-    if spanning_handler(name, eventual=eventual) is not None or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
+    name = command.full_name
+    reads_all_shards = spanning_handler(name, eventual=eventual) is not None and not writes_all_shards(command)
+    if reads_all_shards or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
         raise CommandError(f"{name} cannot run inside a transaction through the proxy, because it spans shards")
 
 
@@ -129,7 +136,7 @@ class Transactions:
         """Check a transaction, and take over the watched keys. Raises CommandError."""
         client = self._client
         slots = _slots_in(queue)
-        if len(slots | self._watched_slots()) > 1 and not client.eventual:
+        if (len(slots | self._watched_slots()) > 1 or _flushes(queue)) and not client.eventual:
             raise CrossSlotError
         check_portable(queue)
         self.last_slot = next(iter(slots), None if queue else self.last_slot)

@@ -133,7 +133,7 @@ async def _exec(router: Router, connection: ReplySequencer, resolved: ResolvedCo
         _check_not_tracking(client)
         check_portable(queue)
         for item in queue:
-            check_queued(item.command.full_name, eventual=False)
+            check_queued(item.command, eventual=False)
         await router.scripts.share(item.authorized for item in queue)
         if resolved.command.name == "RAFT.ONCE":
             pending = exec_once_across_slots(connection, resolved, first_slot_in(queue) or 0)

@@ -9,7 +9,7 @@ import pytest
 
 from chaos.cluster import wait_until
 from raftkv.admin.resp import encode
-from raftkv.client import BusyError, NoLeaderError, RaftKV, ResponseError
+from raftkv.client import NoLeaderError, RaftKV, ResponseError, UnknownOutcomeError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.tokens import parse_token
 from raftkv.server.commands.docs import load_all
@@ -81,7 +81,7 @@ def in_resp3(connection, words):
 def comparable(reply):
     if isinstance(reply, dict):
         reply.pop(b"execution_time", None)
-    return str(reply) if isinstance(reply, Exception) else reply
+    return str(reply) if isinstance(reply, Exception) else repr(reply)  # NaN does not equal itself
 
 
 @pytest.mark.usefixtures("_filled")
@@ -105,7 +105,7 @@ def test_the_client_and_the_proxy_agree_on_every_read_of_all_shards(client, othe
 
 @pytest.mark.usefixtures("_filled")
 def test_the_client_reads_an_aggregation_with_a_cursor(client):
-    page = client.ft("all").aggregate("*", "SORTBY 1 @n MAX 100", count=7)
+    page = client.ft("all").aggregate("*", count=7, steps=["SORTBY 1 @n MAX 100"])
     rows = [*page.rows]
     while page.cursor:
         page = client.ft("all").read_cursor(page.cursor)
@@ -177,7 +177,7 @@ def test_a_flush_changes_nothing_while_a_shard_is_down(make_sharded):
         client.set(key, 1)
         sharded[1].kill(0)
         assert proxy.call("FLUSHALL").startswith(("TRYAGAIN", "CLUSTERDOWN"))
-        with pytest.raises((BusyError, NoLeaderError)):
+        with pytest.raises((NoLeaderError, UnknownOutcomeError)):
             client.flushall()
         assert proxy.request("GET", key) == b"1"
         assert in_resp3(proxy, ["HOTKEYS"])[b"shards_missing"] == [1]

@@ -51,11 +51,13 @@ def test_a_script_that_one_shard_has_cached_runs_on_the_others(make_sharded):
         assert proxy.request("EVALSHA", sha, 1, there) == 5
 
 
-@pytest.mark.parametrize(("down", "fault"), [(0, "kill"), (0, "pause"), (2, "pause")])
+@pytest.mark.parametrize(
+    ("down", "fault"), [(0, "kill"), (2, "pause"), pytest.param(0, "pause", marks=pytest.mark.soak)]
+)
 def test_scripts_load_while_a_shard_is_down(make_sharded, down, fault):
     sharded = make_sharded(3, proxy=True, fsync="no")
     key, far = sharded.key_in(1), sharded.key_in(down)
-    with sharded.connect_proxy(1) as proxy, RaftKV(sharded[down].addresses, attempt_timeout_s=4) as client:
+    with sharded.connect_proxy(1) as proxy, RaftKV(sharded[down].addresses) as client:
         assert client.incr(key) == 1
         getattr(sharded[down], fault)(0)
         with redis.Redis(port=proxy.stream.getpeername()[1]) as stock:

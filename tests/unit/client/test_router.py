@@ -13,7 +13,7 @@ from raftkv.client.effects import Exchanges, Outcome
 from raftkv.client.key_slots import keys_of, slots_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import RequestKind, Session
-from raftkv.client.spanning import Part, merger_of
+from raftkv.client.version9_spanning import Part, merger_of
 from raftkv.commands.registry import lookup
 from raftkv.protocol.change_merge import _started_before_a_move
 from raftkv.protocol.slots import key_slot
@@ -188,6 +188,7 @@ def test_a_flush_that_only_some_shards_ran_is_partial(driver):
     request, owned = single_request(["FLUSHDB"]), [[0, 8191, 0]]
     flow = driver.policy.run([request])
     next(flow)
+    flow.send(Outcome([MAP]))  # the shards are still of an earlier release
     with pytest.raises(StopIteration):
         flow.send(Outcome([Outcome([owned, b"OK", owned]), Outcome([[], ResponseError("ERR no"), []])]))
     assert isinstance(request.reply, PartialError)
@@ -262,8 +263,8 @@ def test_writes_keep_no_session_alive_on_a_shard_that_has_lost_its_slots(driver)
     driver.run([write("EVAL", "return 1", "0")], [1, {b"shard": 1, b"role": b"leader"}])
     drained, status = MAP | {b"slots": [[0, 16383, 0]]}, {b"shard": 0, b"role": b"leader"}
     driver.run([write("EVAL", "return 1", "0")], [drained], [1, status])
-    driver.run([single_request(["FLUSHDB"])], [everything, b"OK", everything])
-    assert [address for address, _ in driver.sent[-2:]] == ["a:1", "a:1"]
+    driver.run([single_request(["FLUSHDB"])], [drained], [everything, b"OK", everything])
+    assert [address for address, _ in driver.sent[-3:]] == ["a:1"] * 3
 
 
 def test_a_bad_certificate_on_one_node_does_not_fail_a_shard_with_others(driver):
