@@ -12,11 +12,13 @@ from raftkv.commands.registry import Argv, Context
 from raftkv.machine import machine
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.locks import Claim
 from raftkv.machine.transactions import run_transaction
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 
 _pass_time = StateMachine._expire_state
+_conflicts_with = Claim.conflicts_with
 SLICE: Final = 50
 RUNS: Final = 6
 """A run on a slow machine may show a bug without its rarer anomalies, such as G2-item."""
@@ -84,6 +86,10 @@ def _write_first(host: StateMachine, context: Context, group: Group, commands: S
     return _run_reordered(host, context, group, commands, appends_first=True)
 
 
+def _only_writes_conflict(self: Claim, other: Claim) -> bool:
+    return self.writes and other.writes and _conflicts_with(self, other)
+
+
 def _in_exec(description: str, seen_in: str, run: Callable[..., Reply], *anomalies: str) -> InjectedBug:
     """Return a bug that replaces the code of EXEC. It needs no fault to show."""
     replacements = [(machine, "run_transaction", run), (StateMachine, "_expire_state", _run_deferred)]
@@ -117,6 +123,17 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "register",
         runs=3,
         seconds=2.0,
+    ),
+    "reads-ignore-locks": InjectedBug(
+        "a read passes the locks of a transaction across shards, and sees it committed on one shard only",
+        "folklore",
+        [(Claim, "conflicts_with", _only_writes_conflict)],
+        "bank",
+        "none",
+        "bank",
+        runs=3,
+        seconds=2.0,
+        shards=2,
     ),
 }
 BUGS.update(
