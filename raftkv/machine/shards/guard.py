@@ -25,7 +25,8 @@ from raftkv.commands.slots import (
 from raftkv.errors import CommandError
 from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.shards.locks import Locks, claim_of
-from raftkv.store.slots import LOCKED, OWNED, key_slot
+from raftkv.store.slots import FOREIGN, LOCKED, OWNED, key_slot
+from raftkv.versions import V10
 
 
 class SlotError(CommandError):
@@ -104,7 +105,8 @@ class SlotGuard:
         slot = key_slot(keys[0])
         for key in keys[1:]:
             if key_slot(key) != slot:
-                raise CrossSlotError
+                self._check_several_slots(context, keys)
+                return
         if self._states[slot] != LOCKED:
             if not is_served(context.keyspace, slot):
                 raise SlotError(slot)
@@ -113,6 +115,16 @@ class SlotGuard:
             # A command for another key of the slot must not overtake a refused one, which may be its client's.
             if slot in context.refused_slots or self._locks.refuses(context.keyspace, claim):
                 context.refused_slots |= {slot}
+                raise SlotError(slot)
+
+    def _check_several_slots(self, context: Context, keys: Sequence[bytes]) -> None:
+        """Accept several slots only from the start of a plan until the only shard gives up its first slot. Commands that
+        were sent while the cluster was unsharded are still arriving then.
+        """
+        if context.version < V10 or not context.keyspace.rebalancing or FOREIGN in self._states:
+            raise CrossSlotError
+        for slot in map(key_slot, keys):
+            if self._states[slot] != OWNED:
                 raise SlotError(slot)
 
 

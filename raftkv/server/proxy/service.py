@@ -35,12 +35,19 @@ class Proxy(Component):
         self._tracking = ProxyTracking(self.router)
         self._seen: object = None
         self._is_stale = True
+        self._is_sharded = False
         self._has_all_slots = True
         node.shards.changed.subscribe(self._mark_stale)
         node.machine.shards.listeners.append(self._check_slots)
 
     def _check_slots(self) -> None:
-        """Act within the apply that takes the first slots away, which a lagging node may reach in one step."""
+        """Act within the applies that shard the cluster and take the first slots away. A lagging node may reach both in
+        one step.
+        """
+        if self._node.shards.enabled and not self._is_sharded:
+            self._is_sharded = True
+            for connection in list(self._clients.by_id.values()):
+                connection.refresh_dispatch()
         if self._has_all_slots and FOREIGN in (self._node.machine.keyspace.slot_states or b""):
             self._has_all_slots = False
             for connection in list(self._clients.by_id.values()):

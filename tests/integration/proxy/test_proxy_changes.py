@@ -75,6 +75,35 @@ def test_growing_from_an_unsharded_cluster_is_invisible(make_sharded):
         assert subscriber.read() == [b"smessage", b"a", b"hello"]
 
 
+def test_commands_with_several_slots_run_through_the_first_add(make_sharded):
+    sharded = make_sharded(1, spares=1, proxy=True, fsync="no")
+    with client_of(sharded) as client, client.pipeline() as unchanged, client.pipeline() as changed:
+        client.rpush("left", "ball")
+        unchanged.watch("b", "c")  # these slots stay on shard 0
+        changed.watch("b", "f")
+        client.set("f", 1)
+
+        def write():
+            assert client.mset({"x": 1, "y": 2})
+
+        def transact():
+            assert len({*client.pipeline().incr("p").incr("q").execute()}) == 1
+
+        def move():
+            assert client.blmove("left", "right", 0) == client.blmove("right", "left", 0) == b"ball"
+
+        with repeating(write, write, transact, move):
+            sharded.add(1)
+        assert {sharded.owner(key) for key in "bcf"} == {0}
+        unchanged.watch("a")
+        for transaction in (unchanged, changed):
+            transaction.multi()
+            transaction.incr("a").incr("c")
+        with pytest.raises(redis.WatchError):
+            changed.execute()
+        assert unchanged.execute() == [1, 1]
+
+
 def test_clients_that_share_batches_follow_moves(sharded):
     clients, rounds = [sharded.connect_proxy() for _ in range(20)], iter(range(1, 10**9))
     names = [b"{a}%d" % at if at % 2 else NAMES[at] for at in range(len(clients))]
