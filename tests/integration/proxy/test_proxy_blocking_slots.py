@@ -124,6 +124,17 @@ def test_the_longest_waiter_of_all_nodes_is_served_and_waiting_logs_nothing(shar
             assert worker.read() == [apart[number // 3], b"%d" % number]
 
 
+def test_one_element_does_not_wake_all_waiters(sharded, admin, apart):
+    with ExitStack() as stack:
+        workers = [stack.enter_context(sharded.connect_proxy()) for _ in range(40)]
+        for worker in workers:
+            block(worker, admin, "BLPOP", *apart, 0)
+        admin.request("RPUSH", apart[1], "job")
+        assert workers[0].read() == [apart[1], b"job"]
+        assert waiting(admin) > len(workers) // 2
+    wait_until(lambda: not waiting(admin), "the waits end")
+
+
 def test_client_unblock(proxy, admin, apart):
     client = proxy.request("CLIENT", "ID")
     block(proxy, admin, "BLPOP", *apart, 0)
@@ -184,8 +195,23 @@ def test_waits_survive_the_first_add_a_move_and_failovers(make_sharded):
 
         sharded.move_key("b", 1)
         sharded[1].kill(0)
-        block_while_down = workers["move"]
-        block_while_down.send(encode(("BLPOP", "c", "b", 0)))
+        workers["move"].send(encode(("BLPOP", "c", "b", 0)))
         sharded.heal()
         admin.request("RPUSH", "b", "job", "job")
-        assert [workers["pop"].read(), block_while_down.read()] == [[b"b", b"job"]] * 2
+        assert [workers["pop"].read(), workers["move"].read()] == [[b"b", b"job"]] * 2
+
+
+def test_a_pop_in_doubt_outlasts_the_request_timeout(make_sharded):
+    sharded = make_sharded(2, proxy=True, fsync="no", request_timeout_ms=1000)
+    source, target = (sharded.key_in(1, name) for name in ("source", "target"))
+    with sharded.connect_proxy() as worker:
+        worker.request("RPUSH", source, "job")
+        worker.request("MGET", source, target)  # opens the tunnel, so that the pop is sent to the hung leader
+        sharded[1].pause(0)
+        worker.send(encode(("BLMOVE", source, target, "LEFT", "LEFT", 0)))
+        with sharded.connect_proxy() as observer:
+            for _ in range(2):  # these begin later, and run out of time
+                assert observer.call("MGET", source, target).startswith(("UNKNOWN", "CLUSTERDOWN", "TRYAGAIN"))
+        sharded[1].resume(0)
+        assert worker.read() == b"job"
+        assert [worker.request("LLEN", key) for key in (source, target)] == [0, 1]
