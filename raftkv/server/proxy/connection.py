@@ -45,6 +45,7 @@ from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
 from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, first_slot_in, needs_shard
+from raftkv.versions import V10
 
 Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
 
@@ -318,10 +319,10 @@ class ProxiedConnection(Connection):
 
     def _start_transaction(self, resolved: ResolvedCommand) -> Reply:
         client, queue = self.client, self.client.transaction or []
-        is_coordinated = client.watch_shards if client.watches else spans_slots(queue)
+        is_coordinated = self._are_watches_coordinated() if client.watches else spans_slots(queue)
         transactions, is_once = self._transactions, resolved.command.name != "EXEC"
         if queue or not is_once:
-            transactions.was_coordinated = bool(is_coordinated) and not client.eventual
+            transactions.was_coordinated = is_coordinated and not client.eventual
         if transactions.was_coordinated:
             try:
                 check_portable(queue)
@@ -339,10 +340,17 @@ class ProxiedConnection(Connection):
             leave_transaction(self.client)
         return self._to_completion(prepared.run(self._sender, resolved.argv))
 
+    def _are_watches_coordinated(self) -> bool:
+        """Return whether the coordinator can check the client's watched keys. It can for those from before the cluster
+        was sharded, which have an index in this shard's log, but not for those that an upstream connection holds.
+        """
+        client = self.client
+        return bool(client.watch_shards) or (self.node.machine.cluster_version >= V10 and all(client.watches.values()))
+
     async def _watch(self, resolved: ResolvedCommand) -> Reply:
         """Register the keys through the coordinator. A shard below cluster version 10 needs a connection of its own."""
         client = self.client
-        if not client.eventual and (client.watch_shards or not client.watches):
+        if not client.eventual and (not client.watches or self._are_watches_coordinated()):
             try:
                 return await watch_across_slots(self, resolved)
             except RaftKVError as error:
