@@ -83,10 +83,12 @@ class Heartbeats:
     def _steps_since_working(self, target: TunnelTarget) -> float:
         return self._steps - self._worked_at.get(target, -math.inf)
 
-    def _answered(self, target: TunnelTarget, has_leader: object, _error: Exception | None) -> None:
+    def _answered(self, target: TunnelTarget, has_leader: object, error: Exception | None) -> None:
         self._unanswered.discard(target)
         if has_leader:
             self._worked_at[target] = self._steps
+        elif error is None:  # unlike silence, this answer leaves no doubt
+            self._worked_at.pop(target, None)
 
     def _withdraw_from_silent_proxies(self) -> None:
         for proxy in list(self._proxies.values()):

@@ -158,7 +158,8 @@ def test_a_failover_is_invisible(replicated, fault, role, turn):
 
         def increment():
             rounds[name] = next(numbers)
-            assert last(exchange(connection, *commands(key))[-1]) == rounds[name]
+            replies = exchange(connection, *commands(key))
+            assert last(replies[-1]) == rounds[name], replies
 
         return increment
 
@@ -173,6 +174,8 @@ def test_a_failover_is_invisible(replicated, fault, role, turn):
             *(counter(f"shared{at}", lambda key: [("INCR", key)]) for at in range(3)),
             counter("pipeline", lambda key: [("INCRBY", key, 2), ("GET", key), ("DECR", key)]),
             counter("script", lambda key: [("EVAL", INCR, 1, key)]),
+            counter("read", lambda key: [("EVAL_RO", "return tonumber(ARGV[1])", 1, key, rounds["read"])]),
+            counter("watch", lambda key: [("WATCH", key), ["MULTI"], ("INCR", key), ["EXEC"]], lambda reply: reply[0]),
             counter("multi", lambda key: [["MULTI"], ("INCR", key), ["EXEC"]], lambda reply: reply[0]),
             counter("pop", lambda key: [("RPUSH", key, rounds["pop"]), ("BLPOP", key, 0)], lambda reply: int(reply[1])),
         ]
@@ -190,7 +193,7 @@ def test_a_failover_is_invisible(replicated, fault, role, turn):
     with replicated.connect_proxy() as proxy:
         assert proxy.request("LRANGE", tag, 0, -1) == [b"second"]
         assert proxy.request("LLEN", f"{{{tag}}}pop") == 0
-        del rounds["pop"]
+        del rounds["pop"], rounds["read"]
         assert {name: int(proxy.request("GET", f"{{{tag}}}{name}")) for name in rounds} == rounds
 
 
