@@ -68,7 +68,8 @@ from raftkv.machine.quarantine import QUARANTINE, Quarantine
 from raftkv.machine.results import PerRequestResults, Requester
 from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
-from raftkv.machine.sessions import REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
+from raftkv.machine.sessions import NOT_STORED, REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
+from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS
@@ -527,6 +528,8 @@ class StateMachine:
             return encode(reply, 2), encode(reply, 3)  # not stored: the node computes the transaction again
         elif not isinstance(reply, CommandError):
             reply += commands[-1][1:]
+        if isinstance(reply, SlotError) and (unstored := self._lock_refusal(group, commands, reply)) is not None:
+            return unstored, unstored
         if type(reply) not in SMALL and exceeds((reply,), SESSION_REPLY_BYTES_MAX):
             # Encoding the reply could exhaust memory on every replica at the same entry.
             reply = CommandError(
@@ -537,6 +540,15 @@ class StateMachine:
         encoded = resp2, resp2 if type(reply) in _SAME_IN_RESP3 else encode(reply, 3)
         self.sessions.store_reply(run, encoded)
         return encoded
+
+    def _lock_refusal(self, group: Group, commands: list[Argv], refusal: SlotError) -> bytes | None:
+        """Return the reply to a session request that only a lock has refused. It is not stored, so that the client's node
+        can repeat the request in its turn, before the client's later ones.
+        """
+        is_computed = group.kind == ORDER or (bool(commands) and commands[-1][0] == RESULT)
+        if is_computed or int(refusal.message) not in self.keyspace.locked_slots:
+            return None
+        return encode(refusal, 2)[:-2] + NOT_STORED
 
     def _apply_pipeline(self, context: Context, group: Group, run: SessionRequest, *, is_awaited: bool) -> GroupResult:
         """Apply a pipeline in a session. Its replies are encoded and kept in one RESP version only."""

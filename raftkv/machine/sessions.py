@@ -32,6 +32,8 @@ SESSIONS: Final = b"sessions"
 """The name of :class:`SessionControl` in control records."""
 RENEW: Final = b"RENEW"
 CLOSE: Final = b"CLOSE"
+NOT_STORED: Final = b" not stored\r\n"
+"""The end of a refusal that the session has not stored, so that the same request may still run."""
 _ORDINAL_BITS: Final = 22
 """The last four bytes of an ID hold the shard number and, in this many bits, the position in the entry."""
 

@@ -23,7 +23,7 @@ from raftkv.machine.batch import OPEN, PLAIN, TXN, WATCH, Group, SessionRequest,
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.blocking import BlockedRequest, EncodedReply
-from raftkv.server.client_state import slot_of_reply
+from raftkv.server.client_state import is_stored, slot_of_reply
 from raftkv.server.commands.slots import raft_slots
 from raftkv.server.connections import MovedError
 from raftkv.server.context import ServerContext
@@ -207,11 +207,13 @@ class Connection:
                 return reply(encode(retry, 2))
             if (slot := slot_of_reply(encoded)) is None:
                 return reply(encoded)
-            redirector.resolve(self, [slot], deadline, partial(decided, slot))
+            redirector.resolve(self, [slot], deadline, partial(decided, slot, is_stored(encoded)))
             return True
 
-        def decided(slot: int, verdicts: dict[int, RaftKVError | None]) -> None:
-            verdict = verdicts[slot] if run is None else redirector.for_session(self, slot, verdicts[slot])
+        def decided(slot: int, stored: bool, verdicts: dict[int, RaftKVError | None]) -> None:
+            verdict = (
+                verdicts[slot] if run is None else redirector.for_session(self, slot, verdicts[slot], stored=stored)
+            )
             if verdict is not None:
                 reply(encode(verdict, 2))
             elif not self._is_closed:

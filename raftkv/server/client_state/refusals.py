@@ -9,7 +9,9 @@ from typing import Final
 
 from raftkv.errors import RaftKVError
 from raftkv.machine.results import EncodedReplies
+from raftkv.machine.sessions import NOT_STORED
 from raftkv.machine.shards.guard import SlotError
+from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Raw
 from raftkv.store.slots import SLOTS
 
@@ -21,7 +23,7 @@ def slot_of_reply(reply: bytes) -> int | None:
     """Return the slot for which an encoded reply refuses its command, or None if it is any other reply."""
     if not reply.startswith(REFUSAL):
         return None
-    digits = reply[len(REFUSAL) : -2]
+    digits = reply[len(REFUSAL) : -len(NOT_STORED) if reply.endswith(NOT_STORED) else -2]
     return int(digits) if len(digits) <= len(str(SLOTS)) and digits.isdigit() and int(digits) < SLOTS else None
 
 
@@ -34,6 +36,14 @@ def slot_of_result(result: object) -> int | None:
     if type(result) is tuple:
         return slot_of_reply(result[0])
     return slot_of_reply(result) if isinstance(result, Raw) else None
+
+
+def is_stored(refusal: object) -> bool:
+    """Return whether the session has stored the refusal of its request, given as for :func:`slot_of_result`."""
+    if isinstance(refusal, RaftKVError):
+        refusal = encode(refusal, 2)
+    encoded = refusal[0] if type(refusal) is tuple else refusal
+    return not (isinstance(encoded, bytes) and encoded.endswith(NOT_STORED))
 
 
 def has_refusal(result: EncodedReplies) -> bool:

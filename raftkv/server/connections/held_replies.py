@@ -5,13 +5,14 @@ nothing more, and once its requests in flight have completed, each refused slot 
 Requests then run again one at a time, each with its refused commands only. That keeps the order within every slot.
 
 A slot can thaw between two requests that were in flight together. The refused commands then cannot be repeated without
-reordering, so they fail. A session request is redirected even then, and its client decides.
+reordering, so they fail. A request whose session has stored the refusal is redirected even then, and its client decides.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
 from raftkv import fast
@@ -19,7 +20,7 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import BusyError, CommandError, InvariantError, RaftKVError
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.server.client_state import Client, PendingRequest, slot_of_reply
+from raftkv.server.client_state import Client, PendingRequest, is_stored, slot_of_reply
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.redirector import Redirected, Verdicts
 from raftkv.store.slots import key_slot
@@ -58,6 +59,11 @@ class _Outcome:
     @property
     def in_session(self) -> bool:
         return self.request.group is not None and self.request.group.run is not None
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether a session has stored the refusal, so that the request cannot run again."""
+        return self.in_session and is_stored(self.replies[-1])
 
 
 class HeldReplies:
@@ -98,7 +104,7 @@ class HeldReplies:
     def _fail_overtaken(self) -> None:
         executed: set[int] = set()
         for outcome in reversed(self._outcomes):
-            if not outcome.in_session:
+            if not outcome.is_stored:
                 overtaken = executed.intersection(outcome.refused.values())
                 self._replace(outcome, {slot: _overtaken_error(slot) for slot in overtaken})
             if outcome is not self._outcomes[0]:
@@ -107,11 +113,18 @@ class HeldReplies:
     def _decided(self, verdicts: Verdicts) -> None:
         if self._connection.client.closing:
             return
+        for_session = partial(self._redirector.for_session, self._connection)
         for outcome in self._outcomes:
-            for slot in outcome.refused.values() if outcome.in_session else ():
-                verdicts[slot] = self._redirector.for_session(self._connection, slot, verdicts[slot])
+            for slot in outcome.refused.values() if outcome.is_stored else ():
+                verdicts[slot] = for_session(slot, verdicts[slot])
         for outcome in self._outcomes:
-            self._replace(outcome, verdicts)
+            if outcome.in_session and not outcome.is_stored:
+                self._replace(
+                    outcome,
+                    {slot: for_session(slot, verdicts[slot], stored=False) for slot in outcome.refused.values()},
+                )
+            else:
+                self._replace(outcome, verdicts)
         self._repeated = next((outcome for outcome in self._outcomes if outcome.refused), None)
         if self._repeated is None:
             self._finish()

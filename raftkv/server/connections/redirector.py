@@ -107,11 +107,17 @@ class Redirector(Component):
         self._waits.append(_Wait(connection, slots, deadline, done))
         self._wake()
 
-    def for_session(self, connection: Redirected, slot: int, verdict: RaftKVError | None) -> RaftKVError:
-        """Return the reply to a session request. It is always MOVED, if need be to this shard: the session has stored
-        the refusal, and only MOVED tells the client to send the command anew. A proxy needs no such sign, and must
-        not wait for a second time.
+    def for_session(
+        self, connection: Redirected, slot: int, verdict: RaftKVError | None, *, stored: bool = True
+    ) -> RaftKVError | None:
+        """Return the reply to a session request, or None if it should run again.
+
+        If the session has ``stored`` the refusal, the reply is MOVED, if need be to this shard, because only that tells the
+        client to send the command anew. A proxy needs no such sign, and must not wait for a second time. Otherwise it is
+        never MOVED: if the slot has left, the next attempt stores a refusal.
         """
+        if not stored:
+            return None if isinstance(verdict, MovedError) else verdict
         if isinstance(verdict, BusyError) and not connection.redirects:
             return verdict
         return verdict if isinstance(verdict, MovedError | SlotError) else self._moved(connection, slot)

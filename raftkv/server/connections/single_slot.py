@@ -10,7 +10,7 @@ from raftkv.errors import RaftKVError
 from raftkv.fast.plain import WRITE
 from raftkv.machine.batch import Group
 from raftkv.replicator import Applied
-from raftkv.server.client_state import PendingGroup, slot_of_result
+from raftkv.server.client_state import PendingGroup, is_stored, slot_of_result
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_sequencer import ReplySequencer
 
@@ -32,8 +32,8 @@ class SlotFollower:
     def __init__(
         self, connection: ReplySequencer, start: Callable[[Applied], None], done: Applied, *, in_session: bool = False
     ) -> None:
-        """``start`` submits the command, and ``done`` receives its final result. A command ``in_session`` is never
-        started again, because its session has stored the refusal.
+        """``start`` submits the command, and ``done`` receives its final result. A command ``in_session`` is not
+        started again if its session has stored the refusal.
         """
         self._connection = connection
         self._start = start
@@ -51,12 +51,14 @@ class SlotFollower:
             return
         redirector = self._connection.node.redirector
         self._deadline = self._deadline or redirector.deadline()
-        redirector.resolve(self._connection, (slot,), self._deadline, partial(self._decided, slot))
+        redirector.resolve(
+            self._connection, (slot,), self._deadline, partial(self._decided, slot, is_stored(error or result))
+        )
 
-    def _decided(self, slot: int, verdicts: Verdicts) -> None:
+    def _decided(self, slot: int, stored: bool, verdicts: Verdicts) -> None:
         connection, error = self._connection, verdicts[slot]
         if self._in_session:
-            error = connection.node.redirector.for_session(connection, slot, error)
+            error = connection.node.redirector.for_session(connection, slot, error, stored=stored)
         if error is not None:
             self._done(None, error)
         elif not connection.client.closing:

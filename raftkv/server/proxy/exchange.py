@@ -145,10 +145,19 @@ class Exchange:
             return
         if not cause and not replies.startswith(FAILED):
             self._pool.release(upstream)
-            self._end(replies, None)
+            if self.is_in_doubt and self._sender.context.multi and self._is_refused_for_now(replies):
+                self._end(b"", self._lost("its keys stayed locked"))
+            else:
+                self._end(replies, None)
         else:
             self._failed(upstream, replies, cause)
         ended()
+
+    def _is_refused_for_now(self, replies: bytes) -> bool:
+        """Return whether a transaction got a refusal that its session may not have stored, so that an earlier attempt
+        could still run.
+        """
+        return replies.removeprefix(b"+QUEUED\r\n" * (self._count - 1)).startswith(b"-TRYAGAIN ")
 
     def _failed(self, upstream: Upstream, replies: bytes, cause: str) -> None:
         now = self._pool.node.now

@@ -12,8 +12,10 @@ import pytest
 from chaos.cluster import wait_until
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.shell.repl import Options, Shell
-from raftkv.client import AsyncRaftKV, AuthError, RaftKV, ResponseError, WatchError
+from raftkv.client import AsyncRaftKV, AuthError, CrossSlotError, RaftKV, ResponseError, WatchError
 from tests.integration.client.lost_replies import LOST, intercept
+from tests.integration.conftest import wait_for_version
+from tests.integration.releases import PREVIOUS, SUPPORTS
 
 TRANSFER = "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])"
 
@@ -174,6 +176,31 @@ def test_a_delayed_attempt_does_not_run_after_its_retry(sharded, client, fails):
     assert client.mget([a, b]) == ["second", None if fails else "first"]
 
 
+def test_pipelines_keep_their_order_while_transactions_lock_their_keys(sharded, client, keys):
+    stop, (a, b, c) = threading.Event(), keys
+
+    def lock():
+        while not stop.is_set():
+            client.pipeline(transaction=True).rpush(a, "-").rpush(b, "-").incr(c).execute()
+
+    with ThreadPoolExecutor(2) as pool, RaftKV(sharded[0].addresses) as other:
+        lockers = [pool.submit(lock) for _ in range(2)]
+        try:
+            for first in range(0, 600, 10):
+                pipeline = other.pipeline()
+                for number in range(first, first + 10):
+                    pipeline.rpush(a, number).lindex(a, 0).rpush(b, number)
+                pipeline.execute()
+        finally:
+            stop.set()
+        for locker in lockers:
+            locker.result()
+    for key in (a, b):
+        items = client.lrange(key, 0, -1)
+        assert [int(item) for item in items if item != "-"] == [*range(600)]
+        assert items.count("-") == int(client.get(c)) > 0
+
+
 def test_the_shell_reaches_keys_of_several_shards(sharded, client, keys):
     (a, b, c), output = keys, io.BytesIO()
     host, port = sharded[0].addresses[0].split(":")
@@ -234,3 +261,32 @@ def test_counters_stay_exact_while_coordinators_and_leaders_are_killed(make_shar
             worker.result()
         assert sorted(done) == [*range(1, len(done) + 1)]
         assert db.mget([a, b]) == [b"-%d" % len(done), b"%d" % len(done)]
+
+
+def test_shards_of_the_previous_release_give_crossslot_until_all_are_upgraded(make_sharded, releases):
+    cluster = make_sharded(0, fsync="no")
+    for shard in [cluster.prepare(), cluster.prepare()]:
+        releases.found(shard, PREVIOUS)
+    version = str(SUPPORTS[PREVIOUS])
+    wait_until(lambda: all(item.status(0)["cluster_version"] == version for item in cluster.shards), "version 9")
+    cluster.add(1)
+    a, b = cluster.key_in(0), cluster.key_in(1)
+    with RaftKV(cluster.addresses, decode_responses=True) as db:
+        for shard in reversed(cluster.shards):
+            for attempt in (
+                lambda: db.mset({a: 1, b: 2}),
+                lambda: db.mget([a, b]),
+                lambda: db.blpop([a, b], 0),
+                lambda: db.eval(TRANSFER, 2, a, b, 1),
+                db.pipeline(transaction=True).incr(a).incr(b).execute,
+                lambda: db.transaction(lambda tx: tx.multi().incr(b).execute(), a),
+                lambda: db.transaction(lambda _tx: None, a, b),
+            ):
+                with pytest.raises(CrossSlotError, match="CROSSSLOT") as caught:
+                    attempt()
+                assert caught.value.definite
+            assert db.transaction(lambda tx: tx.multi().exists(a).execute(), a) == [0]
+            shard.kill(0)
+            shard.heal()
+            wait_for_version(shard)
+        assert db.pipeline(transaction=True).incr(a).incr(b).execute() == [1, 1]

@@ -217,6 +217,17 @@ def test_outcomes_are_dropped_without_letting_a_late_copy_run(shard):
     assert shard.decide(1, "INCR a", others=()).state == "forgotten"
 
 
+@pytest.mark.parametrize("kind", [PLAIN, TXN])
+def test_a_session_does_not_store_that_a_lock_has_refused_its_request(shard, kind):
+    session = SessionRequest(bytes.fromhex(shard.apply(Group(OPEN, 0, 0, b"", numbers=(9000,))).decode()), 1, 0)
+    request = Group(kind, 0, 1, encode_commands(words("INCR a")), run=session)
+    shard.prepare(1, "SET a 5")
+    assert shard.apply(request)[0] == b"-WRONGSHARD %d not stored\r\n" % key_slot(b"a")
+    shard.order(Commit(attempt(1)))
+    assert shard.apply(request) == shard.apply(request)
+    assert shard.run("GET a") == [b"6"]
+
+
 def test_a_retry_in_a_session_finds_the_decision_and_then_the_reply(shard):
     session = SessionRequest(bytes.fromhex(shard.apply(Group(OPEN, 0, 0, b"", numbers=(9000,))).decode()), 1, 0)
     shard.decide(1, "INCR a", session=session)
