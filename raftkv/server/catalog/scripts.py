@@ -88,7 +88,11 @@ class ScriptSharing:
         found = [digest for digest in digests if digest in holders or digest in texts]
         for digest in found:
             if lacking := [shard for shard in answers if digest not in cached[shard]]:
-                text = texts.get(digest) or await self._rpc.request(holders[digest], _READ, digest, COPY_S)
+                text = (
+                    texts[digest]
+                    if digest in texts
+                    else await self._rpc.request(holders[digest], _READ, digest, COPY_S)
+                )
                 await gather(call_later, (self._cache(shard, CacheScript(text, generation)) for shard in lacking))
         return set(found)
 

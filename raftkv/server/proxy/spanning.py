@@ -56,6 +56,7 @@ def spanning_handler(name: str, *, eventual: bool) -> Handler | None:
 def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaitable[Reply]:
     routing = command.routing
     assert routing is not None
+    run: Callable[[Routing, Router, Sender, Argv], Awaitable[Reply]]
     match routing.route, routing.merge:
         case Route.CURSOR, _:
             run = _scan

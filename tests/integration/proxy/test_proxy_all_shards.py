@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -168,6 +169,17 @@ def test_a_flush_can_be_part_of_the_clients_transaction(sharded, client):
     client.set(second, 1)
     assert client.pipeline(transaction=True).flushdb().set(first, 1).execute() == [True, True]
     assert client.keys() == [first.encode()]
+
+
+def test_a_client_that_has_not_noticed_the_first_add_searches_all_shards(make_sharded):
+    sharded = make_sharded(1, spares=1, fsync="no")
+    with RaftKV(sharded[0].addresses) as client:
+        client.ft("all").create_index(["n NUMERIC"])
+        for n in range(COUNT):
+            client.hset(f"hash:{n}", "n", n)
+        sharded.add(1)
+        client._policy.nodes.check_at = math.inf  # its periodic check would notice
+        assert client.ft("all").search("*").total == COUNT
 
 
 def test_a_flush_changes_nothing_while_a_shard_is_down(make_sharded):

@@ -128,7 +128,7 @@ def test_transactions(proxy, key):
     queue = [("MULTI",), ("INCR", key), ("PING",), ("SELECT", 3), ("INCRBY", key, 5), ("EXEC",), ("GET", key)]
     assert pipeline(proxy, *queue)[-2:] == [[1, "PONG", "OK", 5], b"5"]
     assert pipeline(proxy, ("MULTI",), ("ECHO", "a"), ("EXEC",))[-1] == [b"a"]
-    replies = pipeline(proxy, ("MULTI",), ("DEL", key), ("FLUSHDB",), ("EXEC",), ("GET", key))
+    replies = pipeline(proxy, ("MULTI",), ("DEL", key), ("DBSIZE",), ("EXEC",), ("GET", key))
     assert replies[2].startswith("ERR DBSIZE cannot run inside a transaction")
     assert replies[3].startswith("EXECABORT")
     assert replies[4] == b"5"
