@@ -397,7 +397,7 @@ class Policy:
                 if isinstance(reply, ResponseError):
                     is_queueing = request.atomic and reply is not replies[at + request.exec_at]
                     self._handle_error_reply(shard, request, reply, address, budget, is_queueing=is_queueing)
-                    if reply.code in {"MOVED", "CROSSSLOT"} and not (request.in_doubt or request.done):
+                    if _may_be_overtaken(reply) and not (request.in_doubt or request.done):
                         moved.append(request)
                 else:
                     request.finish(reply)
@@ -730,6 +730,11 @@ def _expired(shard: Shard, request: Request, reply: ResponseError) -> None:
         request.finish(SessionExpiredError(reply.message))
     else:
         request.leave_session()
+
+
+def _may_be_overtaken(reply: ResponseError) -> bool:
+    """Return whether the node goes on with the later requests of an exchange after it has refused one like this."""
+    return reply.code in {"MOVED", "CROSSSLOT"} or (reply.code == "TRYAGAIN" and "would reorder" in reply.message)
 
 
 def _is_redirect(reply: object) -> bool:

@@ -171,8 +171,9 @@ def test_a_read_that_overtook_a_refused_write_runs_again(driver):
     assert driver.sent[-1][1] == ["RAFT.SESSION RUN s0 2 1 INCR b", "GET b"]
 
 
-def test_a_refused_write_does_not_run_after_a_later_one(driver):
-    first, second = driver.run([write("SET", "b", "1"), write("SET", "b", "2")], [MOVED_TO_SELF, b"OK"])
+@pytest.mark.parametrize("refusal", [MOVED_TO_SELF, ResponseError("TRYAGAIN a retry would reorder the commands")])
+def test_a_refused_write_does_not_run_after_a_later_one(driver, refusal):
+    first, second = driver.run([write("SET", "b", "1"), write("SET", "b", "2")], [refusal, b"OK"])
     assert (type(first), first.definite, second) == (BusyError, True, b"OK")
 
 
