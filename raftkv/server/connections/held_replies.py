@@ -3,6 +3,7 @@
 The commands of a request are applied together, so all those for one slot are refused, or none is. The connection starts
 nothing more, and once its requests in flight have completed, each refused slot gets one verdict for all its commands.
 Requests then run again one at a time, each with its refused commands only. That keeps the order within every slot.
+Consecutive session requests run again together, as they did at first.
 
 A slot can thaw between two requests that were in flight together. The refused commands then cannot be repeated without
 reordering, so they fail. A request whose session has stored the refusal is redirected even then, and its client decides.
@@ -13,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from typing import Protocol
 
 from raftkv import fast
@@ -84,30 +86,29 @@ class HeldReplies:
         self._release = release
         self._deadline = self._redirector.deadline()
         self._outcomes: list[_Outcome] = []
-        self._repeated: _Outcome | None = None
+        self._repeated: list[_Outcome] = []
 
     def completed(self) -> None:
         """Continue after one of the requests has completed."""
         if self._connection.client.closing or any(request.reply is None for request in self._requests):
             return
-        if self._repeated is None:
-            self._outcomes = [_outcome_of(request) for request in self._requests]
-            self._fail_overtaken()
-        else:
-            _merge_repeated(self._repeated)
+        for outcome in self._repeated:
+            _merge_repeated(outcome)
+        self._outcomes = self._outcomes or [_outcome_of(request) for request in self._requests]
+        self._fail_overtaken(self._repeated or self._outcomes)
         slots = {slot for outcome in self._outcomes for slot in outcome.refused.values()}
         if slots:
             self._redirector.resolve(self._connection, slots, self._deadline, self._decided)
         else:
             self._finish()
 
-    def _fail_overtaken(self) -> None:
+    def _fail_overtaken(self, together: list[_Outcome]) -> None:
         executed: set[int] = set()
-        for outcome in reversed(self._outcomes):
+        for outcome in reversed(together):
             if not outcome.is_stored:
                 overtaken = executed.intersection(outcome.refused.values())
                 self._replace(outcome, {slot: _overtaken_error(slot) for slot in overtaken})
-            if outcome is not self._outcomes[0]:
+            if outcome is not together[0]:
                 executed.update(_executed_slots(outcome))
 
     def _decided(self, verdicts: Verdicts) -> None:
@@ -125,16 +126,19 @@ class HeldReplies:
                 )
             else:
                 self._replace(outcome, verdicts)
-        self._repeated = next((outcome for outcome in self._outcomes if outcome.refused), None)
-        if self._repeated is None:
+        refused = [outcome for outcome in self._outcomes if outcome.refused]
+        # Each command of a session's pipeline is a request, and would otherwise wait for a turn of its own.
+        self._repeated = [*takewhile(lambda outcome: outcome.in_session, refused)] or refused[:1]
+        for outcome in self._repeated:
+            outcome.request.reply = None
+        for outcome in self._repeated:
+            self._repeat(outcome)
+        if not refused:
             self._finish()
-        else:
-            self._repeat(self._repeated)
 
     def _repeat(self, outcome: _Outcome) -> None:
         """Run the refused commands of a request again. The statistics have counted them already."""
         request = outcome.request
-        request.reply = None
         if request.group is None:
             request.parsed = commands = [outcome.commands[at] for at in outcome.refused]
             request.count, request.raw, request.counts = len(commands), encode_commands(commands), {}
