@@ -15,6 +15,7 @@ from tests.integration.conftest import wait_for_version
 from tests.integration.consensus.test_previous_release import HELD_BACK, LIBRARY, save
 from tests.integration.consensus.test_upgrades import lead, version
 from tests.integration.releases import CURRENT, PREVIOUS, SUPPORTS
+from tests.integration.shards.test_shard_backup import run
 
 OLD_CLIENT = """
 import os, select, sys, raftkv.client
@@ -45,7 +46,7 @@ def check_every_route(sharded):
         assert [db.get(key) for key in KEYS] == values
 
 
-def test_schemas_and_users_reach_a_shard_that_is_not_upgraded_yet(make_sharded, releases):
+def test_schemas_users_and_backups_reach_a_shard_that_is_not_upgraded_yet(make_sharded, releases, tmp_path):
     sharded = make_sharded(shards=1, fsync="no")
     old = releases.found(sharded.prepare(), PREVIOUS)
     wait_for_version(sharded[0])
@@ -60,6 +61,9 @@ def test_schemas_and_users_reach_a_shard_that_is_not_upgraded_yet(make_sharded, 
         with sharded.connect(1) as other:
             assert other.request("ACL", "USERS") == [b"default"]
             assert other.call("SET", sharded.key_in(1, "n"), "text").startswith("REJECTED")
+        assert "version 10 on every shard" in home.call("HISTORY.KEEP", "key")
+        run("backup", "-p", sharded[0].ports[0], "-o", tmp_path / "backup")
+        run("export", tmp_path / "dump.rdb", "--from", sharded[0].addresses[0])
         releases.restart(old, 0, CURRENT)
         wait_for_version(old)
         wait_until(lambda: home.call(*only_version_9).startswith("ERR"), "the rules of version 10")

@@ -37,9 +37,6 @@ def split(command: Command, argv: Argv, shards: list[int]) -> Split | None:
         inner = command.wraps(argv)
         if (found := split(lookup(inner), inner, shards)) is not None:
             return found._replace(pieces=[(shard, argv[: -len(inner)] + piece) for shard, piece in found.pieces])
-    if command.name == "HISTORY.AT":
-        inner = split(lookup(argv[3:]), argv[3:], shards)
-        return inner and inner._replace(pieces=[(shard, [*argv[:3], *piece]) for shard, piece in inner.pieces])
     if command.name == "XREAD":
         return by_stream(argv, shards)
     if command.name == "MSETEX" and {b"NX", b"XX"}.isdisjoint(map(bytes.upper, argv[2 + 2 * len(shards) :])):
