@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -10,7 +9,7 @@ import pytest
 
 from chaos.cluster import wait_until
 from raftkv.admin.resp import encode
-from raftkv.client import NoLeaderError, RaftKV, ResponseError, UnknownOutcomeError
+from raftkv.client import NoLeaderError, RaftKV, ResponseError, UnknownOutcomeError, nodes
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.tokens import parse_token
 from raftkv.server.commands.docs import load_all
@@ -171,14 +170,14 @@ def test_a_flush_can_be_part_of_the_clients_transaction(sharded, client):
     assert client.keys() == [first.encode()]
 
 
-def test_a_client_that_has_not_noticed_the_first_add_searches_all_shards(make_sharded):
+def test_a_client_that_has_not_noticed_the_first_add_searches_all_shards(make_sharded, monkeypatch):
     sharded = make_sharded(1, spares=1, fsync="no")
     with RaftKV(sharded[0].addresses) as client:
         client.ft("all").create_index(["n NUMERIC"])
         for n in range(COUNT):
             client.hset(f"hash:{n}", "n", n)
         sharded.add(1)
-        client._policy.nodes.check_at = math.inf  # its periodic check would notice
+        monkeypatch.setattr(nodes, "LEADER_CHECK_S", 3600)  # its periodic check would notice
         assert client.ft("all").search("*").total == COUNT
 
 

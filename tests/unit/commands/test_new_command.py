@@ -19,6 +19,7 @@ from raftkv.access.users import Selector
 from raftkv.client.kinds import kind_of
 from raftkv.client.policy import RequestKind
 from raftkv.commands.registry import TABLE, all_commands, command, lookup
+from raftkv.commands.routing import ANY_SHARD
 from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.machine import batch
 from raftkv.machine.events import KeyspaceNotifier
@@ -112,7 +113,9 @@ def test_a_script_of_an_earlier_version_does_not_know_it(version, name):
 
 def test_a_script_of_an_earlier_version_does_not_know_a_new_subcommand():
     with mock.patch.dict(TABLE[b"OBJECT"].subcommands):
-        declare = command("OBJECT NEW", arity=2, flags="", group="generic", since="", summary="", version=NEXT)
+        declare = command(
+            "OBJECT NEW", arity=2, flags="", group="generic", since="", summary="", version=NEXT, routing=ANY_SHARD
+        )
         declare(lambda _ctx, _argv: 1)
         node = Node()
         assert str(node(*script("pcall", "OBJECT NEW"))) == "ERR Unknown Redis command called from script"

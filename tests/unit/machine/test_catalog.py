@@ -4,7 +4,7 @@ from raftkv.access.users import User
 from raftkv.commands.scripts.runtime import digest_of
 from raftkv.machine import catalog
 from raftkv.machine.batch import TXN, encode_group, header
-from raftkv.machine.catalog import Run, catalog_group
+from raftkv.machine.catalog import CacheScript, Run, catalog_group
 from raftkv.machine.shards.orders import Enlist, Stage, order_group
 from raftkv.machine.users import UserTable, change_group
 from raftkv.offline.entries import explain, one_line
@@ -51,6 +51,22 @@ def test_a_shard_follows_changes_across_restarts_and_ignores_late_copies(monkeyp
         base, sent = now, [*orders, *sent]
         send(other, sent)
         assert content(other)[2:] == now[2:]
+
+
+def test_a_cached_script_stays_outside_the_catalog_and_does_not_undo_a_flush():
+    home, other, text = ShardMachine(0), ShardMachine(1), b"return 1"
+    copy = CacheScript(text, content(home).generation)
+    change(home, "SCRIPT", "FLUSH")
+    send(other, content(home).orders_after(None))
+    for shard in (home, other):
+        before = content(shard)
+        send(shard, [copy])
+        assert not shard.machine.keyspace.library.scripts
+        send(shard, [CacheScript(text, before.generation)])
+        shard.restart()
+        assert (shard.machine.keyspace.library.scripts, content(shard)) == ({digest_of(text): text}, before)
+    other.version = V9
+    assert "cannot be read" in str(send(other, [CacheScript(b"return 2")]))
 
 
 def test_a_copy_of_differences_needs_its_base():
