@@ -85,7 +85,7 @@ SERVER_MAY_IMPORT: Final = {
     "plugins": "runtime telemetry client_state writes reads access",
     "context": "database_claims plugins tier catalog telemetry tls analytics faults client_state writes disk redis_replicas pubsub watch tracking access blocking memory eventual shards",
     "commands": "plugins telemetry analytics client_state disk pubsub watch access eventual context shards",
-    "connections": "runtime telemetry tls client_state writes reads access blocking context commands",
+    "connections": "runtime telemetry tls client_state writes reads access blocking shards context commands",
     "monitoring": "telemetry client_state writes disk context commands shards tier",
     "console": "",
     "proxy": "runtime telemetry client_state tracking watch shards commands connections",
