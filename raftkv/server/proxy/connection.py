@@ -145,6 +145,7 @@ class ProxiedConnection(Connection):
             self._router.reload()
         client = self.client
         paths = self._paths or self._begin_relaying()
+        self.pops_at_once = False  # a pop batch would go to this shard's log
         client.eventual = self._router.is_eventual(client.db)
         sender = sender_of(client, self.reader.consistency)
         if not self.node.access.up_to_date:

@@ -185,8 +185,11 @@ def test_waits_survive_the_first_add_a_move_and_failovers(make_sharded):
         workers = dict(zip(waits, connections, strict=True))
         for name, words in waits.items():
             workers[name].send(encode(words))
+        admin.request("RPUSH", "left", "ball")
+        assert admin.request("BLMOVE", "left", "right", "LEFT", "LEFT", 0) == b"ball"  # the next may join a pop batch
         wait_until(lambda: b"blocked_clients:4" in admin.request("INFO", "clients"), "all are blocked")
         sharded.add(1)
+        assert admin.request("BLMOVE", "right", "left", "LEFT", "LEFT", 0) == b"ball"
         admin.request("RPUSH", "f", "one")
         admin.request("RPUSH", "d", "two")
         admin.request("XADD", "s", "1-1", "f", "v")
