@@ -66,6 +66,8 @@ class ShardService(Component):
         self._loop = asyncio.get_running_loop()
         self._redirects: dict[int, int] = {}
         self._announcing: Task | None = None
+        self._members: tuple[object, tuple[MemberView, ...]] | None = None
+        """A membership and its description, which every call needs. It lasts until the next step."""
         self.changed: Event[[]] = Event("listener")
         """Emitted soon after a change of this shard's state, or of any shard's slots, members or leader."""
         self.control = control = ShardControl(
@@ -251,6 +253,7 @@ class ShardService(Component):
         self._settings = settings
 
     def step(self) -> None:
+        self._members = None
         if self.enabled:
             if self._announcing is None:
                 self._announcing = Task(self._call_later, self._announce())
@@ -283,11 +286,20 @@ class ShardService(Component):
             self._loop.call_soon(_run, function)
 
     def _routed(self, target: TunnelTarget) -> TunnelTarget:
-        return target._replace(address=self._settings.peer_routes.get(target.node_id, target.address))
+        route = self._settings.peer_routes.get(target.node_id)
+        return target if route is None else target._replace(address=route)
 
     def _status(self) -> GroupStatus:
+        raft = self._raft
+        core, membership = raft.replica.core, raft.replica.membership
+        if self._members is None or self._members[0] is not membership.latest:
+            self._members = membership.latest, self._describe_members()
+        me, leader = raft.me, "" if core.halted else raft.leader_id
+        return GroupStatus(me.cluster_id, me.node_id, leader, core.term, self._members[1], membership.incarnation)
+
+    def _describe_members(self) -> tuple[MemberView, ...]:
         raft, settings = self._raft, self._settings
-        links, core, placement, members = raft.links, raft.replica.core, raft.replica.placement, []
+        links, placement, members = raft.links, raft.replica.placement, []
         for member in raft.replica.membership.latest.members:
             placed = placement.zone_of(member.node_id), placement.priority_of(member.node_id)
             if member.node_id == raft.me.node_id:
@@ -302,9 +314,7 @@ class ShardService(Component):
                     member.node_id, address, info.client_address if info else "", member.voter, reachable, *placed
                 )
             )
-        leader = "" if core.halted else raft.leader_id
-        incarnation = raft.replica.membership.incarnation
-        return GroupStatus(raft.me.cluster_id, raft.me.node_id, leader, core.term, tuple(members), incarnation)
+        return tuple(members)
 
 
 def _run(function: Callable[[], object]) -> None:

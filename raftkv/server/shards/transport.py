@@ -22,6 +22,7 @@ SERVICE: Final = {"service": "shards"}
 PENDING_MAX: Final = 1024
 UNSENT_BYTES_MAX: Final = 16 * 1024 * 1024
 """A tunnel accepts no further request while it has this many outstanding, or this many bytes waiting to be sent."""
+SMALL_BYTES_MAX: Final = 4096
 IDLE_S: Final = 60.0
 _HEADER: Final = struct.Struct("!IQ")
 
@@ -37,10 +38,20 @@ class _Frames(asyncio.Protocol):
         self._on_frame = on_frame
         self._on_close = on_close
         self._buffer = bytearray()
+        self._output: list[bytes] = []
 
     def write(self, number: int, payload: bytes) -> None:
-        if not self.transport.is_closing():
-            self.transport.writelines((_HEADER.pack(len(payload), number), payload))
+        """Send a frame. The small ones of one turn of the event loop share a system call."""
+        if not self._output:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._output += _HEADER.pack(len(payload), number), payload
+        if len(payload) > SMALL_BYTES_MAX:  # it must count towards UNSENT_BYTES_MAX at once
+            self._flush()
+
+    def _flush(self) -> None:
+        output, self._output = self._output, []
+        if output and not self.transport.is_closing():
+            self.transport.writelines(output)
 
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer

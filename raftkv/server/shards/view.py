@@ -58,6 +58,7 @@ class ClusterView:
         self._status_serials: dict[int, int] = {}
         self._range_changes: deque[tuple[int, SlotRange]] = deque()
         self._shards: dict[int, Shard] = {}
+        self._targets: dict[int, list[TunnelTarget]] = {}
 
     # ------------------------------------------------------------ queries
     @property
@@ -124,12 +125,14 @@ class ClusterView:
         return sorted(shard.members, key=lambda m: (m.node_id != shard.leader, not m.reachable, not m.voter))
 
     def targets(self, number: int) -> list[TunnelTarget]:
-        """Return the peer addresses of :meth:`members`."""
-        return [
-            TunnelTarget(self._shards[number].cluster_id, member.node_id, member.peer_address)
-            for member in self.members(number)
-            if member.peer_address
-        ]
+        """Return the peer addresses of :meth:`members`. The caller must not modify the list."""
+        if number not in self._targets:
+            self._targets[number] = [
+                TunnelTarget(self._shards[number].cluster_id, member.node_id, member.peer_address)
+                for member in self.members(number)
+                if member.peer_address
+            ]
+        return self._targets[number]
 
     # ------------------------------------------------------------ learning
     def on_state_change(self) -> None:
@@ -160,8 +163,8 @@ class ClusterView:
 
     def learn_leader(self, number: int, term: int, leader: str) -> None:
         """Record the leader that a member of another shard has named."""
-        known, shard = self._statuses.get(number), self.shard(number)
-        if shard is not None and (known is None or term > known.term or not known.leader):
+        known = self._statuses.get(number)
+        if (known is None or term > known.term or not known.leader) and (shard := self.shard(number)) is not None:
             members = tuple(replace(m, reachable=True) if m.node_id == leader else m for m in shard.members)
             self.learn_status(ShardStatus(number, term, leader, members))
 
@@ -207,6 +210,7 @@ class ClusterView:
 
     def _advance(self) -> int:
         self._serial += 1
+        self._targets.clear()
         self.changed.notify()
         return self._serial
 
