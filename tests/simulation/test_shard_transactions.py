@@ -28,6 +28,9 @@ IN_CI = {
     ("once in two rounds", "late"),
     ("session", "kill decider"),
     ("session with watch", "late"),
+    ("reads", "stall"),
+    ("reads", "rival"),
+    ("reads", "move decider"),
     ("lease", "expire"),
     ("lease", "evict"),
     ("lease", "flush"),
@@ -52,6 +55,7 @@ BUGS = {
     "resolve-record": ("two shards", "orphan", "not atomic"),
     "resolve-participant": ("two shards", "kill coordinator", "not atomic"),
     "resolve-coordinator": ("two shards", "late", "not atomic"),
+    "resolve-read": ("reads", "stall", "not serializable"),
     "confirm-last": ("two shards", "late", "not atomic"),
     "decision-move": ("once", "move decider", "moved too early"),
     "retry-decision": ("once", "late", "not serializable"),
@@ -78,7 +82,8 @@ def _cases():
 def test_a_transaction_survives_an_interruption_at_every_step(kind, interruption, nodes):
     result = passing(plan_of(kind, interruption, nodes))
     assert len(result.done) >= 3 * len(KINDS[kind].shards)
-    assert any(name.startswith("decided") for name in result.guards)
+    ending = "parts_aborted" if kind == "reads" else "decided"
+    assert any(name.startswith(ending) for name in result.guards)
 
 
 @pytest.mark.parametrize("guard", TRANSACTION_GUARDS)

@@ -20,7 +20,7 @@ from raftkv.machine.shards.outcomes import Outcomes
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transactions import TransactionState
-from raftkv.server.shards.transactions import coordinator
+from raftkv.server.shards.transactions import coordinator, reads
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
 from raftkv.server.shards.transactions.recovery import Recovery
@@ -219,6 +219,9 @@ TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
     "resolve-coordinator": _switch(
         "a coordinator aborts a transaction because its DECIDE was not answered",
         (TransactionCoordinator, "_resolve", _presume_abort),
+    ),
+    "resolve-read": _switch(
+        "a transaction that only reads goes on after its first locks have ended", (reads, "has_ended", _do_nothing)
     ),
     "confirm-last": _switch(
         "the decider forgets a decision that a participant still needs", (Completion, "commit", _confirm_first)

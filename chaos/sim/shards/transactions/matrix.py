@@ -65,7 +65,7 @@ class Kind(NamedTuple):
     """A kind of transaction. The last of its ``shards`` decides. Shard 1 coordinates, unless a session prevents that."""
 
     shards: tuple[int, ...]
-    form: Literal["multi", "watch", "script", "rename", "lease", "lease script"]
+    form: Literal["multi", "watch", "script", "rename", "lease", "lease script", "reads"]
     retry: Retry = "never"
 
 
@@ -83,6 +83,7 @@ KINDS: Final = {
     "session in two rounds": Kind((0, 2), "rename", "session"),
     "lease": Kind((0, 2), "lease"),
     "lease in two rounds": Kind((0, 2), "lease script"),
+    "reads": Kind((0, 2), "reads"),
 }
 ROLES: Final = ("coordinator", "participant", "decider")
 FAULTS: Final = (*(f"{fault} {role}" for fault in ("kill", "pause", "isolate") for role in ROLES), "cancel coordinator")
@@ -91,9 +92,10 @@ INTERRUPTIONS: Final = {
     **dict.fromkeys(("multi", "watch", "script"), (*FAULTS, *DELAYS, "read", "write", "rival")),
     "rename": FAULTS + DELAYS,
     **dict.fromkeys(("lease", "lease script"), ("expire", "evict", "flush")),
+    "reads": (*FAULTS, *DELAYS, "write", "rival", "stall"),
 }
 """By form. All but the faults delay a step, and use the time for what their names say. An orphan is a late step whose
-coordinator is dead.
+coordinator is dead. In a stall, it is paused while the keys are written.
 """
 CASES: Final = tuple(
     (name, interruption)
@@ -223,6 +225,9 @@ class CrashMatrix(ShardedSimulation):
             return self._begin_rename()
         if "lease" in kind.form:
             return self._begin_lease()
+        if kind.form == "reads":
+            client.run_multi([(key, b"") for key in keys], kind.retry, self._expect())
+            return partial(self._history.check, keys)
         keys.insert(0, self._new_key(kind.shards[0]))
         appends = [client.append_to(key) for key in keys[1:]]
         if kind.form == "watch":
@@ -337,6 +342,9 @@ class CrashMatrix(ShardedSimulation):
         match intrusion:
             case "orphan":
                 self._fail("kill", "coordinator")
+            case "stall":
+                self._fail("pause", "coordinator")
+                self._in_turn(client, [*map(client.append_to, keys)])
             case "read":
                 self._in_turn(client, reads)
             case "write":

@@ -91,6 +91,8 @@ class _Attempt:
     locked: list[int] = field(default_factory=list)
     """The shards that may hold locks, for as long as the attempt may be aborted."""
     keeps_outcomes: bool = False
+    read: dict[int, list[bytes]] | None = None
+    """The replies so far by shard, for as long as every part has been read outside the log."""
 
     @property
     def outcome_deadline(self) -> float:
@@ -200,6 +202,8 @@ class TransactionCoordinator:
         attempt.decider = decider = max(parts) if fixed is None else fixed
         if decider not in parts and transaction.session is not None:
             raise SlotError(min(claim_of_part(self._replica.machine.keyspace, parts[max(parts)]).slots, default=0))
+        if plan.only_reads and fixed is None and not (plan.queries or transaction.watches):
+            attempt.read = {}
         values, at_ms = {}, 0
         for shard in sorted(parts):
             if plan.queries or shard != decider or shard != max(parts):
@@ -244,8 +248,9 @@ class TransactionCoordinator:
         )
         if shard not in attempt.locked:
             attempt.locked.append(shard)
+        submission = Submission(order, query, transaction.caller, attempt.read is not None)
         try:
-            answer = await self._submit(attempt, shard, Submission(order, query, transaction.caller), attempt.locked)
+            answer = await self._submit(attempt, shard, submission, attempt.locked)
         except RaftKVError as error:
             raise error if error.definite else _RetryError(f"{error.message}; nothing was done") from None
         if answer.outcome.state != "prepared":
@@ -265,6 +270,8 @@ class TransactionCoordinator:
             await self._await_leader(shard, attempt.deadline)
             raise _RetryError(f"{error.message}; nothing was done") from None
         self._learn_time(answer.outcome.time_ms)
+        if attempt.read is not None:
+            attempt.read = None if answer.replies is None else attempt.read | {shard: answer.replies}
         return answer
 
     async def _await_leader(self, shard: int, deadline: float) -> None:
@@ -315,11 +322,10 @@ class TransactionCoordinator:
             session,
             once,
         )
-        is_answered = True
+        submission, is_answered = Submission(order, b"", transaction.caller, attempt.read is not None), True
         locked, attempt.locked = attempt.locked, []  # nothing may abort them while the outcome is open
         try:
-            answer = await self._submit(attempt, decider, Submission(order, b"", transaction.caller), locked)
-            outcome = answer.outcome
+            outcome = (await self._submit(attempt, decider, submission, locked)).outcome
         except RaftKVError as error:
             if error.definite:
                 attempt.locked = locked
@@ -331,6 +337,9 @@ class TransactionCoordinator:
             decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, outcome.replies or [])
             return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
         attempt.locked = locked
+        if is_answered and attempt.read is not None:  # nothing was decided, so the locks end with Abort
+            self._count(others)
+            return assemble(layout, attempt.read)
         if outcome.state == "repeated":
             return _for_client(transaction, await self._repeat(attempt, outcome), outcome.index, is_cached=True)
         if outcome.state == "aborted" and is_answered and once is not None and not (others or part.commands):
@@ -356,10 +365,13 @@ class TransactionCoordinator:
             attempt.keeps_outcomes = True
             self._let_go(attempt, False)
 
+    def _count(self, others: tuple[int, ...]) -> None:
+        self.counters.several_shards += bool(others)
+        self.counters.one_shard += not others
+
     async def _finish(self, attempt: _Attempt, decision: Decision) -> bytes:
         has_request = bool(decision.session or decision.once)
-        self.counters.several_shards += bool(decision.others)
-        self.counters.one_shard += not decision.others
+        self._count(decision.others)
         try:
             reply = await self._completion.commit(
                 attempt.decider, decision, attempt.outcome_deadline, CALL_S + attempt.extra_s

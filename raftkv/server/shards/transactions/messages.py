@@ -24,6 +24,8 @@ class Submission(Struct, frozen=True, array_like=True):
     order: TransactionOrder
     query: bytes = b""
     caller: Caller | None = None
+    may_read: bool = False
+    """Whether the whole transaction only reads, so that the leader may answer for its part outside the log."""
 
 
 class Answer(Struct, frozen=True, array_like=True):
@@ -31,6 +33,8 @@ class Answer(Struct, frozen=True, array_like=True):
 
     outcome: Outcome
     values: bytes = b""
+    replies: list[bytes] | None = None
+    """Those of a part that was read outside the log. A ``Decide`` with them was not logged, and never will be."""
 
 
 class Registration(Struct, frozen=True, array_like=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import count
+from random import Random
 from typing import Any, Final
 
 import msgspec
@@ -35,6 +36,7 @@ from raftkv.server.shards.transactions.messages import (
     Submission,
     too_old,
 )
+from raftkv.server.shards.transactions.reads import read_last, read_prepared
 from raftkv.server.shards.transactions.request import Caller
 from raftkv.server.shards.transactions.values import read_values
 from raftkv.store.slots import key_slot
@@ -57,6 +59,7 @@ class Participant:
         """Raises RaftKVError unless this shard has the same copy of a user."""
         self._turns: dict[int, Release] = {}
         self._numbers = count(1)
+        self._rng = Random(replica.run_id)  # noqa: S311 -- for commands such as SRANDMEMBER
         rpc.register_steps(SUBMIT, self._submit)
         rpc.register_steps(WATCH_KEYS, self._watch)
         rpc.register_steps(BEGIN_TURN, self._begin_turn)
@@ -75,13 +78,20 @@ class Participant:
             outcome = await self._commit(order)
         else:
             purpose = Purpose.LOCK if isinstance(order, orders.Prepare) else Purpose.RUN
-            release = await self.queue.acquire(claim_of_part(machine.keyspace, order.part), purpose, QUEUE_S)
+            claim = claim_of_part(machine.keyspace, order.part)
+            release = await self.queue.acquire(claim, purpose, QUEUE_S)
             if release is None:
                 return Answer(Outcome("locked"))
             try:
+                if submission.may_read and isinstance(order, orders.Decide):
+                    now_ms = await self._replica.barrier()
+                    if (replies := read_last(machine, order, claim, now_ms, self._rng)) is not None:
+                        return Answer(Outcome("aborted", time_ms=now_ms), replies=replies)
                 outcome = await self._commit(order)
             finally:
                 release()
+        if submission.may_read and outcome.state == "prepared":
+            return Answer(outcome, replies=read_prepared(machine, order.id, self._rng))
         if submission.query and outcome.state == "prepared":
             return await self._read(order.id, submission.query, outcome)
         return Answer(outcome)

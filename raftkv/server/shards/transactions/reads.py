@@ -1,0 +1,68 @@
+"""Runs a part that only reads on a shard's leader, outside the log.
+
+This only saves entries. In any unusual case, the functions return None and the part goes through the log, which knows
+how to refuse it.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+from raftkv.commands.registry import Context
+from raftkv.commands.slots import data_command
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.modes import RemoteDatabase
+from raftkv.machine.shards.locks import Claim
+from raftkv.machine.shards.transaction_orders import Decide, Prepare, TransactionId
+from raftkv.machine.shards.transactions import REPLY_BYTES_MAX
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.sizes import exceeds
+from raftkv.store.slots import LOCKED, OWNED
+
+
+def read_prepared(machine: StateMachine, transaction: TransactionId, rng: Random) -> list[bytes] | None:
+    """Return the replies that ``Commit`` would give."""
+    prepared = machine.transactions.prepared.get(transaction)
+    if prepared is None or prepared.keys is None:
+        return None
+    context = machine.read_context(prepared.time_ms, rng)
+    keyspace = context.keyspace
+    later_ms, keyspace.now_ms = keyspace.now_ms, prepared.time_ms  # expiry leaves locked keys alone
+    try:
+        return _run(machine, context, prepared.order)
+    finally:
+        keyspace.now_ms = later_ms
+
+
+def read_last(machine: StateMachine, order: Decide, claim: Claim, now_ms: int, rng: Random) -> list[bytes] | None:
+    """Return the replies that ``Decide`` would give. Call it after a read barrier, which gives ``now_ms``."""
+    context, state = machine.read_context(now_ms, rng), machine.transactions
+    keyspace, states = context.keyspace, context.keyspace.slot_states
+    if states is None or claim.keys is None or any(states[slot] not in (OWNED, LOCKED) for slot in claim.slots):
+        return None
+    if state.locks.refuses(keyspace, claim) or has_ended(machine, order.id):
+        return None
+    return _run(machine, context, order)
+
+
+def has_ended(machine: StateMachine, transaction: TransactionId) -> bool:
+    """Return whether the decider may have answered ``Resolve``. Until then, the other shards hold their locks."""
+    return machine.transactions.outcomes.find(transaction, machine.stamp_ms) is not None
+
+
+def _run(machine: StateMachine, context: Context, order: Prepare | Decide) -> list[bytes] | None:
+    part, runner, keyspace = order.part, machine.runner, context.keyspace
+    if machine.tier is not None or not machine.shards.is_valid:  # the log fetches cold values without blocking
+        return None
+    if part.database >= machine.database_count or isinstance(keyspace.databases[part.database], RemoteDatabase):
+        return None
+    if not all(command is not None and "readonly" in command.flags for command in map(data_command, part.commands)):
+        return None
+    guard, runner.guard = runner.guard, None  # it allows only one slot
+    try:
+        replies = machine.run(context, part.database, part.commands)
+    finally:
+        runner.guard = guard
+    if keyspace.observed_expiry_ms > machine.stamp_ms or exceeds(replies, REPLY_BYTES_MAX):
+        return None  # a reply may reveal an expiry only once the log implies it
+    return [encode(reply, order.proto) for reply in replies]
