@@ -41,6 +41,7 @@ from benchmarks import (
     tiering,
     timeseries,
     tools,
+    transactions,
     values,
     vectors,
 )
@@ -134,6 +135,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "shards": shards.measure,
     "tiering": tiering.measure,
     "timeseries": timeseries.measure,
+    "transactions": transactions.measure,
     "values": values.measure,
     "vectors": vectors.measure,
 }

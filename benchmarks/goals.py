@@ -111,6 +111,27 @@ SHARD_GOALS: Final = (
     Goal("rebalance of 1 M keys, keys a second", "shards/rebalance lowest keys /s", (), 20_000.0),
 )
 
+ONE_SLOT: Final = "one slot"
+ONE_SHARD: Final = "one shard"
+TWO_SHARDS: Final = "two shards"
+"""Where the two keys of a transaction are. Those on one shard are in different slots."""
+
+TRANSACTION_GOALS: Final = (
+    *(
+        Goal(f"{figure}, two shards : {baseline}", f"transactions/{figure}, two shards : {baseline}", (), *target)
+        for baseline in (ONE_SHARD, ONE_SLOT)
+        for case in ("MULTI", "MSET")
+        for figure, target in ((f"{case} latency", (3.0, True)), (f"{case} throughput", (0.25, False)))
+    ),
+    *(
+        Goal(title, f"transactions/{figure}", (), wanted, at_most=True)
+        for title, figure, wanted in (
+            ("coordinator killed: locks released, seconds", "coordinator killed, longest lock s", 3.0),
+            ("shard down: other keys blocked, not in doubt", "shard down, blocked keys that are not listed", 0.0),
+        )
+    ),
+)
+
 TIER_GOALS: Final = (
     *(
         Goal(f"tiering: {figure}", f"tier/{figure}", (), wanted)
@@ -286,6 +307,7 @@ GOALS: Final = (
     *COMMAND_GOALS,
     *COST_GOALS,
     *SHARD_GOALS,
+    *TRANSACTION_GOALS,
     *TIER_GOALS,
     *QUEUE_GOALS,
     *LATENCY_GOALS,

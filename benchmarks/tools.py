@@ -44,6 +44,8 @@ class LoadOptions(TypedDict, total=False):
     """A command that each connection sends first, and that must return a status reply."""
     command: Sequence[str]
     """Replaces the SET or GET."""
+    lines: Path
+    """A file of requests that replace them, each of one or more commands (``-f`` in loadgen's README)."""
     expect: str
     """How each reply begins; by default, as those of SET or GET do."""
     routing: Routing
@@ -213,6 +215,8 @@ def _loadgen(port: int, mode: str, seconds: float, keys: int, options: LoadOptio
         "-i": options.get("first")
         or "PING",  # so that the server has accepted every connection before the clock starts
     }
+    if "lines" in options:
+        values["-f"] = options["lines"]
     words = [str(word) for pair in values.items() for word in pair]
     return [
         str(BUILD / "loadgen"),

@@ -1,8 +1,9 @@
-"""loadgen as a cluster client."""
+"""loadgen as a cluster client, and with a file of requests."""
 
 from __future__ import annotations
 
 import shutil
+from functools import partial
 
 import pytest
 
@@ -35,3 +36,20 @@ def test_loadgen_routes_by_slot_and_follows_redirects(make_sharded, monkeypatch,
 
     send_command(first, "FLUSHALL")
     assert tools.resp(second, "get", seconds=0.05, routing="shard", **load).errors == 0
+
+
+def test_loadgen_sends_each_line_of_a_file_as_one_request(make_sharded, monkeypatch, tmp_path):
+    monkeypatch.setattr(tools, "BUILD", tmp_path / "build")
+    tools.build_loadgen()
+    port, lines = make_sharded(1)[0].ports[0], tmp_path / "lines"
+    load = partial(tools.resp, port, "set", seconds=60, keys=1, clients=1, pipeline=2, requests=6, lines=lines)
+
+    lines.write_text("".join(f"MULTI; INCR {key}; EXEC\n" for key in "abc"))
+    sample = load(expect="*1\r\n:")
+    assert (sample.commands, sample.errors) == (6, 0)
+    assert send_command(port, "MGET", *"abc") == [b"2"] * 3
+    assert load(expect="+OK").errors == 6
+
+    lines.write_text("PING\nPING; PING\n")
+    with pytest.raises(tools.BenchError, match="equally many commands"):
+        load()
