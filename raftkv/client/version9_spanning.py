@@ -31,7 +31,7 @@ _OWNED: Final = pack((b"RAFT.SLOTS", b"OWNED"))
 class Part(Request):
     """A command for one shard, sent between two requests for the shard's slots."""
 
-    slots: int = 0
+    owned_slots: int = 0
     """The slots that the shard owned while the command ran."""
     possible_slots: int = 0
     """Those slots, and the ones that arrived or left around that time."""
@@ -45,10 +45,10 @@ class Part(Request):
 
     def reply_among(self, replies: Sequence[Any]) -> Any:
         before, reply, after = replies
-        self.slots = self.possible_slots = 0
+        self.owned_slots = self.possible_slots = 0
         if isinstance(before, list) and isinstance(after, list):
             earlier, later = _by_epoch(before), _by_epoch(after)
-            self.slots = sum(slots & earlier[epoch] for epoch, slots in later.items())
+            self.owned_slots = sum(slots & earlier[epoch] for epoch, slots in later.items())
             self.possible_slots = sum(earlier.values()) | sum(later.values())
         return reply
 
@@ -104,7 +104,7 @@ class Merger:
         """Take the reply of one shard."""
         self.answered.add(shard)
         self._replies.append(part.reply)
-        self._missing &= ~part.slots
+        self._missing &= ~part.owned_slots
 
     def result(self) -> Any:
         """Return the reply that an unsharded cluster would give."""
@@ -122,7 +122,7 @@ class _Write(Merger):
         return [shard for shard in super().next_shards(topology) if shard.has_slots or shard is topology.first]
 
     def add(self, shard: Shard, part: Part) -> None:
-        self._repeated |= part.slots & ~self._missing
+        self._repeated |= part.owned_slots & ~self._missing
         super().add(shard, part)
 
     def result(self) -> Any:
@@ -190,13 +190,13 @@ class _Keys(_EverySlot):
 
     def add(self, shard: Shard, part: Part) -> None:
         self.answered.add(shard)
-        wanted = f"{part.slots & self._missing:0{SLOTS}b}"[::-1]
+        wanted = f"{part.owned_slots & self._missing:0{SLOTS}b}"[::-1]
         rows = [row for row in part.reply if wanted[key_slot(_key_of(row))] == "1"]
         if len(rows) < self._limit and len(part.reply) == int(part.commands[0][self._limit_at]):
             self._asked *= 2  # rows of other slots have used up the limit
             return
         self._replies.append(rows)
-        self._missing &= ~part.slots
+        self._missing &= ~part.owned_slots
 
     def result(self) -> Any:
         rows = super().result()
@@ -218,8 +218,8 @@ class _ScanStep(Merger):
         return [self.informant(topology)]
 
     def add(self, _shard: Shard, part: Part) -> None:
-        if part.slots & self._missing:
-            cursor, end = int(part.reply[0]), self._slot + next(_members(~(part.slots >> self._slot)))
+        if part.owned_slots & self._missing:
+            cursor, end = int(part.reply[0]), self._slot + next(_members(~(part.owned_slots >> self._slot)))
             rows = [row for row in part.reply[1] if key_slot(_key_of(row)) < end]
             self._replies.append([b"%d" % (cursor if cursor and cursor % SLOTS < end else end % SLOTS), rows])
             self._missing = 0
