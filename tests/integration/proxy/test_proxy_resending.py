@@ -205,6 +205,22 @@ def heal(shard, node, fault):
     shard.wait_converged()
 
 
+def test_pops_outlast_a_shard_without_a_quorum(make_sharded):
+    sharded = make_sharded(2, proxy=True, request_timeout_ms=500)
+    key = sharded.key_in(1)
+    with sharded.connect_proxy() as timed, sharded.connect_proxy() as patient:
+        timed.send(encode(("BLPOP", key, 2)))
+        patient.send(encode(("BLPOP", key, 0)))
+        with sharded.connect(1) as direct:
+            wait_blocked(direct, 2)
+        sharded[1].kill(0)
+        assert timed.read() is None
+        sharded.heal()
+        wait_until(lambda: isinstance(timed.call("RPUSH", key, "job", "job"), int), "the shard is back")
+        assert patient.read()[1] == b"job"
+        wait_until(lambda: timed.request("LLEN", key) == 1, "the pop that timed out holds no element")
+
+
 # ---------------------------------------------------------------- refusals
 def test_writes_keep_their_order_while_transactions_lock_their_key(sharded, proxy, other):
     here, there = sharded.key_in(0), sharded.key_in(1)
