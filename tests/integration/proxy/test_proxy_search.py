@@ -1,4 +1,4 @@
-"""Queries in a sharded cluster: the proxy port merges all shards, and everything else refuses."""
+"""Queries in a sharded cluster: the proxy port and the Python client merge all shards, and one shard refuses."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from redis.commands.search.query import Query
 
 from raftkv.admin.connection import ReplyError
 from raftkv.client import RaftKV
-from raftkv.protocol.decoder import ResponseError
 
 
 @pytest.fixture
@@ -41,8 +40,10 @@ def test_the_proxy_merges_all_shards(sharded, protocol):
 
 @pytest.mark.usefixtures("_points")
 def test_one_shard_never_answers_alone(sharded):
-    with RaftKV(sharded[0].addresses) as client, pytest.raises(ResponseError, match="proxy port"):
-        client.ft("points").search("*")
+    with sharded.connect() as node, pytest.raises(ReplyError, match="proxy port"):
+        node.request("FT.SEARCH", "points", "*")
+    with RaftKV(sharded[0].addresses) as own:
+        assert own.ft("points").search("*").total == 40
     with redis.Redis(port=sharded.proxy_ports[0][0]) as client:
         with pytest.raises(redis.ResponseError, match="outside transactions and scripts"):
             client.eval("return redis.call('FT.SEARCH', 'points', '*')", 0)
