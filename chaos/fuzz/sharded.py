@@ -1,7 +1,7 @@
 """Runs a case on two shards while its slots move between them.
 
 * :class:`_Cluster` gives every entry to both shards, each a set of replicas that must agree, and adds the next order of
-  a move. So most commands meet owned, frozen and foreign slots.
+  a move, and orders about transactions. So most commands meet owned, locked, frozen and foreign slots.
 * :func:`_compare_with_one_shard` sends each command to the owner of its keys, and expects the replies and data of a
   cluster in which nothing moves. The shards spill every value after every entry, and that cluster spills none.
 """
@@ -19,6 +19,7 @@ from chaos.fuzz.checks import CheckError, check_equal
 from chaos.fuzz.contents import live_contents
 from chaos.fuzz.replicated import Replicas
 from chaos.fuzz.spilling import EagerTier
+from chaos.fuzz.transactions import check_locks_held, locked_contents, transaction_groups
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv
@@ -133,16 +134,18 @@ class _Cluster:
             at = rng.randrange(len(step.groups)) if step.groups else 0  # never last, where an alarm must be
             if machine.shards.number is None:  # after the definitions and the session, which both shards then share
                 mine, at = [orders.Enlist(number, _DIRECTORY)], 2
-            groups = [*step.groups[:at], *map(orders.order_group, mine), *shared[number], *step.groups[at:]]
+            parts, locked = transaction_groups(machine, step, number), locked_contents(machine)
+            groups = [*step.groups[:at], *map(orders.order_group, mine), *shared[number], *parts, *step.groups[at:]]
             move, frozen = machine.shards.outgoing, machine.keyspace.frozen_slots
             now_ms = max([machine.stamp_ms, step.timestamp_ms, *(other.stamp_ms for other in machines)])
             before = live_contents(machine.keyspace, now_ms, frozen)
-            if before:
-                database, key = rng.choice([*before])
+            if pinned := [*before, *(location for contents in locked.values() for location in contents)]:
+                database, key = rng.choice(pinned)
                 groups.insert(0, memory.evict_group(database, [key], 0, expiring=False))
             shard.apply(step._replace(groups=groups))
             if machine.shards.outgoing == move:
                 check_equal("a frozen slot has changed", before, live_contents(machine.keyspace, now_ms, frozen))
+            check_locks_held(locked, machine)
             _check_no_foreign_keys(machine)
         for slot in _SLOTS:
             if all(machine.shards.map.owner(slot) == machine.shards.number for machine in machines):

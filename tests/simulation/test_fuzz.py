@@ -41,7 +41,7 @@ from raftkv.store.value_types.streams import STREAM
 from raftkv.versions import LATEST
 from tests.integration.releases import BEFORE_TIERING, PREVIOUS, SECOND, SUPPORTS, Releases
 from tests.repetition import scaled, soak_after
-from tests.simulation.engines import Fuzzer
+from tests.simulation.engines import Fuzzer, switch_off
 
 needs_c = pytest.mark.skipif(fast.FORM == "python", reason="the bug is in code that only the C path reaches")
 
@@ -369,6 +369,12 @@ def test_a_move_that_loses_deadlines_is_found(finds, monkeypatch):
 def test_an_eviction_from_a_frozen_slot_is_found(finds, monkeypatch):
     monkeypatch.setattr(memory, "key_slot", lambda _key: -1)
     finds(fuzzer("sharded"), "a frozen slot has changed")
+
+
+@pytest.mark.parametrize("guard", ["lock-write", "lock-expiry"])
+def test_a_change_under_the_lock_of_a_transaction_is_found(finds, monkeypatch, guard):
+    switch_off(monkeypatch, guard)
+    finds(fuzzer("sharded"), "a locked key has changed")
 
 
 @needs_c

@@ -10,7 +10,8 @@ from typing import Any
 
 import msgspec
 
-from chaos.fuzz.contents import Contents, differences, stored_contents
+from chaos.fuzz.contents import Contents, differences
+from chaos.fuzz.transactions import locked_contents
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.node import Node
 from chaos.sim.cluster.sim_cluster import Timeline
@@ -18,7 +19,6 @@ from raftkv.commands.registry import Argv, Context
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, TransactionOrder
-from raftkv.machine.shards.transactions import Prepared
 from raftkv.store.slots import LOCKED, OWNED
 
 
@@ -149,15 +149,9 @@ class Atomicity:
         for transaction, prepared in state.prepared.items():
             if any(states[slot] != LOCKED for slot in prepared.slots or ()):
                 raise Violation("moved too early", f"shard {number} does not hold all slots of {transaction}")
-            if machine.tier is None:  # reading would disturb the tier
-                values = _locked_values(machine, prepared)
-                if changed := differences(shard.values.setdefault(transaction, values), values):
-                    raise Violation("locked key changed", f"{changed}, under the lock of {transaction}")
-
-
-def _locked_values(machine: StateMachine, prepared: Prepared) -> Contents:
-    found = stored_contents(machine.keyspace, prepared.slots or ())
-    return {location: item for location, item in found.items() if prepared.keys is None or location[1] in prepared.keys}
+        for transaction, values in locked_contents(machine).items() if machine.tier is None else ():  # or it would load
+            if changed := differences(shard.values.setdefault(transaction, values), values):
+                raise Violation("locked key changed", f"{changed}, under the lock of {transaction}")
 
 
 def _raise(violation: Violation) -> None:
