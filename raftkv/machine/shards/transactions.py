@@ -28,7 +28,7 @@ from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.runner import Runner
 from raftkv.machine.sessions import Sessions
 from raftkv.machine.shards import transaction_orders as orders
-from raftkv.machine.shards.directory import Natural, ShardNumber
+from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.locks import EVERYTHING, Claim, Locks, claim_of
 from raftkv.machine.shards.outcomes import Origin, Outcomes
 from raftkv.machine.shards.state import ShardState
@@ -54,11 +54,11 @@ class Prepared(msgspec.Struct, array_like=True):
     time_ms: int
     """The time at which it runs."""
     out_of_memory: bool
-    slots: list[int] | None
+    slots: list[Slot] | None
     """With the next two fields, the :class:`Claim`. None stands for all slots."""
     keys: list[bytes] | None
     writes: bool
-    put_backs: list[tuple[int, list[Argv]]] = []
+    put_backs: list[tuple[Natural, list[Argv]]] = []
     """The undelivered elements that return to its keys afterwards: a database, and the commands that undo one pop."""
 
     @property
@@ -393,6 +393,8 @@ class TransactionState:
             raise InvariantError(f"the transactions of the snapshot are damaged: {error}") from error
         if state.prepared and keyspace.slot_states is None:
             raise InvariantError("the snapshot has prepared transactions, but is not that of a shard")
+        if any(item.order.part.database >= len(keyspace.databases) for item in state.prepared):
+            raise InvariantError("the transactions of the snapshot are damaged: one uses a missing database")
         for table in (self.locks.by_slot, self.prepared, self.decisions, self._claims, self._by_request):
             table.clear()
         self.outcomes = Outcomes(state.origins)
