@@ -17,7 +17,8 @@ from tests.simulation.test_shards import passing
 
 ROOT = Path(__file__).resolve().parents[2]
 IN_CI = {
-    *(("two shards", interruption) for interruption in INTERRUPTIONS["multi"] if "isolate" not in interruption),
+    *(("two shards", interruption) for interruption in INTERRUPTIONS["multi"] if not interruption.startswith(("isolate", "pause"))),
+    ("two shards", "pause decider"),
     ("one shard", "kill decider"),
     ("three shards", "kill coordinator"),
     ("watch", "write"),
@@ -36,6 +37,8 @@ IN_CI = {
     ("lease", "flush"),
     ("lease in two rounds", "expire"),
 }
+REPLICATED = ("two shards", "two rounds", "session")
+"""The kinds that also run on shards of three nodes, which takes much longer."""
 BUGS = {
     "lock-read": ("two shards", "read", "not serializable"),
     "lock-write": ("two shards", "write", "locked key changed"),
@@ -72,8 +75,8 @@ def plan_of(kind: str, interruption: str, nodes: int = 1) -> Plan:
 
 
 def _cases():
-    for nodes in (1, 3):
-        for case in CASES:
+    for case in CASES:
+        for nodes in (1, 3) if case[0] in REPLICATED else (1,):
             is_in_ci = case in IN_CI if nodes == 1 else case == ("two shards", "kill coordinator")
             yield pytest.param(*case, nodes, marks=() if is_in_ci else pytest.mark.soak)
 
