@@ -23,7 +23,7 @@ from chaos.sim.profiles import Profile
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.shards.transaction_orders import Decide
-from raftkv.server.shards.transactions.messages import SUBMIT
+from raftkv.server.shards import SUBMIT
 
 LOSS: Final = (0.0, 0.0, 0.005, 0.02)
 DUPLICATES: Final = (0.1, 0.5)

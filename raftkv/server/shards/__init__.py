@@ -23,6 +23,11 @@ from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replic
 from raftkv.server.shards.service import ShardService
 from raftkv.server.shards.statistics import ShardStatistics
 from raftkv.server.shards.tasks import Done, Signal, Steps, Task, gather
+from raftkv.server.shards.transactions import reads
+from raftkv.server.shards.transactions.completion import Completion
+from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
+from raftkv.server.shards.transactions.messages import SUBMIT
+from raftkv.server.shards.transactions.recovery import Recovery
 from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
@@ -31,10 +36,12 @@ __all__ = [
     "DESCRIBE",
     "ELECTION_S",
     "SERVICE",
+    "SUBMIT",
     "Add",
     "Caller",
     "Cancel",
     "Change",
+    "Completion",
     "Done",
     "GroupStatus",
     "MemberView",
@@ -43,6 +50,7 @@ __all__ = [
     "MoveSlots",
     "Plan",
     "Rebalance",
+    "Recovery",
     "Remove",
     "Replica",
     "ShardControl",
@@ -54,6 +62,8 @@ __all__ = [
     "Steps",
     "Task",
     "Transaction",
+    "TransactionCoordinator",
     "Watch",
     "gather",
+    "reads",
 ]

@@ -17,7 +17,7 @@ from raftkv.machine.batch import OPEN, Group, SessionRequest
 from raftkv.machine.idempotency import AGE_MS_MAX, DIGEST_BYTES
 from raftkv.machine.shards.transaction_orders import Once
 from raftkv.protocol.decoder import ReplyParser
-from raftkv.server.shards.transactions.request import Transaction, Watch
+from raftkv.server.shards import Transaction, Watch
 from raftkv.store.slots import key_slot
 
 Retry: TypeAlias = Literal["never", "once", "session"]

@@ -20,10 +20,9 @@ from raftkv.machine.shards.outcomes import Outcomes
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transactions import TransactionState
-from raftkv.server.shards.transactions import coordinator, reads
-from raftkv.server.shards.transactions.completion import Completion
-from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
-from raftkv.server.shards.transactions.recovery import Recovery
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import NIL_ARRAY
+from raftkv.server.shards import Completion, Recovery, TransactionCoordinator, reads
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import LOCKED, OWNED
 
@@ -141,7 +140,7 @@ def _confirm_without_reply(self: TransactionState, context: Context, order: orde
 
 
 async def _refuse_unasked(_self: TransactionCoordinator, attempt: Any, refusal: RaftKVError, _hints: object) -> bytes:
-    return coordinator._reply_for(attempt.transaction, refusal)
+    return encode(refusal if refusal.message else NIL_ARRAY, attempt.transaction.proto)
 
 
 def _do_nothing(*_args: object) -> None:

@@ -41,8 +41,7 @@ from raftkv.machine.memory import evict_group
 from raftkv.machine.shards.transaction_orders import Confirm, TransactionId, TransactionOrder, transaction_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.disk import alarm_group
-from raftkv.server.shards import Change, MoveSlots
-from raftkv.server.shards.transactions.request import Transaction
+from raftkv.server.shards import Change, MoveSlots, Transaction
 from raftkv.server.writes import tick_group
 from raftkv.store.slots import key_slot
 
