@@ -189,7 +189,9 @@ def test_waits_survive_the_first_add_a_move_and_failovers(make_sharded):
         assert admin.request("BLMOVE", "left", "right", "LEFT", "LEFT", 0) == b"ball"  # the next may join a pop batch
         wait_until(lambda: b"blocked_clients:4" in admin.request("INFO", "clients"), "all are blocked")
         sharded.add(1)
-        assert admin.request("BLMOVE", "right", "left", "LEFT", "LEFT", 0) == b"ball"
+        for source, target in [("right", "left"), ("left", "right")] * 2:
+            assert admin.request("LLEN", source) == 1
+            assert admin.request("BLMOVE", source, target, "LEFT", "LEFT", 0) == b"ball"
         admin.request("RPUSH", "f", "one")
         admin.request("RPUSH", "d", "two")
         admin.request("XADD", "s", "1-1", "f", "v")
