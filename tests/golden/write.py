@@ -75,13 +75,15 @@ from raftkv.machine.batch import (
 from raftkv.machine.blocked_clients import block_group
 from raftkv.machine.components import control_group
 from raftkv.machine.database_use import claim_group, count_group
+from raftkv.machine.effects import Cause
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import evict_group, full_group, jobs_group, settings_group
 from raftkv.machine.modes import modes_group
 from raftkv.machine.plugins import PLUGINS, load_group
-from raftkv.machine.sessions import RESULT
+from raftkv.machine.sessions import RENEW, RESULT, SESSIONS, Sessions
 from raftkv.machine.shards import orders
+from raftkv.machine.shards import transaction_orders as two_phase
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Transfer
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.transfer import pack_slots
@@ -95,6 +97,7 @@ from raftkv.offline.snapshot import as_json
 from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import files
+from raftkv.server.shards.transactions.replies import Merge, Merged, assemble, encode_layout
 from raftkv.store.cold import ColdStore
 from raftkv.store.dump_format import COLD_VERSION, EXTENSIONS_VERSION, FULL_SEARCH_VERSION
 from raftkv.store.jobs import JobLimits
@@ -349,6 +352,68 @@ def write_history_orders(path: Path) -> None:
         orders.order_group(orders.Take(0, 7, slot, slot, 1, STAMP_MS + 9, 1)),
     ]
     path.write_bytes(header(STAMP_MS + 9, V10) + b"".join(map(encode_group, groups)))
+
+
+def transaction_entry() -> bytes:
+    """Return an entry with every order of two-phase commit, and with a proxy's pipeline in a session."""
+
+    def attempt(number: int) -> two_phase.TransactionId:
+        return two_phase.TransactionId(b"origin", number, STAMP_MS)
+
+    def part(*lines: bytes, **fields: Any) -> two_phase.Part:
+        return two_phase.Part(0, [line.split() for line in lines], **fields)
+
+    session = Sessions().open(10, 1, 0, STAMP_MS).decode()
+    first, second = (SessionRequest(bytes.fromhex(session), sequence, 0) for sequence in (1, 2))
+    once = two_phase.Once(b"n" * 16, b"f" * 16, 5000, 1 << 20, key_slot(b"once"))
+    layout = encode_layout([b"+OK\r\n", Merged([(0, 0), (1, 0)], Merge.SUM, writes=True)], is_multi=True)
+    effect = part(b"SET renamed 1", all_or_nothing=True, causes={0: Cause(b"RENAME", [("g", b"rename_to")])})
+    steps = (
+        two_phase.Prepare(attempt(1), 1, part(b"MSET a 1 b 2"), 2, 1, 1200),
+        two_phase.Commit(attempt(1)),
+        two_phase.Prepare(attempt(2), 1, part(b"SET aborted 1"), 2, 1, 1200),
+        two_phase.Abort(attempt(2)),
+        two_phase.Resolve(attempt(3)),
+        two_phase.Decide(attempt(4), 2, part(b"INCR once"), 3, (1,), layout, once=once),
+        two_phase.Confirm([(attempt(4), b"*1\r\n:1\r\n")]),
+        two_phase.Decide(attempt(5), 2, part(b"DEL a"), 2, (1,), layout, session=first),
+        two_phase.Prepare(attempt(6), 2, part(keys=[b"renamed"], writes=True), 2, 1, 1200),
+        two_phase.Prepare(attempt(6), 2, effect, 2, 1, 1200, 2, STAMP_MS),
+        two_phase.Prepare(attempt(7), 2, part(watches=(WatchedKey(0, b"b", 10),)), 2, 1, 1200),
+    )
+    groups = (
+        orders.order_group(orders.Enlist(0, Directory(1, (Shard(0, "c-0"), Shard(1, "c-1"))))),
+        Group(OPEN, 0, 0, b"", numbers=(60_000,)),
+        plain_group([b"b"])._replace(kind=WATCH),
+        *map(two_phase.transaction_group, steps),
+        plain_group([b"INCR", b"piped"], [b"GET", b"piped"])._replace(run=second, numbers=(3,)),
+        control_group(SESSIONS, RENEW, first.session),
+    )
+    return header(STAMP_MS, V10) + b"".join(map(encode_group, groups))
+
+
+def write_transaction_snapshot(path: Path) -> None:
+    machine = StateMachine()
+    machine.apply(10, transaction_entry())
+    write_machine_snapshot(path, machine)
+
+
+def read_transaction_entry(path: Path) -> Any:
+    machine = StateMachine()
+    results = machine.apply(10, path.read_bytes())
+    outcomes = [msgspec.msgpack.decode(result, type=two_phase.Outcome) for result in results[3:-2]]
+    return {
+        "results": [*map(repr, (*outcomes, *results[-2:]))],
+        "keys": list(as_json(machine.keyspace)),
+        "transactions": _transactions(machine),
+    }
+
+
+def _transactions(machine: StateMachine) -> Any:
+    state = machine.transactions
+    replies = [assemble(item.layout, {0: item.replies, 1: [b":1\r\n"]}) for item in state.decisions.values()]
+    rows = (*state.prepared.values(), *state.decisions.values(), *replies, *state.outcomes.by_origin.items())
+    return [*map(repr, (*rows, *state.decided.items(), *state.committed.items()))]
 
 
 def write_shard_snapshot(path: Path) -> None:
@@ -614,6 +679,7 @@ def read_snapshot(path: Path) -> Any:
         "shards": _shard_state(machine),
         "history": _history(machine),
         "hooks": _hooks(machine),
+        "transactions": _transactions(machine),
         "functions": [[name.decode(), text.decode()] for name, text in functions],
     }
     return {
@@ -749,7 +815,9 @@ def write_catalog_orders(path: Path) -> None:
 
 
 def write_extended_copy(path: Path, machine: StateMachine) -> None:
-    (*_, copy) = machine.catalog.content()._replace(revision=9).orders_after(None)
+    content = machine.catalog.content()._replace(revision=9)
+    content.extensions.pop(History.name, None)  # its rules have their own sample: see write_history_orders
+    (*_, copy) = content.orders_after(None)
     path.write_bytes(header(STAMP_MS, machine.cluster_version) + encode_group(catalog.catalog_group(copy)))
 
 
@@ -792,6 +860,7 @@ READERS = {
     "manifest": lambda path: msgspec.to_builtins(manifest.read_manifest(path)),
     "progress": read_progress,
     "orders": read_shard_orders,
+    "transactions": read_transaction_entry,
     "batch": lambda path: explain(path.read_bytes(), 1),
 }
 """The reader for each golden file, keyed by the first word of its name."""
@@ -872,6 +941,8 @@ def current() -> Iterator[tuple[str, Any]]:
     plugin = load_group(b"empty", b"\0asm\1\0\0\0", [b"f", b"g"], replace=False)
     yield "snapshot-1-state-6-plugins", lambda path: write_snapshot(path, plugin, cluster_version=V9)
     yield f"orders-{V7}", write_shard_orders
+    yield f"transactions-{V10}", lambda path: path.write_bytes(transaction_entry())
+    yield "snapshot-1-state-6-cluster-10-transactions", write_transaction_snapshot
     yield f"orders-{V10}-history", write_history_orders
     yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
     yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())

@@ -135,6 +135,7 @@ def test_what_is_written_today_is_the_same(name, tmp_path):
         "eventual-4",
         "orders-7",
         "orders-10",
+        "transactions-10",
         "log-1",
         "log-2",
         "identity-1",
