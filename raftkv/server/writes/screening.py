@@ -19,6 +19,7 @@ from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.required_versions import VersionRequirement, command_requirement, group_requirement
+from raftkv.machine.shards.transaction_orders import TRANSACTIONS, Decide, Prepare, decode_order
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
@@ -74,9 +75,10 @@ def screen_cold_values(request: PendingRequest, machine: StateMachine) -> list[P
     group = request.group
     if group is not None and group.kind not in {PLAIN, TXN, RUN, ORDER}:
         return [request]
-    raw = request.raw or encode_commands(request.commands)
     if group is not None and group.kind == ORDER:
         raw = encode_commands(_commands_of(group))
+    else:
+        raw = request.raw or encode_commands(request.commands)
     if group is not None and group.kind == RUN:
         raw = b"".join([inner.data for inner in groups(raw, 0)])
     if not _exceeded_limit(machine, request.database, raw):
@@ -85,20 +87,24 @@ def screen_cold_values(request: PendingRequest, machine: StateMachine) -> list[P
 
 
 def _screen_cold_one(request: PendingRequest, machine: StateMachine) -> PendingRequest | None:
-    group = request.group
-    refused: dict[int, RaftKVError] = {
-        at: too_much_cold_data(limit)
-        for at, argv in enumerate(request.commands if group is None else _commands_of(group))
-        if (limit := _exceeded_limit(machine, request.database, encode_commands([argv])))
-        and not _is_script(argv)  # a script loads its keys one after another
-    }
-    if group is not None and not refused:  # the replies of a transaction keep their values in memory
-        commands = _commands_of(group)
-        reads = [argv for argv in commands if _may_reply_with_values(argv)]
-        if len(scripts := [*filter(_is_script, commands)]) > 1:
-            reads += scripts
-        if limit := _exceeded_limit(machine, request.database, encode_commands(reads)):
-            refused[0] = too_much_cold_data(limit)
+    group, database = request.group, request.database
+    commands = request.commands if group is None else _commands_of(group)
+    has_several_scripts = sum(map(_is_script, commands)) > 1  # a script loads its keys one after another
+    refused: dict[int, RaftKVError] = {}
+    selected: list[Argv] = []
+    reads: list[Argv] = []
+    for at, argv in enumerate(commands):
+        if argv[0].upper() == b"SELECT":
+            selected = [argv]
+            reads.append(argv)
+            continue
+        if not _is_script(argv) and (limit := _exceeded_limit(machine, database, encode_commands([*selected, argv]))):
+            refused[at] = too_much_cold_data(limit)
+        if _may_reply_with_values(argv) or (has_several_scripts and _is_script(argv)):
+            reads.append(argv)
+    # The replies of a transaction keep their values in memory.
+    if group is not None and not refused and (limit := _exceeded_limit(machine, database, encode_commands(reads))):
+        refused[0] = too_much_cold_data(limit)
     if group is None or not refused:
         return _without(request, refused)
     error = refused[min(refused)]
@@ -108,11 +114,18 @@ def _screen_cold_one(request: PendingRequest, machine: StateMachine) -> PendingR
 
 
 def _commands_of(group: Group) -> list[Argv]:
-    """Return the data commands of a group. Among control records, only that of RAFT.ONCE has any."""
+    """Return the data commands of a group."""
     commands = commands_in(group)
-    if group.kind != ORDER:
-        return commands
-    return [argv for record in commands if record[0] == RECEIPTS for argv in parse_commands(record[-1])]
+    return commands if group.kind != ORDER else [argv for record in commands for argv in _commands_of_order(record)]
+
+
+def _commands_of_order(record: Argv) -> list[Argv]:
+    """Return the data commands of RAFT.ONCE, or of a part of a transaction across slots that may still be refused."""
+    if record[0] == RECEIPTS:
+        return parse_commands(record[-1])
+    if record[0] == TRANSACTIONS and isinstance(order := decode_order(record[-1]), Prepare | Decide):
+        return [[b"SELECT", b"%d" % order.part.database], *order.part.commands]
+    return []
 
 
 def _may_reply_with_values(argv: Argv) -> bool:
