@@ -9,7 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import CommandError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.machine.machine import SESSION_REPLY_BYTES_MAX
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, TransactionId
 from raftkv.protocol.encoder import encode
@@ -25,6 +26,7 @@ CONFIRM_S: Final = 0.02
 """How long confirmations are collected for one log entry."""
 CONFIRM_BYTES_MAX: Final = 1024 * 1024
 LOST: Final = encode(UnknownOutcomeError("the transaction was committed, but a shard no longer has its replies"), 2)
+_TOO_LARGE: Final = encode(CommandError("the transaction was applied, but its reply was too large to keep"), 2)
 
 
 class Completion:
@@ -75,7 +77,8 @@ class Completion:
         if decider not in self._unconfirmed:
             self._replica.call_later(CONFIRM_S, partial(self._flush, decider))
         waiting = self._unconfirmed.setdefault(decider, [])
-        waiting.append((decision.id, reply if decision.session or decision.once else b"", done))
+        kept = reply if len(reply) <= SESSION_REPLY_BYTES_MAX else _TOO_LARGE
+        waiting.append((decision.id, kept if decision.session or decision.once else b"", done))
         if len(waiting[-1][1]) * len(waiting) > CONFIRM_BYTES_MAX:
             self._flush(decider)
 

@@ -1,0 +1,34 @@
+"""What a transaction across shards keeps out of the shards' logs."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.machine.shards.transaction_orders import Once
+from raftkv.server.shards import Task, Transaction
+from raftkv.store.slots import key_slot
+from tests.unit.server.shards.harness import World
+from tests.unit.server.shards.test_transaction_recovery import key_in
+
+
+@pytest.fixture
+def world():
+    return World(2)
+
+
+def run(world, commands, once=None):
+    control, results = world.node(0).control, []
+    steps = control.transactions.run(Transaction(0, commands, is_multi=True, once=once))
+    Task(control.replica.call_later, steps, lambda reply, error: results.append(error or reply))
+    world.until(lambda: results)
+    return results[0]
+
+
+def test_a_reply_that_is_too_large_as_a_whole_is_not_kept(world, monkeypatch):
+    monkeypatch.setattr("raftkv.server.shards.transactions.completion.SESSION_REPLY_BYTES_MAX", 1500)
+    keys = key_in(world, 0), key_in(world, 1)
+    run(world, [[b"SET", key, b"x" * 1000] for key in keys])
+    once, commands = Once(b"n" * 16, b"f" * 16, 60_000, 1 << 20, key_slot(keys[1])), [[b"GETDEL", key] for key in keys]
+    assert run(world, commands, once).count(b"x") == 2000
+    world.until(lambda: not world[1].machine.transactions.decisions)
+    assert b"was applied, but its reply was too large" in run(world, commands, once)
