@@ -350,6 +350,13 @@ def move(ctx: Context, argv: Argv) -> Reply:
 def swapdb(ctx: Context, argv: Argv) -> Reply:
     first = parse_int(argv[1], "invalid first DB index", low=_INT32_MIN, high=_INT32_MAX)
     second = parse_int(argv[2], "invalid second DB index", low=_INT32_MIN, high=_INT32_MAX)
+    check_swap(ctx, first, second)
+    ctx.keyspace.swap(first, second)
+    return OK
+
+
+def check_swap(ctx: Context, first: int, second: int) -> None:
+    """Raise CommandError if indexes or extensions keep two databases from being swapped."""
     if ctx.keyspace.slot_states is not None:
         one, other = (set(definitions_of(ctx.keyspace[number].collections)) for number in (first, second))
         if one != other:  # they would swap with the keys, on this shard alone
@@ -357,8 +364,6 @@ def swapdb(ctx: Context, argv: Argv) -> Reply:
             raise CommandError(f"a sharded cluster can swap only databases that have the same {indexes}")
     for number in (first, second):
         check_may_swap(ctx.keyspace, number)
-    ctx.keyspace.swap(first, second)
-    return OK
 
 
 @command(

@@ -53,7 +53,7 @@ SCRIPT_BYTES: Final = 1 << 20
 DELETED_MAX: Final = 256
 """How many names of deleted libraries are remembered, so that a repeated FUNCTION DELETE succeeds."""
 LOCKS_HELD: Final = (
-    "hooks, schemas and functions cannot change while a transaction across shards is prepared; nothing was done. "
+    "this definition cannot change while a transaction across shards is prepared; nothing was done. "
     "RAFT.SHARDS STATUS lists those in doubt"
 )
 _UNREADABLE: Final = "this change of the catalog cannot be read"
@@ -169,6 +169,13 @@ def _changes_verdicts(order: Order) -> bool:
     return isinstance(order, ExtendedCopy) or (isinstance(order, Copy) and order.functions is not None)
 
 
+def _changes_databases(order: Order) -> bool:
+    """Return whether an order could make a prepared SWAPDB or HISTORY.REVERT fail."""
+    if isinstance(order, Run):
+        return unwrap_script(order.argv or [b""])[0].upper().startswith((b"FT.", b"JSON.", b"HISTORY."))
+    return isinstance(order, Copy) and order.indexes is not None
+
+
 def _has_version_10_index(copy: Copy) -> bool:
     return any(isinstance(item, SearchDefinition) and item.needs_version_10 for item in chain(*copy.indexes or ()))
 
@@ -239,7 +246,9 @@ class Catalog:
         number = self._host.shards.number
         if number is None or isinstance(order, Run) != (number == 0):
             raise CommandError("only shard 0 changes the catalog, and only other shards copy it")
-        if any(part.writes for part in self._host.transactions.prepared.values()) and _changes_verdicts(order):
+        writers = [part for part in self._host.transactions.prepared.values() if part.writes]
+        covers_databases = any(part.slots is None for part in writers)
+        if (writers and _changes_verdicts(order)) or (covers_databases and _changes_databases(order)):
             raise CommandError(LOCKS_HELD, code="TRYAGAIN")
         if isinstance(order, Run):
             return self._run(context, order)

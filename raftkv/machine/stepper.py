@@ -79,17 +79,27 @@ class Stepper:
             command = None  # applying the group fails, unless it is aborted
         return self._refusal([(self.position, command)])
 
-    def admit(self, commands: Sequence[Argv], *, quarantines: bool = True) -> AbortedError | None:
+    def admit(self, commands: Sequence[Argv]) -> AbortedError | None:
         """Advance to the next command, or to all commands of a transaction. Return None if they may run.
 
         Otherwise return the error to reply with. A command may not run if it was aborted after failing to apply, or is
-        quarantined because it resembles an aborted command. Pass ``quarantines=False`` if it is too late for that.
+        quarantined because it resembles an aborted command.
         """
         group, self._first = self.position.group, self._next
         self._next += len(commands)
         self.enter(0)
-        steps = [(Position(group, at), argv) for at, argv in enumerate(commands, self._first)]
-        return self._refusal(steps if quarantines else [step for step in steps if step[0] in self._aborted])
+        return self._refusal([(Position(group, at), argv) for at, argv in enumerate(commands, self._first)])
+
+    def admit_each(self, commands: Sequence[Argv]) -> dict[int, AbortedError]:
+        """Advance to the commands of a transaction that can no longer be refused. Return the errors of those that were
+        aborted, by offset. The offset behind the last command stands for the work that follows it.
+        """
+        group, self._first = self.position.group, self._next
+        self._next += len(commands) + 1
+        self.enter(0)
+        steps = ((Position(group, at), argv) for at, argv in enumerate([*commands, None], self._first))
+        found = ((step[0], self._refusal([step])) for step in steps if step[0] in self._aborted)
+        return {position.command - self._first: error for position, error in found if error is not None}
 
     def enter(self, offset: int) -> None:
         """Set the current position to the command at ``offset`` among the commands last passed to :meth:`admit`."""

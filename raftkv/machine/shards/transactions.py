@@ -9,7 +9,7 @@ and ``Resolve`` ensures that it never will be.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final, Protocol
 
@@ -18,15 +18,15 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, Context
-from raftkv.commands.slots import data_command, writes_prefix
-from raftkv.errors import CommandError, InvariantError, MissingDatabaseError
+from raftkv.commands.slots import data_command
+from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.blocked_clients import BlockedClients
 from raftkv.machine.effects import with_causes
 from raftkv.machine.idempotency import IdempotencyCache, reused_key_error
-from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.runner import Runner
 from raftkv.machine.sessions import Sessions
+from raftkv.machine.shards import admission
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.locks import EVERYTHING, Claim, Locks, claim_of
@@ -45,6 +45,8 @@ from raftkv.versions import LATEST, V10
 
 REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most that the replies of one part may take, as every replica encodes and keeps them."""
+_SKIPPED: Final[Argv] = [b"(ABORTED)"]
+"""An unknown command, which keeps the place of an aborted one."""
 
 
 class Prepared(msgspec.Struct, array_like=True):
@@ -159,6 +161,7 @@ class TransactionState:
             return ending
         if known is None and order.round > 1:
             return Outcome("aborted")
+        self._step_into(order.part)
         claim, time_ms = self._claim(context, order), order.at_ms or context.now_ms
         if (refusal := self._admit(context, order, claim, time_ms)) is not None:
             return refusal
@@ -180,6 +183,7 @@ class TransactionState:
 
     def _try_decide(self, context: Context, order: orders.Decide) -> Outcome:
         """Commit the transaction, or else abort it, so that no copy of the order can commit it later."""
+        self._step_into(order.part)
         claim, time_ms, once = self._claim(context, order), order.at_ms or context.now_ms, order.once
         refusal = self._earlier_attempt(context, order)
         is_lookup = once is not None and not (order.others or order.part.commands)
@@ -190,9 +194,7 @@ class TransactionState:
             return refusal
         if once is not None:
             self._host.idempotency.make_space(once.capacity, context.now_ms)
-        if (aborted := self._aborted_command(order.part)) is not None:
-            raise aborted
-        replies = self._run(context, order, time_ms, out_of_memory=context.out_of_memory)
+        replies = self._run(context, order, time_ms, {}, out_of_memory=context.out_of_memory)
         for shard in order.others:
             self.decided[shard] += 1
         if order.others or order.session or once:
@@ -225,11 +227,11 @@ class TransactionState:
             return Outcome("committed", None if ending is None else ending.replies, context.now_ms)
         order = prepared.order
         self.committed[order.decider] += 1
-        if (aborted := self._aborted_command(order.part)) is not None:  # the locks must not outlive it
-            replies = [encode(aborted, 2)] * len(order.part.commands)
-            self._end(context, transaction, replies)
-        else:
-            replies = self._run(context, order, prepared.time_ms, out_of_memory=prepared.out_of_memory)
+        stepper, commands = self._host.runner.stepper, order.part.commands
+        aborted = {} if stepper is None else stepper.admit_each(commands)
+        if aborted and (order.part.all_or_nothing or len(commands) in aborted):  # the cause may be any of the commands
+            aborted = dict.fromkeys(range(len(commands)), aborted[min(aborted)])
+        replies = self._run(context, order, prepared.time_ms, aborted, out_of_memory=prepared.out_of_memory)
         return Outcome("committed", replies, context.now_ms, context.index)
 
     def _abort(self, context: Context, transaction: TransactionId) -> Outcome:
@@ -262,12 +264,9 @@ class TransactionState:
     ) -> Outcome | None:
         """Return or raise whatever keeps a part from running at ``time_ms``."""
         host, keyspace, part = self._host, context.keyspace, order.part
-        for number in (part.database, *(watched.database for watched in part.watches)):
-            if not 0 <= number < len(keyspace.databases):
-                raise MissingDatabaseError(number)
-            if isinstance(keyspace.databases[number], RemoteDatabase) and claim.slots:
-                raise RemoteDatabase.refusal()
-        if not claim.is_everything:
+        admission.check_databases(keyspace, part, has_keys=bool(claim.slots))
+        is_keyless = claim.is_everything and claim_of_part(keyspace, part, context.version) is EVERYTHING
+        if not is_keyless:
             if (unserved := self._unserved(context, claim.slots)) is not None:
                 return unserved
         elif keyspace.rebalancing:
@@ -279,12 +278,14 @@ class TransactionState:
             return Outcome("locked")
         if self.locks.refuses(keyspace, claim, order.id):
             return Outcome("locked")
+        if host.runner.refusal is not None and (isinstance(order, orders.Prepare) or order.is_prepared):
+            admission.check_scripts(part, host.runner.refusal)
         # Memory is freed first, because that may evict keys and so is no part of the transaction.
         host.runner.growth.admit(context, part.commands)
         now_ms, keyspace.now_ms, context.db_index = keyspace.now_ms, time_ms, part.database
         try:
-            if claim.is_everything:
-                _try_prefix_write(context, part)
+            if is_keyless:
+                admission.check_whole_databases(context, part)
             refusal = admit_transaction(host, context, part.commands, part.watches, all_or_nothing=part.all_or_nothing)
         finally:
             keyspace.now_ms = now_ms
@@ -300,15 +301,27 @@ class TransactionState:
             return None
         return Outcome("locked" if shards.is_moving(slot) else "moved", slot=slot, shard=shards.map.owner(slot))
 
-    def _aborted_command(self, part: Part) -> CommandError | None:
-        """Return the error if a command of the part has failed on every replica, and must be skipped this time."""
+    def _step_into(self, part: Part) -> None:
+        """Raise the error if a command of the part was aborted or is quarantined. From here on, a failure counts against
+        the commands. If it counted against the order, the quarantine would come to refuse all orders, even ``Commit``.
+        """
         stepper = self._host.runner.stepper
-        return None if stepper is None or not part.commands else stepper.admit(part.commands, quarantines=False)
+        if stepper is not None and part.commands and (refusal := stepper.admit(part.commands)) is not None:
+            raise refusal
 
     def _run(
-        self, context: Context, order: orders.Prepare | orders.Decide, time_ms: int, *, out_of_memory: bool
+        self,
+        context: Context,
+        order: orders.Prepare | orders.Decide,
+        time_ms: int,
+        aborted: Mapping[int, CommandError],
+        *,
+        out_of_memory: bool,
     ) -> list[bytes]:
-        """Run a part under the conditions in which it was admitted, end the transaction, and return the replies."""
+        """Run a part under the conditions in which it was admitted, end the transaction, and return the replies.
+
+        ``aborted`` has the errors of the commands that have failed on every replica and are skipped, by position.
+        """
         keyspace, runner, part = context.keyspace, self._host.runner, order.part
         before = keyspace.now_ms, context.out_of_memory, runner.guard, runner.refusal
         keyspace.now_ms, context.out_of_memory, runner.guard = time_ms, out_of_memory, None
@@ -316,13 +329,18 @@ class TransactionState:
         if lifts_refusal := runner.refusal is not None and order.id in self.prepared:
             runner.set_refusal(None)
         try:
-            raw = encode_commands(part.commands)
             commands = with_causes(part.commands, part.causes)
+            if aborted:
+                commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
+            raw = encode_commands(commands)
             found = run_admitted(self._host, context, commands, raw, all_or_nothing=part.all_or_nothing)
         finally:
             keyspace.now_ms, context.out_of_memory, runner.guard, refusal = before
             if lifts_refusal:
                 runner.set_refusal(refusal)
+        if runner.stepper is not None and isinstance(order, orders.Prepare):
+            runner.stepper.enter(len(found))
+            found = [aborted.get(at, reply) for at, reply in enumerate(found)]
         if exceeds(found, REPLY_BYTES_MAX):
             lost = f"the command was applied, but its replies from one shard exceed {REPLY_BYTES_MAX} bytes"
             found = [CommandError(f"{lost}; use fewer keys at once")] * len(found)
@@ -405,13 +423,6 @@ class TransactionState:
         for decision in state.decisions:
             self._keep(decision)
         self._notify()
-
-
-def _try_prefix_write(context: Context, part: Part) -> None:
-    """Raise the error with which a write to a key prefix would fail on this shard. It is its part's only command."""
-    for argv in part.commands:
-        if (command := data_command(argv, context.version)) is not None and writes_prefix(command, argv):
-            command.function(context, argv if len(argv) > -command.arity else [*argv, b"DRYRUN"])
 
 
 def _request_of(item: orders.Decide | Decision) -> Hashable:

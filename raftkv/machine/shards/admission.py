@@ -1,0 +1,65 @@
+"""Finds what would make a part fail on this shard alone, while the other shards commit theirs.
+
+Shards can differ in their number of databases, in how far their copy of the catalog has come, and in their free disk
+space. The checks raise CommandError, which refuses the whole transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftkv.access.permissions import SCRIPTS
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.keys import check_swap
+from raftkv.commands.registry import Context, lookup
+from raftkv.commands.slots import data_command, writes_prefix
+from raftkv.errors import CommandError, MissingDatabaseError
+from raftkv.machine.modes import EventualPlaceholder, RemoteDatabase
+from raftkv.machine.shards.transaction_orders import Part
+from raftkv.machine.transactions import DISCARDED
+from raftkv.store.keyspace import DATABASES_MAX, Keyspace
+
+
+def check_databases(keyspace: Keyspace, part: Part, *, has_keys: bool) -> None:
+    """Check the databases that a part uses. After a failed SELECT, it would go on in the wrong one."""
+    selected = [number for (number,) in _databases_named(keyspace, part, b"SELECT", 1)]
+    if any(isinstance(keyspace[number], EventualPlaceholder) for number in selected):
+        raise _discarded(CommandError("an eventual database cannot be used together with a linearizable one"))
+    for number in (part.database, *(watched.database for watched in part.watches)):
+        if not 0 <= number < len(keyspace.databases):
+            raise MissingDatabaseError(number)
+        if isinstance(keyspace.databases[number], RemoteDatabase) and has_keys:
+            raise RemoteDatabase.refusal()
+
+
+def check_whole_databases(context: Context, part: Part) -> None:
+    """Check the swaps of a part, or its write to a key prefix, which is then its only command."""
+    for numbers in _databases_named(context.keyspace, part, b"SWAPDB", 2):
+        try:
+            check_swap(context, *numbers)
+        except CommandError as error:
+            raise _discarded(error) from None
+    for argv in part.commands:
+        if (command := data_command(argv, context.version)) is not None and writes_prefix(command, argv):
+            command.function(context, argv if len(argv) > -command.arity else [*argv, b"DRYRUN"])
+
+
+def check_scripts(part: Part, alarm: CommandError) -> None:
+    """Refuse a script that may write during a disk alarm, which would not stop it once its part is prepared."""
+    for argv in map(unwrap_script, part.commands):
+        if argv[0].upper() in SCRIPTS and lookup(argv).write:
+            raise _discarded(alarm)
+
+
+def _databases_named(keyspace: Keyspace, part: Part, name: bytes, count: int) -> Iterator[list[int]]:
+    """Yield the ``count`` arguments of each SELECT or SWAPDB, except of those that are invalid on every shard."""
+    for args in (argv[1:] for argv in part.commands if argv[0].upper() == name):
+        numbers = [int(arg) for arg in args if len(arg) <= 3 and arg.isdigit() and int(arg) < DATABASES_MAX]
+        if len(numbers) == len(args) == count:
+            if max(numbers) >= len(keyspace.databases):
+                raise MissingDatabaseError(max(numbers))
+            yield numbers
+
+
+def _discarded(error: CommandError) -> CommandError:
+    return CommandError(f"{DISCARDED}{error}", code="EXECABORT")
