@@ -7,12 +7,15 @@ it. A decision that has been unconfirmed for too long is finished as its coordin
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftkv.errors import RaftKVError
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.slots import data_command, slot_keys
+from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.shards import transaction_orders as orders
-from raftkv.machine.shards.transaction_orders import Decision, TransactionId
+from raftkv.machine.shards.transaction_orders import Decision, Part, TransactionId
 from raftkv.server.shards.messages import InDoubt
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.tasks import Steps, Task
@@ -56,7 +59,7 @@ class Recovery:
                 item.order.decider,
                 int(1000 * (now - self._seen[transaction])),
                 SLOTS if item.slots is None else len(item.slots),
-                [key[:KEY_BYTES_LISTED].decode(errors="backslashreplace") for key in (item.keys or ())[:KEYS_LISTED]],
+                _first_keys(item.order.part),
                 self._errors.get(transaction, ""),
             )
             for transaction, item in self._state.prepared.items()
@@ -101,3 +104,12 @@ class Recovery:
     async def _finish(self, decision: Decision) -> None:
         own = self._replica.state.number or 0
         self._completion.confirm(own, decision, await self._completion.commit(own, decision, 0), lambda _: None)
+
+
+def _first_keys(part: Part) -> list[str]:
+    """Name some of a part's keys. Its lock names none if it covers whole slots."""
+    keys = {*part.keys[:KEYS_LISTED], *(watched.key for watched in part.watches[:KEYS_LISTED])}
+    for argv in map(unwrap_script, part.commands[:KEYS_LISTED]):
+        with suppress(CommandError):
+            keys.update(slot_keys(data_command(argv), argv)[:KEYS_LISTED])
+    return [key[:KEY_BYTES_LISTED].decode(errors="backslashreplace") for key in sorted(keys)[:KEYS_LISTED]]

@@ -1,4 +1,4 @@
-"""What a transaction across shards keeps out of the shards' logs."""
+"""Transactions across shards with large replies, full disks and odd keys."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkv.machine.shards.transaction_orders import Once
 from raftkv.server.shards import Task, Transaction
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards.harness import World
-from tests.unit.server.shards.test_transaction_recovery import key_in
+from tests.unit.server.shards.test_transaction_recovery import key_in, start
 
 
 @pytest.fixture
@@ -32,3 +32,15 @@ def test_a_reply_that_is_too_large_as_a_whole_is_not_kept(world, monkeypatch):
     assert run(world, commands, once).count(b"x") == 2000
     world.until(lambda: not world[1].machine.transactions.decisions)
     assert b"was applied, but its reply was too large" in run(world, commands, once)
+
+
+def test_the_status_names_the_keys_of_a_part_that_locks_whole_slots():
+    world = World(3)
+    world.tasks = []
+    near, far = b"\xff{%b}" % key_in(world, 0), key_in(world, 1)
+    start(world, 2, [b"EVAL", b"return 1", b"1", near], [b"INCR", far])
+    world.until(lambda: world[0].machine.transactions.prepared)
+    world[2].kill_leader()
+    world[1].kill_leader()
+    world.until(world.node(0).control.recovery.in_doubt)
+    assert world.node(0).control.recovery.in_doubt()[0].keys == [near.decode(errors="backslashreplace")]
