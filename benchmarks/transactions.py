@@ -101,8 +101,8 @@ class Loads:
         self.system = system
         self.pairs = choose_pairs(system.cluster.assert_one_owner_per_slot(), PARTICIPANT, DECIDER)
         for pairs in self.pairs.values():
-            options = self._options(FILL, pairs, CLIENTS)
-            options["requests"] = len(pairs)
+            options = self._options(FILL, pairs, 1)
+            options["requests"] = options["pipeline"] = len(pairs)
             verified(system, tools.resp(system.proxy_port, "set", seconds=tools.SLACK_S, keys=1, **options))
 
     def _options(self, case: Case, pairs: Sequence[Pair], clients: int) -> tools.LoadOptions:

@@ -9,7 +9,8 @@ import asyncio
 import struct
 from collections.abc import Callable
 from functools import partial
-from typing import Final, cast
+from math import inf
+from typing import Final, NamedTuple, cast
 
 from raftkv.consensus.transport.messages import MAX_FRAME_BYTES
 from raftkv.consensus.transport.tunnels import TunnelError, Tunnels, TunnelTarget
@@ -72,6 +73,14 @@ class _Frames(asyncio.Protocol):
         self._on_close()
 
 
+class _Pending(NamedTuple):
+    done: Done
+    timeout_s: float
+    deadline: float
+    received: int
+    """The number of responses that its link had received when it was sent."""
+
+
 class _Link:
     """The requests to one node. Those made while the tunnel is being opened wait for it."""
 
@@ -80,8 +89,10 @@ class _Link:
         self._target = target
         self._frames: _Frames | None = None
         self._unsent: dict[int, bytes] = {}
-        self._pending: dict[int, tuple[Done, asyncio.TimerHandle, float]] = {}
-        """The callback, timer and timeout of each request."""
+        self._pending: dict[int, _Pending] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        """One for all requests, which is cheaper. It is due at ``_due``, and no deadline is earlier."""
+        self._due = inf
         self._number = self._received = 0
         self._used_at = self._loop.time()
         self.closed = False
@@ -115,8 +126,8 @@ class _Link:
             done(None, BusyError(f"too many requests are waiting for {self._target.node_id}"))
         else:
             self._number += 1
-            timer = self._loop.call_later(timeout_s, self._expire, self._number, self._received, timeout_s)
-            self._pending[self._number] = (done, timer, timeout_s)
+            self._pending[self._number] = _Pending(done, timeout_s, self._used_at + timeout_s, self._received)
+            self._wake_by(self._used_at + timeout_s)
             if frames is None:
                 self._unsent[self._number] = data
             else:
@@ -125,24 +136,36 @@ class _Link:
     def _on_response(self, number: int, data: bytes) -> None:
         self._received += 1
         if number in self._pending:
-            done, timer, _ = self._pending.pop(number)
-            timer.cancel()
-            done(data, None)
+            self._pending.pop(number).done(data, None)
+
+    def _wake_by(self, deadline: float) -> None:
+        if deadline < self._due:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._due, self._timer = deadline, self._loop.call_at(deadline, self._expire_due)
+
+    def _expire_due(self) -> None:
+        due, self._due = max(self._due, self._loop.time()), inf
+        for number, request in list(self._pending.items()):
+            if request.deadline <= due and number in self._pending:
+                self._expire(number, request.received, request.timeout_s)
+        self._wake_by(min((request.deadline for request in self._pending.values()), default=inf))
 
     def _expire(self, number: int, received: int, timeout_s: float) -> None:
         self._fail(number, f"{self._target.node_id} did not answer within {timeout_s:.1f} s")
         # The connection may be dead without having closed. But it is also silent behind a large request.
-        is_excused = any(allowed_s > timeout_s for _, _, allowed_s in self._pending.values())
+        is_excused = any(other.timeout_s > timeout_s for other in self._pending.values())
         if self._frames is not None and received == self._received and not is_excused:
             self.close()
 
     def _fail(self, number: int, message: str) -> None:
-        done, timer, _ = self._pending.pop(number)
-        timer.cancel()
+        done = self._pending.pop(number).done
         done(None, UnknownOutcomeError(message) if self._unsent.pop(number, None) is None else TunnelError(message))
 
     def close(self, message: str = "") -> None:
         self.closed = True
+        if self._timer is not None:
+            self._timer.cancel()
         if self._frames is not None:
             self._frames.transport.abort()
         elif asyncio.current_task(self._loop) is not self._opening:
