@@ -194,6 +194,8 @@ class Context:
     """Set while a script runs whose writes count against ``maxmemory``."""
     refused_slots: frozenset[int] = frozenset()
     """The slots in which a lock has refused a command."""
+    in_transaction: bool = False
+    """Whether the command is one of a transaction's, and so cannot be refused and run again by itself."""
 
     @property
     def db(self) -> Database:

@@ -71,6 +71,7 @@ from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
 from raftkv.machine.sessions import NOT_STORED, REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.orders import SHARDS
+from raftkv.machine.shards.remainder import Remainder
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS
 from raftkv.machine.shards.transactions import TransactionState
@@ -551,18 +552,22 @@ class StateMachine:
         return encode(refusal, 2)[:-2] + NOT_STORED
 
     def _apply_pipeline(self, context: Context, group: Group, run: SessionRequest, *, is_awaited: bool) -> GroupResult:
-        """Apply a pipeline in a session. Its replies are encoded and kept in one RESP version only."""
+        """Apply a pipeline in a session, or what locks have left of it. Its replies are kept in one RESP version only."""
         try:
             known = self.sessions.find(run, self.stamp_ms)
         except CommandError as error:
             return error
-        if known is not None:
-            return known
         context.db_index, proto = group.database, group.numbers[0]
+        earlier = b"" if known is None else known[proto - 2]
+        rest = Remainder(group, earlier)
+        if known is not None and not (earlier and rest.count):
+            return known
         # Beyond the room, sizes are estimates. The margin keeps those from deciding what a replica stores.
         room = PIPELINE_REPLY_BYTES_MAX if is_awaited else 2 * SESSION_REPLY_BYTES_MAX
-        replies, size, _, _ = self.runner.run_encoded(context, group.data, group.commands, proto, room)
-        kept = replies if size <= SESSION_REPLY_BYTES_MAX else _PIPELINE_TOO_LARGE * group.commands
+        replies, size, _, _ = self.runner.run_encoded(context, rest.data, rest.count, proto, room)
+        fits = size + len(earlier) <= SESSION_REPLY_BYTES_MAX
+        replies = rest.merged(replies, self.keyspace.locked_slots if fits else ()) if replies else b""
+        kept = replies if fits else _PIPELINE_TOO_LARGE * group.commands
         self.sessions.store_reply(run, (kept, b"") if proto == 2 else (b"", kept))
         return (replies or kept,) * 2
 

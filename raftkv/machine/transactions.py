@@ -86,6 +86,7 @@ def run_admitted(
     """Run the commands of a transaction, whose RESP form is ``raw``, and return their replies."""
     runner, gate = host.runner, host.keyspace.write_gate
     runner.growth.begin_transaction()
+    context.in_transaction = True
     try:
         if gate is None or not (all_or_nothing and commands):
             return _run_commands(runner, context, raw, commands)
@@ -94,6 +95,7 @@ def run_admitted(
         runner.run_postponed(context, commands[-1], react)
         return replies
     finally:
+        context.in_transaction = False
         runner.growth.end_transaction()
 
 

@@ -207,7 +207,7 @@ class Connection:
                 return reply(encode(retry, 2))
             if (slot := slot_of_reply(encoded)) is None:
                 return reply(encoded)
-            redirector.resolve(self, [slot], deadline, partial(decided, slot, is_stored(encoded)))
+            redirector.resolve(self, [slot], deadline, partial(decided, slot, is_stored(encoded)), commands)
             return True
 
         def decided(slot: int, stored: bool, verdicts: dict[int, RaftKVError | None]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import partial
 from itertools import count
 from random import Random
@@ -23,11 +23,11 @@ from persistence.directory import DataDirectory
 from raftkv.consensus.outcomes import Cause
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import ORDER, Group, commands_in, encode_group
+from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS, decode_order
 from raftkv.server.catalog import CatalogControl
 from raftkv.server.connections import Redirector
-from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl
-from raftkv.server.shards.tasks import Steps, Task
+from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl, Steps, Task
 from raftkv.server.telemetry import Metrics
 
 STEP_S: Final = 0.1
@@ -94,8 +94,8 @@ class ShardNode(SimMember):
         """Return the client address of a shard's leader, or else of another member. It is empty if none is known."""
         return next((member.client_address for member in self.control.view.members(shard)), "")
 
-    def take_turn(self, slots: Collection[int], run: Callable[[], None]) -> None:
-        self.control.take_turn(slots, run)
+    def take_turn(self, claim: Claim, run: Callable[[], None]) -> None:
+        self.control.turns.take(claim, run)
 
     def start_task(self, steps: Callable[[], Steps[Any]], done: Done) -> None:
         """Run a coroutine for a client. If the node crashes first, ``done`` gets an unknown outcome."""

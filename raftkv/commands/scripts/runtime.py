@@ -122,7 +122,7 @@ class ScriptRuntime:
             if ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
                     raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
-                self._slot.begin(argv[3 : 3 + count], via_proxy=ctx.via_proxy)
+                self._slot.begin(argv[3 : 3 + count], via_proxy=ctx.via_proxy, may_refuse=not ctx.in_transaction)
                 ctx.via_proxy = False  # the hooks that it sets off behave alike on every port
             elif not ctx.keyspace.databases[database].eventual:  # those have no slots, but may be on a shard
                 reply = self.engine.run(program, argv[3:], count)
@@ -131,6 +131,9 @@ class ScriptRuntime:
                 reply = self.engine.run(program, argv[3:], count)
             except CommandError as error:
                 reply = error.with_traceback(None)
+            if ctx.keyspace.slot_states is not None and (slot := self._slot.refused) is not None:
+                ctx.refused_slots |= {slot}
+                return CommandError(str(slot), code="WRONGSHARD")
             return without_redirect(reply) if isinstance(reply, CommandError) else reply
         finally:
             ctx.db_index, ctx.out_of_memory, ctx.in_script = database, full, False

@@ -3,7 +3,7 @@
 The guard lets a script declare keys of several slots only in a transaction across slots.
 
 A script may already have written when it touches another slot. So it gets an ordinary error, and never one that makes
-a node or client run the script again.
+a node or client run the script again. Only a script that finds its first slot locked, and has done nothing yet, is refused.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.commands.slots import (
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.slots import FOREIGN, OWNED, SLOTS, key_slot
+from raftkv.store.slots import FOREIGN, LOCKED, OWNED, SLOTS, key_slot
 
 _REDIRECTS: Final = (b"-WRONGSHARD", b"-MOVED ", b"-ASK ")
 
@@ -35,14 +35,16 @@ class ScriptSlot:
 
     def __init__(self) -> None:
         self._slots: list[int] = []
-        self._via_proxy = False
+        self._via_proxy = self._may_refuse = False
+        self.refused: int | None = None
+        """The locked slot that the script has tried to use first. All its further calls fail."""
         self._single_key = single_key_commands()
         self.states = bytearray([FOREIGN]) * SLOTS
         """Slot states in which only those slots are served, so that the fast path leaves all others to :meth:`check`."""
 
-    def begin(self, keys: Sequence[bytes], *, via_proxy: bool) -> None:
+    def begin(self, keys: Sequence[bytes], *, via_proxy: bool, may_refuse: bool) -> None:
         """Start a script whose declared keys the shard has accepted."""
-        self._via_proxy, states = via_proxy, self.states
+        self._via_proxy, self._may_refuse, self.refused, states = via_proxy, may_refuse, None, self.states
         for slot in self._slots:
             states[slot] = FOREIGN
         self._slots = [*map(key_slot, keys)]
@@ -53,7 +55,10 @@ class ScriptSlot:
         """Raise CommandError unless the script may call ``argv`` in cluster version ``version``."""
         if argv[0] in self._single_key and len(argv) > 1 and self.states[key_slot(argv[1])] == OWNED:
             return
+        if self.refused is not None:
+            raise _locked_error()
         command = data_command(argv, version)
+        self._may_refuse &= argv[0].upper() != b"PUBLISH"
         check_flush(keyspace, command, CommandError.code)
         check_prefix(command, argv, version)
         slots = {key_slot(key) for key in slot_keys(command, argv)}
@@ -62,7 +67,11 @@ class ScriptSlot:
                 check_sees_all_keys(keyspace, command, argv, self._slots[0] if self._slots else None)
             return
         if not self._slots and len(slots) == 1:
-            if not is_served(keyspace, slot := min(slots)):
+            slot = min(slots)
+            if keyspace.slot_states is not None and keyspace.slot_states[slot] == LOCKED:
+                self.refused = slot if self._may_refuse else None
+                raise _locked_error()
+            if not is_served(keyspace, slot):
                 raise CommandError(
                     "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
                     "the script is sent to its shard"
@@ -71,6 +80,13 @@ class ScriptSlot:
         if any(self.states[slot] != OWNED for slot in slots):
             remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
             raise CommandError(f"Script attempted to access keys that do not hash to the same slot; {remedy}")
+
+
+def _locked_error() -> CommandError:
+    return CommandError(
+        "Script attempted to access a slot that a transaction across shards has locked; declare the key in KEYS, so that "
+        "the script waits for it"
+    )
 
 
 def without_redirect(error: CommandError) -> CommandError:

@@ -15,6 +15,7 @@ from raftkv.commands.slots import data_command, slot_keys, writes_all_shards, wr
 from raftkv.errors import CommandError
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import LOCKED, OWNED, SLOTS, key_slot
+from raftkv.versions import LATEST
 
 _LINKING_GROUPS: Final = frozenset({"scripting", "timeseries"})
 """The commands that may use other keys in the slots of their own, such as the compactions of a time series."""
@@ -66,6 +67,16 @@ def claim_of(
     return Claim(frozenset(map(key_slot, names)), frozenset(names) if is_exact else None, writes)
 
 
+def claim_of_refused(
+    keyspace: Keyspace, commands: Sequence[Argv], slots: Iterable[int], watched: Iterable[bytes]
+) -> Claim:
+    """Return what must be free of locks for commands that were refused for ``slots``. A script without declared keys
+    may use any slot.
+    """
+    claim = claim_of(keyspace, commands, LATEST, watched, writes=True)
+    return claim if claim.slots.issuperset(slots) else EVERYTHING
+
+
 def _may_use_other_keys(command: Command, argv: Argv) -> bool:
     return command.group in _LINKING_GROUPS or command.key_prefixes is not None or command.reads_any_key(argv)
 
@@ -75,12 +86,14 @@ class Locks:
 
     def __init__(self) -> None:
         self.by_slot: dict[int, dict[Hashable, Claim]] = {}
+        self.are_in_use = False
+        """Whether this process has ever seen a lock. It is not replicated."""
 
     def acquire(self, keyspace: Keyspace, holder: Hashable, claim: Claim) -> None:
         """Lock a claim, which may extend an earlier one of the same holder."""
         states = keyspace.slot_states
         assert states is not None
-        keyspace.locked_slots = self.by_slot.keys()
+        keyspace.locked_slots, self.are_in_use = self.by_slot.keys(), True
         for slot in claim.slots:
             self.by_slot.setdefault(slot, {})[holder] = claim
             if states[slot] == OWNED:

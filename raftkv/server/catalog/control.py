@@ -18,11 +18,11 @@ from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, CommandError, NoLeaderError, PartialError, RaftKVError
 from raftkv.machine.catalog import LOCKS_HELD, AddScripts, Copy, ExtendedCopy, Order, Run, Version10Copy, catalog_group
+from raftkv.machine.shards.locks import EVERYTHING
 from raftkv.machine.users import UserTable, change_group
 from raftkv.protocol.encoder import encode
 from raftkv.server.catalog.publisher import Publisher
 from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, Task, gather
-from raftkv.store.slots import SLOTS
 from raftkv.versions import V10
 
 CALL_S: Final = 10.0
@@ -75,7 +75,7 @@ class CatalogControl:
         """``confirm_users`` calls back once every member of this shard enforces the users committed so far."""
         self._replica = replica = shards.replica
         self._rpc = rpc = shards.rpc
-        self._begin_turn = shards.begin_turn
+        self._begin_turn = shards.turns.begin
         self._catalog = replica.machine.catalog
         self._publisher = Publisher(
             replica, lambda shard, order, timeout_s: rpc.request(shard, _INSTALL, _Install(order), timeout_s)
@@ -215,7 +215,7 @@ class CatalogControl:
         """Commit an order to this shard's log, between transactions if they are in its way."""
         group = catalog_group(order)
         for attempt in range(TURNS_MAX + 1):
-            end_turn = await self._begin_turn(range(SLOTS)) if attempt else None
+            end_turn = await self._begin_turn(EVERYTHING) if attempt else None
             try:
                 return await self._replica.commit_group(group)
             except RaftKVError as error:

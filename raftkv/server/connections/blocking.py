@@ -53,7 +53,7 @@ def run_blocking(
             connection.pops_at_once = not request.has_waited and node.machine.cluster_version >= V10
             value = error if reply is None else _reply(reply[client.proto - 2])
             if (slot := slot_of_result(value)) is not None and node.redirector.applies:
-                node.redirector.resolve(connection, (slot,), node.redirector.deadline(), partial(decided, slot))
+                node.redirector.resolve(connection, (slot,), node.redirector.deadline(), partial(decided, slot), [argv])
                 return True
             # Time spent blocked does not count as execution time.
             connection.finish(resolved, node.clock.monotonic(), value)

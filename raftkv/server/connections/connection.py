@@ -19,7 +19,7 @@ from typing import cast
 
 from raftkv.commands.registry import TABLE
 from raftkv.fast import scan, scan_groups
-from raftkv.fast.plain import LOCAL, WRITE, ScannedGroup
+from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
 from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import RequestParser
@@ -27,7 +27,7 @@ from raftkv.server.client_state import SESSION_RUN, Client, PendingRequest
 from raftkv.server.connections.dispatcher import Dispatcher
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.listener import limits_of
-from raftkv.server.connections.reply_sequencer import MAX_PENDING, PendingPipeline
+from raftkv.server.connections.reply_sequencer import JOINT_BYTES_MAX, MAX_PENDING, PendingPipeline
 from raftkv.server.connections.reply_writer import address_of
 from raftkv.server.connections.scanned_groups import PendingScannedGroup, is_authorized
 from raftkv.server.connections.state import BATCHED, CLOSED, FAST, IDLE_STATES, READY, WAITING
@@ -39,7 +39,7 @@ from raftkv.server.tls import certified_user
 class Connection(Dispatcher):
     """Implements asyncio.Protocol for one accepted socket."""
 
-    __slots__ = ("_auth_limits", "_parser", "_previous", "_settings")
+    __slots__ = ("_auth_limits", "_parser", "_previous", "_settings", "_unread")
 
     def __init__(self, node: ConnectionHost, previous: Client | None = None) -> None:
         """``previous`` holds the handshake state of a client that connected while the node was recovering."""
@@ -50,6 +50,8 @@ class Connection(Dispatcher):
         """The settings from which the parser and transport limits were last taken."""
         self._auth_limits = True
         """Whether the parser applies the stricter limits for unauthenticated clients."""
+        self._unread = bytearray()
+        """Input that waits for the writes in flight (:meth:`_run_backlog`), and can then still take the fast path."""
 
     # ------------------------------------------------------------ asyncio
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -108,12 +110,33 @@ class Connection(Dispatcher):
         if socket_state.in_flight:
             self._wait_for_batch()
         try:
+            if self._requests and self._keep_unread(data):
+                return
             if self.state is not FAST or self._routing.slow_path_only or not self._start_scanned(data):
                 self._parse(data)
             if not self._requests:
                 self._enable_batching()
         except Exception as error:  # noqa: BLE001 -- the caller reads other clients next
             self.abandon("connection", error)
+
+    def _keep_unread(self, data: bytes) -> bool:
+        """Put input aside if it must wait for the requests in flight, and return whether it must."""
+        has_writes = self.state in IDLE_STATES and self._kind != READ
+        if not (self._unread or (has_writes and self.node.machine.transactions.locks.are_in_use)):
+            return False
+        self._unread += data
+        self._enter(WAITING)
+        if len(self._unread) >= JOINT_BYTES_MAX:
+            self._stop_reading()
+        return True
+
+    def _start_unread(self) -> None:
+        data, self._unread = bytes(self._unread), bytearray()
+        self.state = FAST if self.fast_path and not self._parser.buffered else READY
+        if self.state is not FAST or self._routing.slow_path_only or not self._start_scanned(data):
+            self._parse(data)
+        if self.state in IDLE_STATES:
+            self._on_backlog_empty()
 
     def _parse(self, data: bytes) -> None:
         """Parse ``data`` and queue every command that is now complete. Start running the queue if the connection is
@@ -139,7 +162,9 @@ class Connection(Dispatcher):
 
     def _on_backlog_empty(self) -> None:
         parser = self._parser
-        if parser.error is None and not self._half_closed:
+        if self._unread and not self._requests:
+            self._start_unread()
+        elif parser.error is None and not (self._half_closed or self._unread):
             self.state = FAST if self.fast_path and not parser.buffered else READY
         elif self._requests:  # send the pending replies before closing
             self.state = WAITING
@@ -178,7 +203,7 @@ class Connection(Dispatcher):
         return True
 
     def _buffers(self) -> tuple[int, int]:
-        return self._parser.buffered, self.transport.get_write_buffer_size()
+        return self._parser.buffered + len(self._unread), self.transport.get_write_buffer_size()
 
     # ------------------------------------------------------------ pipelines
     def _start_scanned(self, data: bytes) -> bool:

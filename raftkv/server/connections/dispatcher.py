@@ -51,7 +51,7 @@ from raftkv.server.connections.sessions import (
     session_open,
     session_run,
 )
-from raftkv.server.connections.state import RUNNING
+from raftkv.server.connections.state import RUNNING, WAITING
 from raftkv.server.connections.transactions import exec_, watch
 from raftkv.store.slots import key_slot
 
@@ -205,10 +205,10 @@ class Dispatcher(ReplySequencer):
         moved = None
         if self.redirects and self.writer is self.node.forwarder:
             moved = self._routing.moved(command, resolved.argv, self.reader.consistency)
-        end = at + 1
-        if timeout_ms is None and moved is None:
+        end, is_alone = at + 1, command.name in self._routing.unbatched
+        if timeout_ms is None and moved is None and not is_alone:
             kind, end = self._extend_batch(kind, commands, end)
-        if self._requests and (kind != self._kind or timeout_ms is not None or moved is not None):
+        if self._requests and (kind != self._kind or timeout_ms is not None or moved is not None or is_alone):
             return 0
         if moved is not None:
             self.node.metrics.commands_moved += 1
@@ -218,6 +218,8 @@ class Dispatcher(ReplySequencer):
         if timeout_ms is not None:
             return self._start_blocking(resolved, commands, at, timeout_ms, tried_since)
         self._start_batch(kind, resolved, commands[at:end], raw if end - at == len(commands) else None)
+        if is_alone and self._requests:
+            self._enter(WAITING)
         return end - at
 
     def _start_blocking(

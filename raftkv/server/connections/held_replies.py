@@ -1,20 +1,20 @@
 """Holds a connection's replies while one of them is a refusal, and replaces the refusals.
 
-The commands of a request are applied together, so all those for one slot are refused, or none is. The connection starts
-nothing more, and once its requests in flight have completed, each refused slot gets one verdict for all its commands.
-Requests then run again one at a time, each with its refused commands only. That keeps the order within every slot.
-Consecutive session requests run again together, as they did at first.
+Once a command is refused, so are the later ones for its slot in the same log entry. The connection starts nothing more,
+and once its requests in flight have completed, each refused slot gets one verdict for all its commands. Those that may
+then run again do so in their order.
 
-A slot can thaw between two requests that were in flight together. The refused commands then cannot be repeated without
-reordering, so they fail. A request whose session has stored the refusal is redirected even then, and its client decides.
+A slot can become free between two entries. A read that has overtaken a refused one runs again with it. A write cannot be
+taken back, so the refused command fails instead; if its session has stored the refusal, it is redirected and its client
+decides. That takes an aborted move, because a shard with locks logs a connection's writes in flight as one entry
+(:meth:`ReplySequencer._run_backlog`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import takewhile
 from typing import Protocol
 
 from raftkv import fast
@@ -57,15 +57,22 @@ class _Outcome:
     replies: list[bytes]
     refused: dict[int, int] = field(default_factory=dict)
     """The slot of each reply that is still a refusal, by position."""
+    failed: set[int] = field(default_factory=set)
+    """The positions of the refusals that have been replaced by errors."""
 
     @property
     def in_session(self) -> bool:
         return self.request.group is not None and self.request.group.run is not None
 
-    @property
-    def is_stored(self) -> bool:
-        """Whether a session has stored the refusal, so that the request cannot run again."""
-        return self.in_session and is_stored(self.replies[-1])
+    def is_stored(self, at: int) -> bool:
+        """Return whether a session has stored a refusal, so that its command cannot run again."""
+        return self.in_session and is_stored(self.replies[at])
+
+    def commands_at(self, at: int) -> list[Argv]:
+        """Return the commands that a reply stands for. The last reply of a transaction stands for all."""
+        if len(self.replies) == len(self.commands):
+            return [self.commands[at]]
+        return self.commands if at == len(self.replies) - 1 else []
 
 
 class HeldReplies:
@@ -77,6 +84,8 @@ class HeldReplies:
         requests: Sequence[HeldRequest],
         submit: Callable[[PendingRequest], None],
         release: Callable[[], None],
+        *,
+        reads: bool,
     ) -> None:
         """``submit`` starts a request again. ``release`` is called when no refusal is left."""
         self._connection = connection
@@ -84,6 +93,7 @@ class HeldReplies:
         self._requests = requests
         self._submit = submit
         self._release = release
+        self._reads = reads
         self._deadline = self._redirector.deadline()
         self._outcomes: list[_Outcome] = []
         self._repeated: list[_Outcome] = []
@@ -95,40 +105,47 @@ class HeldReplies:
         for outcome in self._repeated:
             _merge_repeated(outcome)
         self._outcomes = self._outcomes or [_outcome_of(request) for request in self._requests]
-        self._fail_overtaken(self._repeated or self._outcomes)
+        self._handle_overtaking()
         slots = {slot for outcome in self._outcomes for slot in outcome.refused.values()}
         if slots:
-            self._redirector.resolve(self._connection, slots, self._deadline, self._decided)
+            commands = [argv for item in self._outcomes for at in item.refused for argv in item.commands_at(at)]
+            self._redirector.resolve(self._connection, slots, self._deadline, self._decided, commands)
         else:
             self._finish()
 
-    def _fail_overtaken(self, together: list[_Outcome]) -> None:
-        executed: set[int] = set()
-        for outcome in reversed(together):
-            if not outcome.is_stored:
-                overtaken = executed.intersection(outcome.refused.values())
-                self._replace(outcome, {slot: _overtaken_error(slot) for slot in overtaken})
-            if outcome is not together[0]:
-                executed.update(_executed_slots(outcome))
+    def _handle_overtaking(self) -> None:
+        waiting: defaultdict[int, list[tuple[_Outcome, int]]] = defaultdict(list)
+        for outcome in self._outcomes:
+            for at in range(len(outcome.replies)):
+                if at in outcome.refused:
+                    if not outcome.is_stored(at):
+                        waiting[outcome.refused[at]].append((outcome, at))
+                elif waiting and at not in outcome.failed and (slot := _slot_of(outcome.commands_at(at))) in waiting:
+                    if self._reads:
+                        outcome.refused[at] = slot
+                    else:
+                        for earlier, position in waiting.pop(slot):
+                            self._fail(earlier, position, _overtaken_error(slot))
 
     def _decided(self, verdicts: Verdicts) -> None:
-        if self._connection.client.closing:
+        connection = self._connection
+        if connection.client.closing:
             return
-        for_session = partial(self._redirector.for_session, self._connection)
         for outcome in self._outcomes:
-            for slot in outcome.refused.values() if outcome.is_stored else ():
-                verdicts[slot] = for_session(slot, verdicts[slot])
+            for at, slot in outcome.refused.items():
+                if outcome.is_stored(at):
+                    verdicts[slot] = self._redirector.for_session(connection, slot, verdicts[slot])
         for outcome in self._outcomes:
-            if outcome.in_session and not outcome.is_stored:
-                self._replace(
-                    outcome,
-                    {slot: for_session(slot, verdicts[slot], stored=False) for slot in outcome.refused.values()},
-                )
-            else:
-                self._replace(outcome, verdicts)
+            for at, slot in [*outcome.refused.items()]:
+                error = verdicts[slot]
+                if outcome.in_session and not outcome.is_stored(at):
+                    error = self._redirector.for_session(connection, slot, error, stored=False)
+                if error is not None:
+                    self._fail(outcome, at, error)
         refused = [outcome for outcome in self._outcomes if outcome.refused]
-        # Each command of a session's pipeline is a request, and would otherwise wait for a turn of its own.
-        self._repeated = [*takewhile(lambda outcome: outcome.in_session, refused)] or refused[:1]
+        # One at a time, each request would wait for a turn of its own.
+        is_order_kept = self._reads or connection.node.machine.transactions.locks.are_in_use
+        self._repeated = refused if is_order_kept else refused[:1]
         for outcome in self._repeated:
             outcome.request.reply = None
         for outcome in self._repeated:
@@ -140,16 +157,15 @@ class HeldReplies:
         """Run the refused commands of a request again. The statistics have counted them already."""
         request = outcome.request
         if request.group is None:
-            request.parsed = commands = [outcome.commands[at] for at in outcome.refused]
+            request.parsed = commands = [outcome.commands[at] for at in sorted(outcome.refused)]
             request.count, request.raw, request.counts = len(commands), encode_commands(commands), {}
         self._submit(request)
 
-    def _replace(self, outcome: _Outcome, verdicts: Verdicts) -> None:
-        for at, slot in [*outcome.refused.items()]:
-            if (error := verdicts.get(slot)) is not None:
-                self._connection.node.metrics.error(error.code)
-                outcome.replies[at] = encode(error, 2)
-                del outcome.refused[at]
+    def _fail(self, outcome: _Outcome, at: int, error: RaftKVError) -> None:
+        self._connection.node.metrics.error(error.code)
+        outcome.replies[at] = encode(error, 2)
+        outcome.failed.add(at)
+        del outcome.refused[at]
 
     def _finish(self) -> None:
         client = self._connection.client
@@ -168,28 +184,31 @@ def _split(request: HeldRequest) -> list[bytes]:
     return replies
 
 
+def _refusals(replies: list[bytes]) -> dict[int, int]:
+    return {at: slot for at, reply in enumerate(replies) if (slot := slot_of_reply(reply)) is not None}
+
+
 def _outcome_of(request: HeldRequest) -> _Outcome:
     replies = _split(request)
-    refused = {at: slot for at, reply in enumerate(replies) if (slot := slot_of_reply(reply)) is not None}
-    return _Outcome(request, request.commands, replies, refused)
+    return _Outcome(request, request.commands, replies, _refusals(replies))
 
 
 def _merge_repeated(outcome: _Outcome) -> None:
     """Put the replies from running a request again in the place of its refusals."""
-    replies = _split(outcome.request)[-len(outcome.refused) :]
-    for at, reply in zip([*outcome.refused], replies, strict=True):
+    replies = _split(outcome.request)
+    if outcome.request.group is not None:  # it was sent whole
+        outcome.replies, outcome.refused, outcome.failed = replies, _refusals(replies), set()
+        return
+    for at, reply in zip(sorted(outcome.refused), replies, strict=True):
         outcome.replies[at] = reply
         if slot_of_reply(reply) is None:
             del outcome.refused[at]
 
 
-def _executed_slots(outcome: _Outcome) -> Iterator[int]:
-    """Yield the slots of the commands that were not refused."""
-    refused = {*outcome.refused.values()}
-    for argv in outcome.commands:
-        slots = {*map(key_slot, keys_of(argv))}
-        if len(slots) == 1 and slots.isdisjoint(refused):
-            yield from slots
+def _slot_of(commands: Sequence[Argv]) -> int:
+    """Return the slot of commands, or -1 unless they have exactly one."""
+    slots = {key_slot(key) for argv in commands for key in keys_of(argv)}
+    return slots.pop() if len(slots) == 1 else -1
 
 
 def keys_of(argv: Argv) -> list[bytes]:
@@ -202,4 +221,6 @@ def keys_of(argv: Argv) -> list[bytes]:
 
 
 def _overtaken_error(slot: int) -> RaftKVError:
-    return BusyError(f"slot {slot} was moving, and a retry would reorder this connection's commands; nothing was done")
+    return BusyError(
+        f"slot {slot} was moving or locked, and a retry would reorder this connection's commands; nothing was done"
+    )

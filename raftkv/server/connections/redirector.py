@@ -11,15 +11,17 @@ A command that a lock has refused takes the same course, and waits for its turn 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol, TypeAlias
 
+from raftkv.commands.registry import Argv
 from raftkv.config import Settings
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.guard import SlotError
+from raftkv.machine.shards.locks import Claim, claim_of_refused
 from raftkv.replicator import ReadReady
 from raftkv.server.connections.routing import MovedError, moved_to
 from raftkv.server.runtime import Component
@@ -35,7 +37,7 @@ class Owners(Protocol):
 
     def owner(self, slot: int) -> int: ...
     def client_address(self, shard: int) -> str: ...
-    def take_turn(self, slots: Collection[int], run: Callable[[], None]) -> None: ...
+    def take_turn(self, claim: Claim, run: Callable[[], None]) -> None: ...
 
 
 class Redirected(Protocol):
@@ -52,6 +54,8 @@ class _Wait:
     slots: Collection[int]
     deadline: float
     done: Callable[[Verdicts], None]
+    commands: Sequence[Argv]
+    watched: Sequence[bytes]
     has_asked: bool = False
     """Whether a read barrier was requested."""
     is_current: bool = False
@@ -101,10 +105,18 @@ class Redirector(Component):
         return self._monotonic() + self._request_s
 
     def resolve(
-        self, connection: Redirected, slots: Collection[int], deadline: float, done: Callable[[Verdicts], None]
+        self,
+        connection: Redirected,
+        slots: Collection[int],
+        deadline: float,
+        done: Callable[[Verdicts], None],
+        commands: Sequence[Argv] = (),
+        watched: Sequence[bytes] = (),
     ) -> None:
-        """Call ``done`` with the verdicts for all ``slots``, in a later event loop iteration."""
-        self._waits.append(_Wait(connection, slots, deadline, done))
+        """Call ``done`` with the verdicts for all ``slots``, in a later event loop iteration. If a lock may have refused
+        the ``commands``, that is when their keys and the ``watched`` ones are free.
+        """
+        self._waits.append(_Wait(connection, slots, deadline, done, commands, watched))
         self._wake()
 
     def for_session(
@@ -156,10 +168,11 @@ class Redirector(Component):
 
     def _caught_up(self, wait: _Wait, _now_ms: int, error: RaftKVError | None) -> None:
         wait.is_current, wait.error = error is None, error
-        transactions = self._machine.transactions
-        if wait.is_current and (transactions.prepared or transactions.outcomes.by_origin):  # a lock may be the cause
+        machine = self._machine
+        if wait.is_current and machine.transactions.locks.are_in_use and (wait.commands or wait.watched):
             wait.is_current = False
-            self._owners.take_turn(wait.slots, partial(self._has_turn, wait))
+            claim = claim_of_refused(machine.keyspace, wait.commands, wait.slots, wait.watched)
+            self._owners.take_turn(claim, partial(self._has_turn, wait))
         else:
             self._call_soon(self._wake)
 

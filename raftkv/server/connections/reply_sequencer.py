@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from itertools import dropwhile, islice
+from itertools import chain, dropwhile, islice
 from typing import Any, Final, TypeAlias
 
 from raftkv.access.permissions import Rights
@@ -52,6 +52,9 @@ from raftkv.server.telemetry import containment
 
 MAX_PENDING: Final = 64
 """Maximum pending requests plus backlog chunks per connection. Reading pauses here and resumes below half."""
+JOINT_BYTES_MAX: Final = 256 * 1024
+COMMAND_BYTES: Final = 100
+"""How much input may share one log entry on a shard with locks, and what each command counts besides its arguments."""
 PENDING: Final = object()
 """Returned in place of a reply when a callback will reply later."""
 _HELD: Final = -1
@@ -257,8 +260,10 @@ class ReplySequencer(ReplyWriter):
     def hold_replies(self) -> None:
         """Send no replies and start no requests until the refusals among the replies have been resolved."""
         if self._held is None and self.node.redirector.applies:
-            submit = self.reader.add if self._kind == READ else self.writer.submit
-            self._held, self._kind = HeldReplies(self, self._requests, submit, self._release_replies), _HELD
+            reads = self._kind == READ
+            submit = self.reader.add if reads else self.writer.submit
+            self._held = HeldReplies(self, self._requests, submit, self._release_replies, reads=reads)
+            self._kind = _HELD
 
     def _release_replies(self) -> None:
         self._held = None
@@ -356,13 +361,22 @@ class ReplySequencer(ReplyWriter):
     def _run_backlog(self) -> None:
         """Start the queued commands in order, until none is left or the connection leaves the RUNNING state, for
         example because a command has to wait.
+
+        On a shard with locks, only the writes that start in one call may be in flight together. They share a log entry,
+        so that no lock can refuse one of them and be released before the next.
         """
         self.state = RUNNING
         if self._in_backlog_loop:  # a command replied before it returned, and the rest of its pipeline comes first
             return
         self._in_backlog_loop = True
-        backlog = self._backlog
+        backlog, room = self._backlog, 0 if self._requests else JOINT_BYTES_MAX
         while backlog and self.state is RUNNING:
+            if (self._requests or len(backlog) > 1) and self.node.machine.transactions.locks.are_in_use:
+                commands = backlog[0][0]
+                room -= COMMAND_BYTES * len(commands) + sum(map(len, chain.from_iterable(commands)))
+                if room < 0 and self._requests and self._kind != READ:
+                    self.state = WAITING
+                    break
             commands, raw, first = backlog.popleft()
             self._run(commands, raw, first)
         self._in_backlog_loop = False

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import TABLE, Argv, Command
+from raftkv.commands.slots import writes_all_shards
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import NoLeaderError, RaftKVError
@@ -95,6 +96,8 @@ class Routing(Component):
             if command.blocking is not None or (name in self.table and _has_cheap_reply(command))
         }
         """The blocking commands, and those that may join them in a pop batch."""
+        self.unbatched: set[str] = set()
+        """The commands that run alone. On a shard, any lock refuses a flush, which the writes behind it would overtake."""
         self.slow_path_only = False
         """Whether the fast path is disabled, because commands are being paused or rejected."""
         self.redirects = False
@@ -111,8 +114,17 @@ class Routing(Component):
     def step(self) -> None:
         if self._refuses_data != bool(self._data_refusal()):
             self.refresh()
+        if not self.unbatched and self._machine.shards.number is not None:
+            self._unbatch_flushes()
         if self._paused_until:
             self.release_paused(self._clock.monotonic())
+
+    def _unbatch_flushes(self) -> None:
+        for name, command in [*self.batchable.items()]:
+            if writes_all_shards(command):
+                self.unbatched.add(command.name)
+                del self.batchable[name], self.kinds[name]
+                self.table.pop(name, None)
 
     # ------------------------------------------------------------ redirection
     def refresh(self, settings: Settings | None = None) -> None:

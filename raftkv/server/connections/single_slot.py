@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
 from raftkv.fast.plain import WRITE
-from raftkv.machine.batch import Group
+from raftkv.machine.batch import WATCH, Group
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, is_stored, slot_of_result
 from raftkv.server.connections.redirector import Verdicts
@@ -21,16 +21,26 @@ def submit_group(connection: ReplySequencer, group: Group, commands: list[Argv],
     def start(finished: Applied) -> None:
         connection.send(WRITE, PendingGroup(group, commands, connection.client.proto, finished, connection.client))
 
-    SlotFollower(connection, start, done, in_session=group.run is not None).run()
+    watched = [item.key for item in group.watches]
+    SlotFollower(
+        connection, start, done, [] if group.kind == WATCH else commands, watched, in_session=group.run is not None
+    ).run()
 
 
 class SlotFollower:
     """Runs one command until it is not refused for its slot, or is redirected."""
 
-    __slots__ = ("_connection", "_deadline", "_done", "_in_session", "_start")
+    __slots__ = ("_commands", "_connection", "_deadline", "_done", "_in_session", "_start", "_watched")
 
     def __init__(
-        self, connection: ReplySequencer, start: Callable[[Applied], None], done: Applied, *, in_session: bool = False
+        self,
+        connection: ReplySequencer,
+        start: Callable[[Applied], None],
+        done: Applied,
+        commands: Sequence[Argv],
+        watched: Sequence[bytes] = (),
+        *,
+        in_session: bool = False,
     ) -> None:
         """``start`` submits the command, and ``done`` receives its final result. A command ``in_session`` is not
         started again if its session has stored the refusal.
@@ -38,6 +48,7 @@ class SlotFollower:
         self._connection = connection
         self._start = start
         self._done = done
+        self._commands, self._watched = commands, watched
         self._in_session = in_session
         self._deadline = 0.0
 
@@ -52,7 +63,12 @@ class SlotFollower:
         redirector = self._connection.node.redirector
         self._deadline = self._deadline or redirector.deadline()
         redirector.resolve(
-            self._connection, (slot,), self._deadline, partial(self._decided, slot, is_stored(error or result))
+            self._connection,
+            (slot,),
+            self._deadline,
+            partial(self._decided, slot, is_stored(error or result)),
+            self._commands,
+            self._watched,
         )
 
     def _decided(self, slot: int, stored: bool, verdicts: Verdicts) -> None:

@@ -72,7 +72,7 @@ def _read_atomically(connection: ReplySequencer, commands: list[Argv], done: App
     def start(finished: Applied) -> None:
         connection.send(READ, _ReadOnlyTransaction(commands, connection.client.db, finished))
 
-    SlotFollower(connection, start, done).run()
+    SlotFollower(connection, start, done, commands).run()
 
 
 def _spans_slots(queue: list[ResolvedCommand]) -> bool:

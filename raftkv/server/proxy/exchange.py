@@ -21,6 +21,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.fast import split_replies
 from raftkv.machine.sessions import SessionError
 from raftkv.server.proxy.context import FAILED, Sender, decode_failure, session_head
 from raftkv.server.proxy.pool import Pool
@@ -145,7 +146,7 @@ class Exchange:
             return
         if not cause and not replies.startswith(FAILED):
             self._pool.release(upstream)
-            if self.is_in_doubt and self._sender.context.multi and self._is_refused_for_now(replies):
+            if self.is_in_doubt and self._session is not None and self._is_refused_for_now(replies):
                 self._end(b"", self._lost("its keys stayed locked"))
             else:
                 self._end(replies, None)
@@ -154,10 +155,10 @@ class Exchange:
         ended()
 
     def _is_refused_for_now(self, replies: bytes) -> bool:
-        """Return whether a transaction got a refusal that its session may not have stored, so that an earlier attempt
+        """Return whether a command got a refusal that its session may not have stored, so that an earlier attempt
         could still run.
         """
-        return replies.removeprefix(b"+QUEUED\r\n" * (self._count - 1)).startswith(b"-TRYAGAIN ")
+        return any(reply.startswith(b"-TRYAGAIN ") for reply in split_replies(replies, [1] * self._count) or ())
 
     def _failed(self, upstream: Upstream, replies: bytes, cause: str) -> None:
         now = self._pool.node.now

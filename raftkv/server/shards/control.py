@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
@@ -21,18 +20,16 @@ from raftkv.server.shards.status import cluster_status
 from raftkv.server.shards.tasks import Done, Steps, Task
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
-from raftkv.server.shards.transactions.messages import BEGIN_TURN, END_TURN
 from raftkv.server.shards.transactions.participant import Participant
 from raftkv.server.shards.transactions.readiness import Readiness
 from raftkv.server.shards.transactions.recovery import Recovery
+from raftkv.server.shards.transactions.turns import Turns
 from raftkv.server.shards.transactions.waiters import Waiters
 from raftkv.server.shards.view import ClusterView
 
 ELECTION_S: Final = 3.0
 """How long a change waits for shard 0 to have a leader."""
 RETRY_S: Final = 0.1
-TURN_GRACE_S: Final = 0.002
-"""The time for a client that was told to send its command again."""
 ERRORS_MAX: Final = 16
 """The maximum number of errors in one shard's report."""
 
@@ -53,6 +50,7 @@ class ShardControl:
         completion = Completion(replica, view, rpc)
         self.recovery = Recovery(replica, completion)
         self.participant = Participant(replica, rpc, self.recovery.is_in_doubt)
+        self.turns = Turns(replica, rpc, self.participant.queue)
         self.transactions = TransactionCoordinator(replica, view, rpc, self.gossip, completion)
         self.waiters = Waiters(replica, view, rpc)
         self.readiness = Readiness(replica, rpc)
@@ -104,32 +102,6 @@ class ShardControl:
         self._role = None
         while self._tasks:
             self._tasks.popitem()[1].cancel()
-
-    def take_turn(self, slots: Collection[int], run: Callable[[], None]) -> None:
-        """Call ``run`` when commands that locks have refused should be tried again, and keep new locks off their slots
-        until they have had time to run.
-        """
-        Task(self._replica.call_later, self._take_turn([*slots], run))
-
-    async def _take_turn(self, slots: list[int], run: Callable[[], None]) -> None:
-        end_turn = await self.begin_turn(slots)
-        self._replica.call_later(0, run)
-        await self._replica.sleep(TURN_GRACE_S)
-        with suppress(RaftKVError):
-            await self._replica.barrier()  # the reads that began earlier have then passed theirs
-        end_turn()
-
-    async def begin_turn(self, slots: Collection[int]) -> Callable[[], object]:
-        """Have this shard's leader clear ``slots`` of locks for a moment, and return the function that ends that. If
-        it cannot do so soon, return anyway: apply refuses whatever must not run.
-        """
-        replica, own = self._replica, self._replica.state.number or 0
-        try:
-            turn = await self.rpc.request(own, BEGIN_TURN, [*slots])
-        except RaftKVError:
-            await replica.sleep(TURN_GRACE_S)
-            return lambda: None
-        return lambda: Task(replica.call_later, self.rpc.request(own, END_TURN, turn))
 
     # ------------------------------------------------------------ administration
     def status(self, done: Done) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.serialization import encode_json
 from raftkv.server.client_state import PendingGroup, PendingRequest
@@ -203,9 +204,9 @@ class ShardService(Component):
         timeout_s = self._settings.request_timeout_ms / 1000
         return self.spawn(self.control.transactions.watch(database, keys, timeout_s, caller))
 
-    def take_turn(self, slots: Collection[int], run: Callable[[], None]) -> None:
-        """See :meth:`ShardControl.take_turn`."""
-        self.control.take_turn(slots, run)
+    def take_turn(self, claim: Claim, run: Callable[[], None]) -> None:
+        """See :meth:`Turns.take`."""
+        self.control.turns.take(claim, run)
 
     def wait_until_ready(
         self, database: int, argv: Argv, timeout_s: float | None, waited_s: float = 0.0

@@ -41,7 +41,7 @@ from raftkv.server.writes.forward_protocol import (
 )
 from raftkv.server.writes.forward_receiver import REPLY_BYTES_MAX, ForwardReceiver, is_remote
 from raftkv.server.writes.forward_session import ForwardSession, no_leader_in_time
-from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, too_large
+from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, joins_previous, too_large
 from raftkv.server.writes.screening import screen_cold_values
 from raftkv.util.clock import Clock
 from raftkv.versions import V4
@@ -278,11 +278,12 @@ class Forwarder(Component):
         held = self._held
         batch: list[tuple[PendingRequest, float]] = []
         size = commands = 0
-        while held and commands < ENTRY_COMMANDS_MAX:
+        while held:
             request = held[0][0]
             size += len(request.raw or b"")
             alone = has_session and request.group is not None and not _is_forwardable(request)
-            if batch and (alone or size > BATCH_BYTES):
+            is_full = size > BATCH_BYTES or commands >= ENTRY_COMMANDS_MAX
+            if batch and (alone or (is_full and not joins_previous(request, size, self._machine))):
                 break
             batch.append(held.popleft())
             commands += request.count

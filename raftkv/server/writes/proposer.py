@@ -222,7 +222,8 @@ class Proposer:
         while waiting:
             request = waiting[0]
             raw_size = len(request.raw or b"")
-            if taken and (size + raw_size > self._entry_bytes_max or commands >= ENTRY_COMMANDS_MAX):
+            is_full = size + raw_size > self._entry_bytes_max or commands >= ENTRY_COMMANDS_MAX
+            if taken and is_full and not joins_previous(request, size + raw_size, self._machine):
                 break
             taken.append(waiting.popleft())
             size += raw_size
@@ -309,6 +310,13 @@ class _PrefaceRequest(PendingGroup):
 
     def __init__(self, group: Group, done: Callable[[], None] = lambda: None) -> None:
         super().__init__(group, [], 2, lambda _result, _error: done())
+
+
+def joins_previous(request: PendingRequest, size: int, machine: StateMachine) -> bool:
+    """Return whether a request must share its entry, which would then have ``size`` bytes, with the previous one of its
+    connection. Between two entries, the lock that has refused that one could be released.
+    """
+    return machine.transactions.locks.are_in_use and not request.is_first and size < ENTRY_BYTES_MAX // 2
 
 
 def too_large(size: int) -> RaftKVError:

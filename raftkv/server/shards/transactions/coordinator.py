@@ -204,12 +204,15 @@ class TransactionCoordinator:
             raise SlotError(min(claim_of_part(self._replica.machine.keyspace, parts[max(parts)]).slots, default=0))
         if plan.only_reads and fixed is None and not (plan.queries or transaction.watches):
             attempt.read = {}
-        values, at_ms = {}, 0
+        values, at_ms, revision = {}, 0, 0
         for shard in sorted(parts):
             if plan.queries or shard != decider or shard != max(parts):
                 answer = await self._prepare(attempt, shard, parts[shard], hints, plan.queries.get(shard, b""))
                 values[shard], at_ms = answer.values, max(at_ms, answer.outcome.time_ms)
+                revision = max(revision, answer.revision)
         if plan.queries:
+            if plan.may_miss_code(revision):
+                await self._replica.barrier()
             plan.complete({shard: values[shard] for shard in plan.queries}, at_ms)
             parts = _with_watches(plan.parts, transaction)
             steps = (
@@ -259,6 +262,8 @@ class TransactionCoordinator:
 
     async def _submit(self, attempt: _Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
         """Send an order once. If its shard is down, release the ``locked`` ones and wait for it."""
+        began = attempt.deadline - attempt.transaction.timeout_s - 2 * attempt.extra_s
+        submission = replace(submission, waited_ms=max(0, int(1000 * (self._replica.clock.monotonic() - began))))
         try:
             answer = await self._rpc.request(shard, SUBMIT, submission, CALL_S + attempt.extra_s)
         except RaftKVError as error:

@@ -1,4 +1,4 @@
-"""The leader's queue for locks: first come, first served.
+"""The leader's queue for locks: the oldest transaction comes first, and other work goes between any two.
 
 Only progress depends on it, because apply checks the locks again. Without it, every waiter would have to poll through
 the log, and a busy key could starve some of them.
@@ -6,10 +6,12 @@ the log, and a busy key could starve some of them.
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
+from operator import attrgetter
 from typing import TypeAlias
 
 from raftkv.errors import BusyError
@@ -35,7 +37,10 @@ class Purpose(Enum):
 class _Entry:
     claim: Claim
     purpose: Purpose
+    since: float = 0.0
+    """Its place in the queue."""
     granted: Done | None = None
+    """Set while it waits."""
 
     def excludes(self, other: _Entry) -> bool:
         is_alike = self.purpose is other.purpose and self.purpose is not Purpose.LOCK
@@ -51,7 +56,7 @@ class LockQueue:
         self._locks = replica.machine.transactions.locks
         self._is_in_doubt = is_in_doubt
         self._granted: dict[_Entry, None] = {}
-        self._waiting: dict[_Entry, None] = {}
+        self._waiting: list[_Entry] = []
         self._is_scheduled = False
         self.waits = 0
         """How many claims have had to wait."""
@@ -65,14 +70,19 @@ class LockQueue:
             raise BusyError("a transaction across shards has locked the keys; RAFT.SHARDS STATUS lists those in doubt")
         return release
 
-    async def acquire(self, claim: Claim, purpose: Purpose, timeout_s: float) -> Release | None:
-        """Wait for a claim. Return the function that gives it up, which may be called twice, or None if it stays taken."""
+    async def acquire(self, claim: Claim, purpose: Purpose, timeout_s: float, waited_s: float = 0.0) -> Release | None:
+        """Wait for a claim. Return the function that gives it up, which may be called twice, or None if it stays taken.
+        A transaction that has ``waited_s`` in earlier attempts, or on other shards, keeps its place.
+        """
         entry = _Entry(claim, purpose)
         if not self._waiting and self._is_free(entry):
             self._granted[entry] = None
             return partial(self._remove, entry)
-        if purpose is not Purpose.TURN and self._waits_for_doubt(entry):  # it may hold locks on other shards
-            return None
+        if purpose is not Purpose.TURN and any(map(claim.conflicts_with, self._in_doubt())):
+            return None  # it may hold locks on other shards
+        entry.since = self._replica.clock.monotonic() - waited_s
+        if purpose is Purpose.TURN:  # or it would wait as long as a transaction, however many are queued
+            entry.since = next((other.since for other in self._waiting if other.excludes(entry)), entry.since)
         try:
             is_granted: bool = await Operation(partial(self._enqueue, entry, timeout_s))
         except GeneratorExit:
@@ -85,24 +95,29 @@ class LockQueue:
             return False
         return not any(map(entry.excludes, self._granted))
 
-    def _waits_for_doubt(self, entry: _Entry) -> bool:
-        return any(map(self._is_in_doubt, self._locks.blockers(entry.claim)))
+    def _in_doubt(self) -> list[Claim]:
+        holders = {*filter(self._is_in_doubt, self._replica.machine.transactions.prepared)}
+        locks = self._locks.by_slot.values() if holders else ()
+        return [*{holder: held[holder] for held in locks for holder in holders.intersection(held)}.values()]
 
     def _enqueue(self, entry: _Entry, timeout_s: float, done: Done) -> None:
-        entry.granted, self._waiting[entry] = done, None
+        entry.granted = done
+        insort(self._waiting, entry, key=attrgetter("since"))
         self._grant()
-        if entry in self._waiting:
+        if entry.granted is not None:
             self.waits += 1
             self._replica.call_later(timeout_s, partial(self._expire, entry))
 
     def _expire(self, entry: _Entry) -> None:
-        if entry in self._waiting and entry.granted is not None:
+        if (done := entry.granted) is not None:
             self._remove(entry)
-            entry.granted(False, None)
+            done(False, None)
 
     def _remove(self, entry: _Entry) -> None:
         self._granted.pop(entry, None)
-        self._waiting.pop(entry, None)
+        if entry.granted is not None:
+            entry.granted = None
+            self._waiting.remove(entry)
         self._wake()
 
     def _wake(self) -> None:
@@ -113,11 +128,13 @@ class LockQueue:
     def _grant(self) -> None:
         self._is_scheduled = False
         ahead: list[_Entry] = []
+        in_doubt = self._in_doubt()
         for entry in [*self._waiting]:
+            if (done := entry.granted) is None:  # the callback of an earlier one has ended its wait
+                continue
             if not any(map(entry.excludes, ahead)) and self._is_free(entry):
-                del self._waiting[entry]
-                self._granted[entry] = None
-                assert entry.granted is not None
-                entry.granted(True, None)
-            elif not self._waits_for_doubt(entry):  # or the outage would spread
+                self._waiting.remove(entry)
+                entry.granted = self._granted[entry] = None
+                done(True, None)
+            elif not (in_doubt and any(map(entry.claim.conflicts_with, in_doubt))):  # or the outage would spread
                 ahead.append(entry)

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from raftkv.errors import CommandError
-from raftkv.machine.shards.directory import Natural, Slot
+from raftkv.machine.shards.directory import Natural
 from raftkv.machine.shards.transaction_orders import Outcome, TransactionOrder
 from raftkv.server.shards.messages import Method
 from raftkv.server.shards.transactions.request import Caller
@@ -26,6 +26,8 @@ class Submission(Struct, frozen=True, array_like=True):
     caller: Caller | None = None
     may_read: bool = False
     """Whether the whole transaction only reads, so that the leader may answer for its part outside the log."""
+    waited_ms: Natural = 0
+    """The time since the transaction's first attempt began."""
 
 
 class Answer(Struct, frozen=True, array_like=True):
@@ -35,6 +37,8 @@ class Answer(Struct, frozen=True, array_like=True):
     values: bytes = b""
     replies: list[bytes] | None = None
     """Those of a part that was read outside the log. A ``Decide`` with them was not logged, and never will be."""
+    revision: Natural = 0
+    """That of the shard's functions and scripts when it read the values."""
 
 
 class Registration(Struct, frozen=True, array_like=True):
@@ -50,9 +54,6 @@ WATCH_KEYS: Final = Method[list[Registration], list[Outcome]](
     "watch keys", list[Registration], list[Outcome], leader_only=True
 )
 """Each outcome is ``committed``, with the log index of the registration, or else ``locked`` or ``moved``."""
-BEGIN_TURN: Final = Method[list[Slot], int]("begin turn", list[Slot], int, leader_only=True)
-"""Waits until the slots have no locks, and holds back new ones for a moment. The response is for END_TURN."""
-END_TURN: Final = Method[int, None]("end turn", int, None, leader_only=True)
 
 
 def too_old(shard: int) -> CommandError:

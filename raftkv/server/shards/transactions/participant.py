@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from itertools import count
 from random import Random
 from typing import Any, Final
 
@@ -14,7 +12,6 @@ from raftkv.errors import AbortedError, CommandError, RaftKVError
 from raftkv.machine.batch import TICK, WATCH, Group
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
-from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, transaction_group
 from raftkv.machine.shards.transactions import claim_of_part
 from raftkv.machine.stepper import QUARANTINED
@@ -24,10 +21,8 @@ from raftkv.protocol.replies import Raw
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.tasks import gather
-from raftkv.server.shards.transactions.lock_queue import LockQueue, Purpose, Release
+from raftkv.server.shards.transactions.lock_queue import LockQueue, Purpose
 from raftkv.server.shards.transactions.messages import (
-    BEGIN_TURN,
-    END_TURN,
     QUEUE_S,
     SUBMIT,
     WATCH_KEYS,
@@ -42,10 +37,6 @@ from raftkv.server.shards.transactions.values import read_values
 from raftkv.store.slots import key_slot
 from raftkv.versions import V10
 
-TURN_WAIT_S: Final = 0.25
-"""After this wait, a refused command runs again anyway: the locks in its slot may be for other keys."""
-TURN_S: Final = 0.25
-"""A turn ends by itself after this long, in case its node has failed."""
 _OUTCOME: Final = msgspec.msgpack.Decoder(Outcome)
 
 
@@ -57,13 +48,9 @@ class Participant:
         self.queue = LockQueue(replica, is_in_doubt)
         self.check_caller: Callable[[Caller], None] = lambda _caller: None
         """Raises RaftKVError unless this shard has the same copy of a user."""
-        self._turns: dict[int, Release] = {}
-        self._numbers = count(1)
         self._rng = Random(replica.run_id)  # noqa: S311 -- for commands such as SRANDMEMBER
         rpc.register_steps(SUBMIT, self._submit)
         rpc.register_steps(WATCH_KEYS, self._watch)
-        rpc.register_steps(BEGIN_TURN, self._begin_turn)
-        rpc.register(END_TURN, lambda number, done: done(self._end_turn(number), None))
 
     async def _submit(self, submission: Submission) -> Answer:
         order, machine = submission.order, self._replica.machine
@@ -79,7 +66,7 @@ class Participant:
         else:
             purpose = Purpose.LOCK if isinstance(order, orders.Prepare) else Purpose.RUN
             claim = claim_of_part(machine.keyspace, order.part)
-            release = await self.queue.acquire(claim, purpose, QUEUE_S)
+            release = await self.queue.acquire(claim, purpose, QUEUE_S, submission.waited_ms / 1000)
             if release is None:
                 return Answer(Outcome("locked"))
             try:
@@ -113,7 +100,7 @@ class Participant:
             await self._replica.barrier()
         if transaction not in machine.transactions.prepared or not machine.shards.is_valid:
             return Answer(Outcome("aborted"))
-        return Answer(outcome, read_values(machine, query, outcome.time_ms))
+        return Answer(outcome, read_values(machine, query, outcome.time_ms), revision=machine.catalog.revision)
 
     # ------------------------------------------------------------ WATCH
     async def _watch(self, registrations: list[Registration]) -> list[Outcome]:
@@ -138,17 +125,6 @@ class Participant:
             slot, state = key_slot(keys[0]), replica.state
             return Outcome("locked" if state.is_moving(slot) else "moved", slot=slot, shard=state.map.owner(slot))
         return Outcome("committed", index=index)
-
-    # ------------------------------------------------------------ turns for refused commands
-    async def _begin_turn(self, slots: list[int]) -> int:
-        release, number = await self.queue.turn(Claim(frozenset(slots)), TURN_WAIT_S), next(self._numbers)
-        self._turns[number] = release
-        self._replica.call_later(TURN_S, partial(self._end_turn, number))
-        return number
-
-    def _end_turn(self, number: int) -> None:
-        if (release := self._turns.pop(number, None)) is not None:
-            release()
 
 
 def _decoded(result: object) -> Any:

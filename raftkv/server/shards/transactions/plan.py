@@ -74,6 +74,19 @@ class TransactionPlan:
             self.parts[shard] = replace(self.parts[shard], keys=keys, writes=writes)
             self.queries[shard] = encode_query(wanted)
 
+    def may_miss_code(self, revision: int) -> bool:
+        """Return whether the coordinator would run a stored script or function, and its replica may lag behind the
+        shards, which have that ``revision`` of the catalog.
+        """
+        machine = self._machine
+        for argv in (call.unwrapped for call in self._calls if isinstance(call, Call) and call.is_script):
+            name = argv[0].upper()
+            if name.startswith((b"EVALSHA", b"FCALL")) and machine.catalog.revision < revision:
+                return True
+            if name.startswith(b"EVALSHA") and argv[1].lower() not in machine.keyspace.library.scripts:
+                return True
+        return False
+
     def complete(self, values: Mapping[int, bytes], now_ms: int) -> None:
         """Replace the parts by the final ones, which must run at ``now_ms``. ``values`` answers the queries.
 

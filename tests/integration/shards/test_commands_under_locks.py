@@ -1,0 +1,169 @@
+"""Ordinary commands on keys that transactions across shards lock all the time neither fail, nor are reordered, nor starve."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from chaos.shards import ShardedCluster
+from raftkv.admin.resp import encode
+from raftkv.client import RaftKV
+from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
+from tests.ports import free_ports
+
+WAYS = ["leader", "follower", "own proxy", "other proxy"]
+
+
+@pytest.fixture(scope="module")
+def _running(tmp_path_factory):
+    settings = SHORT_SEGMENTS | {"fsync": "no"}
+    sharded = ShardedCluster(tmp_path_factory.mktemp("locks"), 2, ports=free_ports, proxy=True, **settings)
+    try:
+        sharded.start(2)
+        yield sharded
+    finally:
+        for shard in sharded.shards:
+            kill_cluster(shard)
+
+
+@pytest.fixture
+def sharded(_running):
+    with _running.connect_proxy() as connection:
+        connection.request("FLUSHALL")
+    yield _running
+    for shard in _running.shards:
+        assert_no_internal_errors(shard)
+
+
+@pytest.fixture
+def hot(sharded):
+    """A key of shard 0, which holds its locks until shard 1 has decided."""
+    return "{%s}" % sharded.key_in(0)  # noqa: UP031 -- braces
+
+
+def connect(sharded, way):
+    leader = sharded[0].leader()
+    if way.endswith("proxy"):
+        return sharded.connect_proxy(0, leader) if way == "own proxy" else sharded.connect_proxy(1)
+    return sharded[0].connect(leader if way == "leader" else 1 - leader, timeout_s=10.0)
+
+
+@contextmanager
+def locked_all_the_time(sharded, *keys, clients=4):
+    """Run transactions that change nothing, and lock ``keys`` in turn: exclusively, or shared."""
+    far, stop, started = sharded.key_in(1), threading.Event(), threading.Barrier(clients + 1, timeout=30)
+
+    def contend(number):
+        with sharded.connect_proxy(1, number % 2) as connection:
+            turn = number
+            while not stop.is_set():
+                key = keys[turn % len(keys)]
+                lock = ("EXISTS", key, far) if turn % 3 == 0 else ("PERSIST", key)
+                connection.send(b"".join(map(encode, [("MULTI",), lock, ("PERSIST", far), ("EXEC",)])))
+                assert isinstance([connection.read() for _ in range(4)][-1], list)
+                if turn == number:
+                    started.wait()
+                turn += 1
+
+    with ThreadPoolExecutor(clients) as threads:
+        futures = [threads.submit(contend, number) for number in range(clients)]
+        try:
+            started.wait()
+            yield
+        finally:
+            stop.set()
+        for future in futures:
+            future.result()
+
+
+def stream(connection, chunks):
+    """Send each list of commands in a packet of its own, without waiting for replies, and return all of those."""
+    for chunk in chunks:
+        connection.send(b"".join(map(encode, chunk)))
+        time.sleep(0.001)
+    return [connection.read() for chunk in chunks for _ in chunk]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_streamed_writes_keep_their_order(sharded, hot, way):
+    """The second key shares the slot, and is never locked."""
+    turns = range(1, 61)
+    chunks = [[("INCR", hot)] if at % 2 else [("SET", hot + "free", at), ("MGET", hot, hot + "free")] for at in turns]
+    with locked_all_the_time(sharded, hot), connect(sharded, way) as connection:
+        replies = stream(connection, chunks)
+    assert replies == [item for at in turns[1::2] for item in (at // 2, "OK", [b"%d" % (at // 2), b"%d" % at])]
+
+
+@pytest.mark.parametrize("way", WAYS[:2])
+def test_streamed_reads_succeed(sharded, hot, way):
+    with locked_all_the_time(sharded, hot), connect(sharded, way) as connection:
+        connection.request("SET", hot, 1)
+        assert stream(connection, [[("GET", hot)], [("GET", hot + "free")]] * 100) == [b"1", None] * 100
+
+
+@pytest.mark.parametrize("way", WAYS[:2])
+def test_deep_pipelines_of_commands_and_transactions_keep_their_order(sharded, hot, way):
+    with locked_all_the_time(sharded, hot), connect(sharded, way) as connection:
+        assert stream(connection, [[("INCR", hot)] * 2000] * 10) == [*range(1, 20_001)]
+        replies = stream(connection, [[("MULTI",), ("DECR", hot), ("EXEC",)] * 50] * 10)
+    assert replies[2::3] == [[count] for count in range(19_999, 19_499, -1)]
+
+
+def test_the_python_client_keeps_the_order_of_a_pipeline(sharded, hot):
+    with locked_all_the_time(sharded, hot), RaftKV(sharded.addresses) as db:
+        for first in range(1, 9001, 3000):
+            pipeline = db.pipeline(transaction=False)
+            for _ in range(3000):
+                pipeline.incr(hot)
+            assert pipeline.execute() == [*range(first, first + 3000)]
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_transactions_pops_and_scripts_of_one_slot_get_their_turn(sharded, hot, way):
+    with locked_all_the_time(sharded, hot), connect(sharded, way) as connection:
+        for at in range(8):
+            connection.request("WATCH", hot)
+            assert stream(connection, [[("MULTI",), ("RPUSH", hot, at, at, at), ("EXEC",)]])[-1] == [3]
+            assert connection.request("BLPOP", hot, 0) == [hot.encode(), b"%d" % at]
+            assert stream(connection, [[("BLPOP", hot, 0), ("LLEN", hot)]]) == [[hot.encode(), b"%d" % at], 1]
+            assert connection.request("EVAL", "return redis.call('LPOP', KEYS[1])", 1, hot) == b"%d" % at
+
+
+@pytest.mark.parametrize("way", WAYS[:2])
+def test_a_flush_on_the_client_port_gets_its_turn_and_spares_later_writes(sharded, way):
+    locked, mine = [sharded.key_in(0, f"locked{at}") for at in range(7)], sharded.key_in(0, "mine")
+    with locked_all_the_time(sharded, *locked, clients=8), connect(sharded, way) as connection:
+        for _ in range(5):
+            assert stream(connection, [[("INCR", mine), ("FLUSHDB",), ("INCR", mine)]])[1:] == ["OK", 1]
+            assert connection.request("GET", mine) == b"1"
+
+
+@pytest.mark.parametrize("way", WAYS[:2])
+def test_a_script_without_declared_keys_gets_its_turn(sharded, hot, way):
+    with locked_all_the_time(sharded, hot), connect(sharded, way) as connection:
+        for count in range(1, 11):
+            assert connection.request("EVAL", "return redis.call('INCR', ARGV[1])", 0, hot) == count
+
+
+def test_many_transactions_on_one_pair_of_keys_all_commit(sharded, hot):
+    far, clients, rounds = sharded.key_in(1), 150, 3
+    transfer = b"".join(map(encode, [("MULTI",), ("DECR", hot), ("INCR", far), ("EXEC",)]))
+    with ExitStack() as stack:
+        connections = [stack.enter_context(sharded.connect_proxy(at % 2, at // 2 % 2)) for at in range(clients)]
+        for connection in connections:
+            connection.send(transfer * rounds)
+        with connect(sharded, "follower") as ordinary:
+            assert all(isinstance(ordinary.request("INCRBY", hot, 0), int) for _ in range(10))
+        replies = [connection.read() for connection in connections for _ in range(4 * rounds)]
+    assert sorted(replies[3::4], key=str) == sorted(([-at, at] for at in range(1, clients * rounds + 1)), key=str)
+
+
+def test_scripts_that_add_samples_commit_while_other_keys_of_their_slots_are_locked(sharded, hot):
+    script = "redis.call('TS.ADD', KEYS[1], ARGV[1], 1); return redis.call('TS.ADD', KEYS[2], ARGV[1], 1)"
+    keys = hot + "series", "{%s}series" % sharded.key_in(1)  # noqa: UP031 -- braces
+    with locked_all_the_time(sharded, hot, hot + "other", clients=8), connect(sharded, "own proxy") as connection:
+        assert [connection.request("EVAL", script, 2, *keys, at) for at in range(1, 11)] == [*range(1, 11)]
