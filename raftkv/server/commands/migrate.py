@@ -9,18 +9,21 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from ssl import SSLContext
 from typing import Any, Final
 
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, command
 from raftkv.commands.traits import KeywordKeys
-from raftkv.errors import CommandError, ProtocolError, RaftKVError
+from raftkv.errors import BusyError, CommandError, ProtocolError, RaftKVError
 from raftkv.machine.batch import TXN, WATCH, Group, WatchedKey
+from raftkv.machine.shards.locks import Claim, claim_of_refused
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.client_state import PendingGroup, completed
+from raftkv.replicator import Applied
+from raftkv.server.client_state import PendingGroup, completed, slot_of_result
 from raftkv.server.context import ServerContext
 from raftkv.tls.errors import explain, is_tls_failure
 
@@ -134,11 +137,33 @@ async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None
 
 
 async def _commit(context: ServerContext, kind: int, commands: list[Argv], watches: tuple[WatchedKey, ...] = ()) -> Any:
-    """Commit ``commands`` to the Raft log as one unit of the given ``kind``, such as a transaction.
+    """Commit ``commands`` to the Raft log as one unit of the given ``kind``, such as a transaction. Wait for locks.
 
     Return the result as plain Python values, whether this node computed it or received it from the leader in RESP.
     """
     group = Group(kind, context.client.db, len(commands), encode_commands(commands), watches)
+    node = context.node
+    deadline = node.clock.monotonic() + node.settings.request_timeout_ms / 1000
+    while True:
+        try:
+            return await _submit(context, group, commands)
+        except RaftKVError as error:
+            slot, shards = slot_of_result(error), node.machine.shards
+            if slot is None or shards.is_moving(slot) or shards.map.owner(slot) != shards.number:
+                raise
+            if node.clock.monotonic() >= deadline:
+                raise BusyError(
+                    f"slot {slot} stayed locked for request_timeout_ms; nothing was done, try again"
+                ) from None
+        claim = claim_of_refused(node.machine.keyspace, commands, [slot], ())
+        await completed(partial(_take_turn, context, claim))
+
+
+def _take_turn(context: ServerContext, claim: Claim, done: Applied) -> None:
+    context.node.shards.take_turn(claim, partial(done, None, None))
+
+
+async def _submit(context: ServerContext, group: Group, commands: list[Argv]) -> Any:
     result: Reply = await completed(lambda done: context.node.forwarder.submit(PendingGroup(group, commands, 2, done)))
     (value,) = ReplyParser().feed(encode(result, 2))
     if isinstance(value, RaftKVError):

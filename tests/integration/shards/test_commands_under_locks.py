@@ -167,3 +167,14 @@ def test_scripts_that_add_samples_commit_while_other_keys_of_their_slots_are_loc
     keys = hot + "series", "{%s}series" % sharded.key_in(1)  # noqa: UP031 -- braces
     with locked_all_the_time(sharded, hot, hot + "other", clients=8), connect(sharded, "own proxy") as connection:
         assert [connection.request("EVAL", script, 2, *keys, at) for at in range(1, 11)] == [*range(1, 11)]
+
+
+@pytest.mark.parametrize("way", WAYS[:2])
+def test_migrate_waits_for_locks_at_each_of_its_steps(sharded, hot, way):
+    """The target is another database of the same shard."""
+    port = sharded[0].ports[sharded[0].leader()]
+    with locked_all_the_time(sharded, hot), connect(sharded, way) as connection:
+        for _ in range(5):
+            connection.request("SET", hot, 1)
+            assert connection.request("MIGRATE", "127.0.0.1", port, hot, 1, 10_000, "REPLACE") == "OK"
+            assert connection.request("EXISTS", hot) == 0

@@ -241,3 +241,28 @@ def test_an_entry_of_an_earlier_version_runs_no_transaction(shard):
     shard.version = V9
     with pytest.raises(CommandError, match="cluster version 10"):
         shard.prepare(1, "SET a 1")
+
+
+def test_repeating_a_pipeline_in_a_session_runs_only_what_locks_have_refused(shard):
+    session = SessionRequest(bytes.fromhex(shard.apply(Group(OPEN, 0, 0, b"", numbers=(9000,))).decode()), 1, 0)
+    request = Group(PLAIN, 0, 4, encode_commands(words("INCR a", "INCR b", "INCR c", "INCR a")), (), session, (2,))
+    a, c = (b"-WRONGSHARD %d not stored\r\n" % key_slot(key) for key in (b"a", b"c"))
+    shard.prepare(1, "SET a 5")
+    shard.prepare(2, "SET c 8")
+    assert shard.apply(request)[0] == shard.apply(request)[0] == a + b":1\r\n" + c + a
+    shard.order(Commit(attempt(1)))
+    assert shard.apply(request)[0] == b":6\r\n:1\r\n%b:7\r\n" % c
+    shard.order(Commit(attempt(2)))
+    assert shard.apply(request)[0] == shard.apply(request)[0] == b":6\r\n:1\r\n:9\r\n:7\r\n"
+
+
+def test_a_script_without_declared_keys_is_refused_only_if_it_can_be_run_again(shard):
+    shard.run("SET a 1")
+    shard.prepare(1, "SET a 2")
+    get, caught = "return(redis.call('GET','a'))", "redis.pcall('GET','a');redis.pcall('SET','b',1)"
+    refusal = f"WRONGSHARD {key_slot(b'a')}"
+    assert str(shard.read(f"EVAL_RO {get} 0")) == refusal
+    assert [*map(str, shard.run(f"EVAL {caught} 0", f"EVAL {get} 0"))] == [refusal, refusal]
+    assert shard.run("EXISTS b", "EVAL return(redis.call('INCR','b')) 0") == [0, 1]
+    for (error,) in shard.run(f"EVAL {get} 0", kind=TXN), shard.run(f"EVAL redis.call('PUBLISH',1,1);{get} 0"):
+        assert (error.code, "declare the key in KEYS" in error.message) == ("ERR", True)

@@ -16,7 +16,7 @@ from raftkv.machine.shards.locks import EVERYTHING, Claim
 from raftkv.server.shards.messages import Method
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
-from raftkv.server.shards.tasks import Task
+from raftkv.server.shards.tasks import Done, Task
 from raftkv.server.shards.transactions.lock_queue import LockQueue, Release
 
 WAIT_S: Final = 1.5
@@ -47,7 +47,7 @@ class Turns:
         self._granted: dict[int, Release] = {}
         self._numbers = count(1)
         rpc.register_steps(_BEGIN, self._grant)
-        rpc.register(_END, lambda number, done: done(self._end(number), None))
+        rpc.register(_END, self._serve_end)
 
     def take(self, claim: Claim, run: Callable[[], None]) -> None:
         """Call ``run`` when commands that locks have refused should be tried again, and keep new locks off their claim
@@ -86,6 +86,10 @@ class Turns:
         self._granted[number := next(self._numbers)] = release
         self._replica.call_later(TURN_S, partial(self._end, number))
         return number
+
+    def _serve_end(self, number: int, done: Done) -> None:
+        self._end(number)
+        done(None, None)
 
     def _end(self, number: int) -> None:
         if (release := self._granted.pop(number, None)) is not None:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftkv.cli.shards.render import assess
+from raftkv.commands.scripts.runtime import digest_of
 from raftkv.errors import RaftKVError
 from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.shards.guard import SlotError
+from raftkv.machine.shards.locks import Claim
 from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.shards import MoveSlots, Task, Transaction
 from raftkv.store.slots import key_slot
@@ -106,3 +108,39 @@ def test_a_schema_waits_for_the_writes_that_were_prepared_without_it(world):
     assert refusal.code == "TRYAGAIN"
     assert world.call(lambda done: Task(control.replica.call_later, catalog.commit(0, argv), done)) == b"+OK\r\n"
     assert not world[0].machine.transactions.prepared
+
+
+def test_a_queue_longer_than_one_wait_serves_transactions_in_order_and_turns_between_them(world):
+    keys, waiting = (key_in(world, 0), key_in(world, 1)), []
+    for _ in range(200):
+        waiting.append(start(world, 2, *([b"INCR", key] for key in keys)))
+        world.wait(0.002)
+    began, claim = world.now, Claim(frozenset({key_slot(keys[0])}), frozenset(keys[:1]))
+    world.call(lambda done: world.node(0).control.turns.take(claim, lambda: done(None, None)))
+    assert world.now - began < 0.05
+    world.until(lambda: all(waiting))
+    assert max(abs(int(results[0].split()[1][1:]) - place) for place, results in enumerate(waiting)) < 10
+
+
+@pytest.mark.parametrize("is_function", [True, False])
+def test_a_coordinator_that_lags_runs_the_code_that_has_been_loaded(world, is_function):
+    library = b"#!lua name=l\nredis.register_function('f', function() return %d end)"
+    lagging, keys, missed = world[2], (key_in(world, 0), key_in(world, 1)), []
+    for number in (1, 2):
+        load = [b"FUNCTION", b"LOAD", b"REPLACE", library % number]
+        world[0].apply(catalog_group(Run(0, load if is_function else [b"SCRIPT", b"LOAD", b"return %d" % number])))
+        while missed:
+            lagging.apply(missed.pop(0))
+        for order in world[0].machine.catalog.content().orders_after(None):
+            world[1].apply(catalog_group(order))
+            missed.append(catalog_group(order))
+    when_led = lagging.when_led
+
+    def after_catching_up(done, work):
+        while missed:
+            lagging.apply(missed.pop(0))
+        when_led(done, work)
+
+    lagging.when_led = after_catching_up
+    call = [b"FCALL", b"f"] if is_function else [b"EVALSHA", digest_of(b"return 2")]
+    assert run(world, 2, [*call, b"2", *keys]) == b"*1\r\n:2\r\n"
