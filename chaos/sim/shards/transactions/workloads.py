@@ -86,14 +86,14 @@ class AppendHistory:
         """Add a transaction that has just ended. ``replies`` is None if a watched key had changed."""
         outcome: Outcome = "info" if replies is UNKNOWN else "ok" if isinstance(replies, list) else "fail"
         request = [["append" if element else "r", key.decode(), element.decode() or None] for key, element in accesses]
-        result = [[*step] for step in request]
+        result: list[list[Any]] = [[*step] for step in request]
         for access, step, reply in zip(accesses, result, replies, strict=True) if outcome == "ok" else ():
-            if type(reply) is not (int if access[1] else list):
-                raise Violation("reply", f"{command_of(access)} was answered {reply!r}")
-            if access[1]:
+            if access[1] and isinstance(reply, int):
                 self._lengths.append((access, reply))
-            else:
+            elif not access[1] and isinstance(reply, list):
                 step[2] = [element.decode() for element in reply]
+            else:
+                raise Violation("reply", f"{command_of(access)} was answered {reply!r}")
         completed = NEVER if outcome == "info" else self._world.scheduler.now
         self._operations.append(Operation(process, "txn", "txn", "", request, outcome, result, invoked, completed))
 
