@@ -142,3 +142,14 @@ def test_effects_may_need_wider_locks_than_their_script(proxy, keys):
     script = "for _, key in ipairs(KEYS) do redis.call('TS.ADD', key, 1, 2) end return #KEYS"
     assert proxy.request("EVAL", script, 2, *keys) == 2
     assert [proxy.request("TS.GET", key)[0] for key in keys] == [1, 1]
+
+
+def test_reads_leave_nothing_in_the_log_of_their_last_shard(sharded, proxy, keys):
+    neighbour, reads = sharded.key_in(1, "neighbour"), 100
+    proxy.request("MSET", keys[0], "1", keys[1], "2", neighbour, "3")
+    before = sharded[1].applied(0)
+    for _ in range(reads):
+        assert proxy.request("MGET", keys[1], neighbour) == [b"2", b"3"]
+        assert proxy.request("MGET", *keys) == [b"1", b"2"]
+    assert sharded[1].applied(0) - before < reads / 4  # the shard also has entries of its own
+    assert proxy.request("DEL", *keys) == 2

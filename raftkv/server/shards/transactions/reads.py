@@ -6,6 +6,7 @@ how to refuse it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from random import Random
 
 from raftkv.commands.registry import Context
@@ -17,6 +18,7 @@ from raftkv.machine.shards.transaction_orders import Decide, Prepare, Transactio
 from raftkv.machine.shards.transactions import REPLY_BYTES_MAX
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.sizes import exceeds
+from raftkv.store.cold import is_cold
 from raftkv.store.slots import LOCKED, OWNED
 
 
@@ -29,7 +31,7 @@ def read_prepared(machine: StateMachine, transaction: TransactionId, rng: Random
     keyspace = context.keyspace
     later_ms, keyspace.now_ms = keyspace.now_ms, prepared.time_ms  # expiry leaves locked keys alone
     try:
-        return _run(machine, context, prepared.order)
+        return _run(machine, context, prepared.order, prepared.keys)
     finally:
         keyspace.now_ms = later_ms
 
@@ -42,7 +44,7 @@ def read_last(machine: StateMachine, order: Decide, claim: Claim, now_ms: int, r
         return None
     if state.locks.refuses(keyspace, claim) or has_ended(machine, order.id):
         return None
-    return _run(machine, context, order)
+    return _run(machine, context, order, claim.keys)
 
 
 def has_ended(machine: StateMachine, transaction: TransactionId) -> bool:
@@ -50,12 +52,13 @@ def has_ended(machine: StateMachine, transaction: TransactionId) -> bool:
     return machine.transactions.outcomes.find(transaction, machine.stamp_ms) is not None
 
 
-def _run(machine: StateMachine, context: Context, order: Prepare | Decide) -> list[bytes] | None:
+def _run(machine: StateMachine, context: Context, order: Prepare | Decide, keys: Iterable[bytes]) -> list[bytes] | None:
     part, runner, keyspace = order.part, machine.runner, context.keyspace
-    if machine.tier is not None or not machine.shards.is_valid:  # the log fetches cold values without blocking
+    if not machine.shards.is_valid or part.database >= machine.database_count:
         return None
-    if part.database >= machine.database_count or isinstance(keyspace.databases[part.database], RemoteDatabase):
-        return None
+    database = keyspace.databases[part.database]
+    if isinstance(database, RemoteDatabase) or any(map(is_cold, map(database.stored, keys))):
+        return None  # the log fetches cold values without blocking
     if not all(command is not None and "readonly" in command.flags for command in map(data_command, part.commands)):
         return None
     guard, runner.guard = runner.guard, None  # it allows only one slot

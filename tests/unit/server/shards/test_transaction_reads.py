@@ -6,9 +6,11 @@ from random import Random
 
 import pytest
 
+from chaos.tier import MemoryEngine
 from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Resolve
 from raftkv.machine.shards.transactions import claim_of_part
 from raftkv.server.shards.transactions.reads import read_last, read_prepared
+from raftkv.store.cold import ColdStore
 from raftkv.store.slots import FOREIGN, FROZEN, key_slot
 from tests.unit.machine.test_shard_transactions import Participant, attempt, is_refused, words
 
@@ -74,3 +76,10 @@ def test_a_prepared_part_reads_what_its_commit_would(shard):
     assert is_refused(shard.read("GET a"))
     assert read_prepared(shard.machine, attempt(1), Random(0)) == BOTH == shard.order(Commit(attempt(1))).replies
     assert read_prepared(shard.machine, attempt(1), Random(0)) is None
+
+
+def test_only_a_cold_value_of_its_own_leaves_a_read_to_the_log(shard):
+    shard.run(f"SET cold {'x' * 1000}")
+    assert shard.machine.keyspace[0].spill(ColdStore(MemoryEngine()), [b"cold"]) == 1
+    assert read(shard, "MGET a cold") is None
+    assert read(shard) == BOTH
