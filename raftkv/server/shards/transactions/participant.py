@@ -61,6 +61,8 @@ class Participant:
             self.check_caller(submission.caller)
         if machine.quarantine.strikes and any(map(machine.quarantine.refuses, order.part.commands)):
             raise AbortedError(QUARANTINED)
+        if machine.refusal is not None and (refusal := machine.runner.transaction_refusal(order.part.commands)):
+            raise refusal  # the order itself would take space on the full disk
         if order.id in machine.transactions.prepared:  # it has its locks already
             outcome = await self._commit(order)
         else:

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
+from raftkv.machine.alarms import NOSPACE, raise_command
+from raftkv.machine.batch import ALARM, Group
 from raftkv.machine.shards.transaction_orders import Once
+from raftkv.protocol.encoder import encode_command
 from raftkv.server.shards import Task, Transaction
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards.harness import World
@@ -44,3 +49,13 @@ def test_the_status_names_the_keys_of_a_part_that_locks_whole_slots():
     world[1].kill_leader()
     world.until(world.node(0).control.recovery.in_doubt)
     assert world.node(0).control.recovery.in_doubt()[0].keys == [near.decode(errors="backslashreplace")]
+
+
+@pytest.mark.parametrize("full", [0, 1])
+def test_a_shard_with_a_disk_alarm_does_not_log_the_writes_that_it_refuses(world, full):
+    keys = key_in(world, 0), key_in(world, 1)
+    world[full].apply(Group(ALARM, 0, 1, encode_command(raise_command("n1", NOSPACE, "test"))))
+    with mock.patch.object(world[full], "apply", wraps=world[full].apply) as apply:
+        assert b"NOSPACE" in run(world, [[b"SET", key, b"payload"] for key in keys])
+    assert not any(b"payload" in call.args[0].data for call in apply.call_args_list)
+    assert run(world, [[b"DEL", *keys]]) == b"*1\r\n:0\r\n"
