@@ -67,8 +67,8 @@ class ShardService(Component):
         self._loop = asyncio.get_running_loop()
         self._redirects: dict[int, int] = {}
         self._announcing: Task | None = None
-        self._members: tuple[object, tuple[MemberView, ...]] | None = None
-        """A membership and its description, which every call needs. It lasts until the next step."""
+        self._described: tuple[object, GroupStatus] | None = None
+        """A membership and the status under it, which every call needs. It lasts until the next step at most."""
         self.changed: Event[[]] = Event("listener")
         """Emitted soon after a change of this shard's state, or of any shard's slots, members or leader."""
         self.control = control = ShardControl(
@@ -254,7 +254,7 @@ class ShardService(Component):
         self._settings = settings
 
     def step(self) -> None:
-        self._members = None
+        self._described = None
         if self.enabled:
             if self._announcing is None:
                 self._announcing = Task(self._call_later, self._announce())
@@ -293,10 +293,20 @@ class ShardService(Component):
     def _status(self) -> GroupStatus:
         raft = self._raft
         core, membership = raft.replica.core, raft.replica.membership
-        if self._members is None or self._members[0] is not membership.latest:
-            self._members = membership.latest, self._describe_members()
         me, leader = raft.me, "" if core.halted else raft.leader_id
-        return GroupStatus(me.cluster_id, me.node_id, leader, core.term, self._members[1], membership.incarnation)
+        if self._described is not None:
+            latest, status = self._described
+            if (
+                latest is membership.latest
+                and status.incarnation
+                and (status.leader_id, status.term) == (leader, core.term)
+            ):
+                return status
+        status = GroupStatus(
+            me.cluster_id, me.node_id, leader, core.term, self._describe_members(), membership.incarnation
+        )
+        self._described = membership.latest, status
+        return status
 
     def _describe_members(self) -> tuple[MemberView, ...]:
         raft, settings = self._raft, self._settings
