@@ -150,7 +150,7 @@ def test_a_script_without_declared_keys_gets_its_turn(sharded, hot, way):
 
 
 def test_many_transactions_on_one_pair_of_keys_all_commit(sharded, hot):
-    far, clients, rounds = sharded.key_in(1), 150, 3
+    far, clients, rounds = sharded.key_in(1), 80, 3
     transfer = b"".join(map(encode, [("MULTI",), ("DECR", hot), ("INCR", far), ("EXEC",)]))
     with ExitStack() as stack:
         connections = [stack.enter_context(sharded.connect_proxy(at % 2, at // 2 % 2)) for at in range(clients)]

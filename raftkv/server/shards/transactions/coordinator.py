@@ -256,6 +256,8 @@ class TransactionCoordinator:
             answer = await self._submit(attempt, shard, submission, attempt.locked)
         except RaftKVError as error:
             raise error if error.definite else _RetryError(f"{error.message}; nothing was done") from None
+        if answer.outcome.state == "locked" and not at_ms:
+            attempt.locked.remove(shard)  # it holds nothing, and Abort would cost a log entry for each wait
         if answer.outcome.state != "prepared":
             raise self._setback(attempt, shard, answer.outcome, hints)
         return answer

@@ -103,15 +103,22 @@ class LockQueue:
     def _enqueue(self, entry: _Entry, timeout_s: float, done: Done) -> None:
         entry.granted = done
         insort(self._waiting, entry, key=attrgetter("since"))
-        self._grant()
+        if self._is_free(entry):
+            self._grant()
         if entry.granted is not None:
             self.waits += 1
             self._replica.call_later(timeout_s, partial(self._expire, entry))
 
     def _expire(self, entry: _Entry) -> None:
-        if (done := entry.granted) is not None:
-            self._remove(entry)
-            done(False, None)
+        if (done := entry.granted) is None:
+            return
+        # The long queue of a hot key is costly to go through, and its first claim holds back all that this one did.
+        first = next(other for other in self._waiting if (other.purpose, other.claim) == (entry.purpose, entry.claim))
+        entry.granted = None
+        self._waiting.remove(entry)
+        if first is entry:
+            self._wake()
+        done(False, None)
 
     def _remove(self, entry: _Entry) -> None:
         self._granted.pop(entry, None)
