@@ -178,3 +178,10 @@ def test_migrate_waits_for_locks_at_each_of_its_steps(sharded, hot, way):
             connection.request("SET", hot, 1)
             assert connection.request("MIGRATE", "127.0.0.1", port, hot, 1, 10_000, "REPLACE") == "OK"
             assert connection.request("EXISTS", hot) == 0
+
+
+def test_the_python_client_gets_its_turn_for_transactions_and_pops(sharded, hot):
+    with locked_all_the_time(sharded, hot), RaftKV(sharded.addresses) as db:
+        for at in range(10):
+            assert db.pipeline(transaction=True).rpush(hot, at).llen(hot).execute() == [1, 1]
+            assert db.blpop(hot, 0) == (hot.encode(), b"%d" % at)
