@@ -257,6 +257,10 @@ class TransactionState:
     # ------------------------------------------------------------ parts
     def _claim(self, context: Context, order: orders.Prepare | orders.Decide) -> Claim:
         claim, held = claim_of_part(context.keyspace, order.part, context.version), self._claims.get(order.id)
+        if held is not None and claim.keys is None and claim.slots <= held.slots:
+            # Computed effects use only the keys that were locked for them, since no copied series has a compaction rule.
+            # Claiming their whole slots now would bypass the queue, and fail for as long as other keys there are busy.
+            claim = claim._replace(keys=held.keys)
         return claim if held is None else claim.union(held)
 
     def _admit(

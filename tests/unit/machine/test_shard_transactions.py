@@ -266,3 +266,13 @@ def test_a_script_without_declared_keys_is_refused_only_if_it_can_be_run_again(s
     assert shard.run("EXISTS b", "EVAL return(redis.call('INCR','b')) 0") == [0, 1]
     for (error,) in shard.run(f"EVAL {get} 0", kind=TXN), shard.run(f"EVAL redis.call('PUBLISH',1,1);{get} 0"):
         assert (error.code, "declare the key in KEYS" in error.message) == ("ERR", True)
+
+
+def test_the_effects_of_a_script_on_a_time_series_need_only_the_locks_of_its_first_round(shard):
+    shard.prepare(1, "SET {t}a 1")
+    assert shard.prepare(2, keys=[b"{t}series"], writes=True).state == "prepared"
+    effects = Prepare(attempt(2), 0, Part(0, words("TS.ADD {t}series 5 1")), 2, 1, 1000, 2, START_MS)
+    assert shard.order(effects).state == "prepared"
+    assert shard.run("INCR {t}b") == [1]
+    assert is_refused(shard.read("TS.GET {t}series"))
+    assert shard.order(Commit(attempt(2))).replies == [b":5\r\n"]
