@@ -116,11 +116,10 @@ def test_commands_without_keys_cover_all_shards(sharded, proxy):
     assert pipeline(proxy, ("FLUSHDB",), ("DBSIZE",)) == ["OK", 0]
 
 
-def test_several_slots_get_crossslot(proxy):
-    assert proxy.call("MSET", "a", 1, "b", 2).startswith("CROSSSLOT")
-    assert proxy.call("WATCH", "a", "b").startswith("CROSSSLOT")
-    assert pipeline(proxy, ("MULTI",), ("SET", "a", 1), ("SET", "b", 1), ("EXEC",))[-1].startswith("CROSSSLOT")
-    assert proxy.request("DBSIZE") == 0
+def test_keys_may_be_in_several_slots(proxy):
+    assert proxy.call("MSET", "a", 1, "b", 2) == proxy.call("WATCH", "a", "b") == "OK"
+    assert pipeline(proxy, ("MULTI",), ("INCR", "a"), ("INCR", "b"), ("EXEC",))[-1] == [2, 3]
+    assert proxy.request("DBSIZE") == 2
     assert pipeline(proxy, ("MSET", "{a}1", 1, "{a}2", 2), ("MGET", "{a}1", "{a}2")) == ["OK", [b"1", b"2"]]
 
 
