@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -185,3 +186,14 @@ def test_the_python_client_gets_its_turn_for_transactions_and_pops(sharded, hot)
         for at in range(10):
             assert db.pipeline(transaction=True).rpush(hot, at).llen(hot).execute() == [1, 1]
             assert db.blpop(hot, 0) == (hot.encode(), b"%d" % at)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_input_that_waits_for_earlier_writes_is_answered_after_a_half_close(sharded, hot, way):
+    data = encode(("INCR", hot)) * 40 + encode(("ECHO", "last"))
+    with locked_all_the_time(sharded, hot), connect(sharded, way) as connection:
+        for at in range(0, len(data), 100):  # which cuts commands apart
+            connection.send(data[at : at + 100])
+            time.sleep(0.001)
+        connection.stream.shutdown(socket.SHUT_WR)
+        assert [connection.read() for _ in range(41)] == [*range(1, 41), b"last"]
