@@ -85,7 +85,7 @@ def comparison(
     """Return the figures of a case from each round's samples by placement, for one client and for many."""
     latencies = {placement: [sample.p50_ms for sample in samples] for placement, samples in alone.items()}
     rates = {placement: [sample.per_second for sample in samples] for placement, samples in many.items()}
-    figures = {}
+    figures: dict[str, list[float]] = {}
     for name, unit, found in (("latency", "ms", latencies), ("throughput", "/s", rates)):
         figures |= {f"{case} {name} {unit}, {placement}": values for placement, values in found.items()}
         for baseline in (ONE_SHARD, ONE_SLOT):
