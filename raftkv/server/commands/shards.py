@@ -68,7 +68,11 @@ async def _administer(context: ServerContext, change: Change) -> Reply:
     complexity="O(N) with N the number of shards",
 )
 async def shards_status(context: ServerContext, _argv: Argv) -> Reply:
-    return encode_json(await completed(context.node.shards.control.status))
+    status = await completed(context.node.shards.control.status)
+    if (rights := context.client.rights) is not None:
+        for item in (item for shard in status.get("shards", ()) for item in shard["in_doubt"]):
+            item["keys"] = [key for key in item["keys"] if rights.may_read(key.encode())]
+    return encode_json(status)
 
 
 @_change_command(

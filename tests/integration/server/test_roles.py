@@ -54,6 +54,7 @@ LEAST_ROLE = {
         zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion
         plugin.call_ro plugin.list ft.cursor|del ft.cursor|read
         raft.quarantine|help raft.quarantine|list cluster|myshardid raft.shards|help raft.shards|status raft.slots
+        raft.keyspace
         json.arrindex json.arrlen json.debug|help json.debug|memory json.find json.get json.index|help json.index|list
         json.mget json.objkeys json.objlen json.resp json.strlen json.type
     """,
@@ -84,6 +85,7 @@ LEAST_ROLE = {
         raft.promote raft.remove raft.snapshot raft.transfer replconf restore save script|flush slowlog|get slowlog|len
         slowlog|reset swapdb sync
         plugin.delete plugin.load raft.abort raft.past raft.quarantine|clear raft.repair raft.verify
+        raft.backup|pause
         raft.backup|hold raft.shards|add raft.shards|cancel raft.shards|move raft.shards|rebalance raft.shards|remove
     """,
 }

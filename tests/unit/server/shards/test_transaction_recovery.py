@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+from types import SimpleNamespace
+
 import pytest
 
+from raftkv.access.permissions import Rights
+from raftkv.access.rules import extend_selector
+from raftkv.access.users import Selector
 from raftkv.cli.shards.render import assess
 from raftkv.commands.scripts.runtime import digest_of
 from raftkv.errors import RaftKVError
@@ -11,6 +18,7 @@ from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.locks import Claim
 from raftkv.server.catalog.control import CatalogControl
+from raftkv.server.commands.shards import shards_status
 from raftkv.server.shards import MoveSlots, Task, Transaction
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards.harness import World
@@ -76,6 +84,17 @@ def test_a_transaction_in_doubt_is_listed_and_blocks_only_its_keys(world):
     world[1].elect(world[1].nodes[0].node_id)
     world.until(lambda: waiting)
     assert waiting == [b"*2\r\n:1\r\n:2\r\n"]
+
+
+@pytest.mark.parametrize(("pattern", "count"), [(b"~k*", 1), (b"~other*", 0)])
+def test_the_status_names_only_the_locked_keys_that_its_user_may_read(world, pattern, count):
+    leave_prepared(world)
+    world[1].elect("")
+    world.wait(3)
+    status, rights = world.status(), Rights((extend_selector(Selector(), [b"+@all", pattern]),))
+    node = SimpleNamespace(shards=SimpleNamespace(control=SimpleNamespace(status=lambda done: done(status, None))))
+    reply = asyncio.run(shards_status(SimpleNamespace(node=node, client=SimpleNamespace(rights=rights)), []))
+    assert len(json.loads(reply)["shards"][0]["in_doubt"][0]["keys"]) == count
 
 
 def test_waiting_for_a_shard_without_a_leader_holds_no_locks(world):
