@@ -17,7 +17,11 @@ from tests.simulation.test_shards import passing
 
 ROOT = Path(__file__).resolve().parents[2]
 IN_CI = {
-    *(("two shards", interruption) for interruption in INTERRUPTIONS["multi"] if not interruption.startswith(("isolate", "pause"))),
+    *(
+        ("two shards", interruption)
+        for interruption in INTERRUPTIONS["multi"]
+        if not interruption.startswith(("isolate", "pause"))
+    ),
     ("two shards", "pause decider"),
     ("one shard", "kill decider"),
     ("three shards", "kill coordinator"),

@@ -51,7 +51,7 @@ def assert_can_finish(shard):
     state = shard.machine.transactions
     for order in (*map(orders.Commit, state.prepared), orders.Confirm([(item, b"") for item in state.decisions])):
         assert isinstance(shard.apply(orders.transaction_group(order)), bytes)
-    assert not (state.prepared or state.decisions or state.locks.by_slot)
+    assert state.prepared == state.decisions == state.locks.by_slot == {}
     assert shard.run("SET z 1") == ["OK"]
 
 

@@ -32,6 +32,17 @@ class ShardNode(Struct):
     leader_priority: int
 
 
+class TransactionInDoubt(Struct):
+    """A transaction across shards that has held its locks for longer than it should."""
+
+    id: str
+    decider: Annotated[int, Meta(description="The shard whose log holds its outcome.")]
+    age_ms: int
+    slots: Annotated[int, Meta(description="The number of slots in which it holds locks.")]
+    keys: Annotated[list[str], Meta(description="Its first keys, as far as the user may read them.")]
+    error: Annotated[str, Meta(description="Why the decider's answer is missing, or empty.")]
+
+
 class ShardStatus(Struct):
     """One shard."""
 
@@ -46,6 +57,7 @@ class ShardStatus(Struct):
     keys: int
     bytes: Annotated[int, Meta(description="The memory of its keys, estimated from a sample.")]
     sessions: Annotated[int, Meta(description="The client sessions that a draining shard waits for.")]
+    in_doubt: list[TransactionInDoubt]
     error: Annotated[str, Meta(description="Why the shard did not answer, or empty. Its keys and bytes are then 0.")]
     zone_warning: Annotated[str, Meta(description="Why losing one zone would or may lose its quorum, or empty.")]
 

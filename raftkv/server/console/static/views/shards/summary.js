@@ -30,7 +30,8 @@ export function createSummary() {
       );
       const [title, tone, text] = stale ? explainStale(received) : explain(status, shards);
       const risks = shards.filter(({ zone_warning }) => zone_warning).map(({ number, zone_warning }) => `Shard ${number}: ${zone_warning}`);
-      const warnings = [...status.errors, ...risks];
+      const doubts = shards.filter(({ in_doubt }) => in_doubt.length > 0).map(explainDoubt);
+      const warnings = [...status.errors, ...doubts, ...risks];
       // A screen reader announces every replacement.
       const current = [text, ...warnings].join("\n");
       if (shown === current) return;
@@ -54,6 +55,11 @@ function explain({ phase, errors }, shards) {
   if (missing.length > 0) return ["Degraded", "warn", `Every shard has a leader, but ${plural(missing.length, "node")} cannot be reached.`];
   if (phase !== "idle") return ["Rebalancing", "accent", "Slots are moving in batches. Writes to a batch wait until it has arrived."];
   return ["Healthy", "ok", "Every shard has a leader, and no slots are moving."];
+}
+
+function explainDoubt({ number, in_doubt }) {
+  const deciders = [...new Set(in_doubt.map(({ decider }) => decider))].map((decider) => ({ number: decider }));
+  return `Shard ${number}: the keys of ${plural(in_doubt.length, "transaction")} stay locked, waiting for ${names(deciders)}.`;
 }
 
 function explainStale(received) {
