@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from statistics import median
 
 import pytest
 
@@ -62,9 +63,12 @@ def test_a_key_that_returns_keeps_its_class_and_ghosts_shrink_with_the_database(
         ledger.forget(b"once%d" % (ledger.now_ms - 500))
     ledger.forget(b"often1")
     ledger.stored(b"often1", b"value")
-    ledger.use(b"once5999", False)  # at age 0, so it stays in the class of new keys
+    fresh = [b"fresh%d" % number for number in range(15)]  # one in thirty has a ghost's fingerprint by chance
+    for key in fresh:
+        ledger.stored(key, b"value")
+        ledger.use(key, False)  # at age 0, so it stays in the class of new keys
     ledger.now_ms += 50
-    assert scores(ledger)[b"often1"] < scores(ledger)[b"once5999"] / 10
+    assert scores(ledger)[b"often1"] < median(map(scores(ledger).get, fresh)) / 10
     assert len(ledger) / 1.25 <= ledger.ghost_bytes <= 2 * len(ledger)
     for key in scores(ledger):
         ledger.forget(key)
