@@ -165,7 +165,8 @@ def test_a_write_that_no_member_answers_has_an_unknown_outcome(make_sharded):
         assert proxy.read() == 1
         sharded[1].kill(0)
         assert proxy.call("INCR", there).startswith("CLUSTERDOWN the proxy cannot reach shard 1")
-        assert proxy.call("FLUSHDB").startswith("PARTIAL FLUSHDB ran only on shard 0")
+        assert proxy.call("FLUSHDB").startswith("CLUSTERDOWN shard 1 has no reachable leader")
+        assert proxy.request("GET", here) == b"1"
         assert b"shards_not_counted:1" in proxy.request("INFO", "keyspace")
         sharded[1].start(0)
         assert wait_until(lambda: proxy.call("GET", there) == b"1", "the shard is back")

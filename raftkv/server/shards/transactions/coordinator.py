@@ -205,8 +205,10 @@ class TransactionCoordinator:
         if plan.only_reads and fixed is None and not (plan.queries or transaction.watches):
             attempt.read = {}
         values, at_ms, revision = {}, 0, 0
+        # A decider that is already down must not leave all keys of the other shards in doubt.
+        prepares_all = bool(plan.queries) or (plan.locks_everything and len(parts) > 1)
         for shard in sorted(parts):
-            if plan.queries or shard != decider or shard != max(parts):
+            if prepares_all or shard != decider or shard != max(parts):
                 answer = await self._prepare(attempt, shard, parts[shard], hints, plan.queries.get(shard, b""))
                 values[shard], at_ms = answer.values, max(at_ms, answer.outcome.time_ms)
                 revision = max(revision, answer.revision)

@@ -52,6 +52,7 @@ class TransactionPlan:
         self.queries: dict[int, bytes] = {}
         """By shard, the query for :func:`.values.read_values`. If there is any, the parts are only for locking."""
         self.only_reads = all(call.command is not None and "readonly" in call.command.flags for call in calls)
+        self.locks_everything = any(call.command and call.shards and not call.keys for call in calls)
         builder = PartsBuilder(transaction.database, self._shards)
         if any(call.spans_shards for call in calls):
             self._gathering = Gathering(self._calls, machine.keyspace)

@@ -107,6 +107,14 @@ def test_waiting_for_a_shard_without_a_leader_holds_no_locks(world):
     assert (results[0].code, results[0].definite) == ("CLUSTERDOWN", True)
 
 
+def test_a_flush_leaves_nothing_in_doubt_if_its_decider_has_fallen_silent(world):
+    world[2].nodes[0].control.rpc.serve = lambda _data, _reply: None
+    results = start(world, 0, [b"FLUSHALL"])
+    world.until(lambda: results)
+    assert results[0].definite
+    world.until(lambda: not any(world[shard].machine.transactions.prepared for shard in (0, 1)), within_s=1)
+
+
 def test_a_move_waits_for_the_locks_on_its_slots(world):
     locked, _ = leave_prepared(world)
     world[2].nodes[0].up = True
