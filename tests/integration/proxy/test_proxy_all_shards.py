@@ -186,6 +186,8 @@ def test_a_flush_changes_nothing_while_a_shard_is_down(make_sharded):
     key = sharded.key_in(0)
     with sharded.connect_proxy() as proxy, RaftKV(sharded.addresses, deadline_s=2) as client:
         client.set(key, 1)
+        # The client tells a shard's version by its incarnation, which a group logs a moment after its first start.
+        wait_until(lambda: len(in_resp3(proxy, ["RAFT.SLOTS"])[b"incarnations"]) == 2, "both shards have reported")
         sharded[1].kill(0)
         assert proxy.call("FLUSHALL").startswith(("TRYAGAIN", "CLUSTERDOWN"))
         with pytest.raises((NoLeaderError, UnknownOutcomeError)):
