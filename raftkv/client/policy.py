@@ -153,7 +153,7 @@ class Options(TlsOptions):
 class RetryBudget:
     """The retry budget of one operation: its deadline and its failure counts."""
 
-    __slots__ = ("_hops", "_policy", "_without_tls", "failures", "last_error", "until")
+    __slots__ = ("_hops", "_policy", "_without_tls", "earlier_error", "failures", "last_error", "until")
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -161,6 +161,8 @@ class RetryBudget:
         self.failures = self._hops = 0
         self._without_tls = _NO_ADDRESSES
         self.last_error: RaftKVError | None = None
+        self.earlier_error: RaftKVError | None = None
+        """The last error before the deadline cut an attempt short. That attempt's own timeout may say nothing."""
 
     def renew(self) -> None:
         """Reset the failure counts after a success."""
@@ -408,6 +410,8 @@ class Policy:
             pending = keep_key_order(chunk, moved)
         if outcome.error is None:
             return pending
+        if budget.left_s() < BACKOFF_S_MIN:  # a timer may fire a little early
+            budget.earlier_error = budget.earlier_error or budget.last_error
         budget.last_error = outcome.error
         if isinstance(outcome.error, AuthError | ResponseError) or budget.is_hopeless(
             shard.nodes, address, outcome.error
@@ -501,7 +505,9 @@ class Policy:
             request.finish(UnknownOutcomeError(f"the command may have taken effect: {error}"))
 
     def _give_up(self, chunk: Sequence[Request], budget: RetryBudget) -> None:
-        deadline_s, last = self.options.deadline_s, budget.last_error
+        deadline_s, last = self.options.deadline_s, str(budget.last_error)
+        if budget.earlier_error is not None and str(budget.earlier_error) != last:
+            last = f"{budget.earlier_error}; then {last}"
         for request in chunk:
             if request.in_doubt:
                 request.finish(

@@ -127,6 +127,24 @@ def test_refusals_are_retried_with_growing_backoff(code):
         assert longest / 2 <= wait <= longest
 
 
+@pytest.mark.parametrize("early_s", [0, 0.001])
+def test_an_attempt_that_the_deadline_cuts_short_does_not_hide_the_cause(early_s):
+    driver = PolicyDriver(deadline_s=1.0)
+    flow = driver.policy.run([request := read()])
+    effect, deadline, outcomes = next(flow), driver.clock.now + 1.0, [Outcome([DOWN])]
+    with pytest.raises(StopIteration):
+        while True:
+            if isinstance(effect, Wait):
+                driver.clock.now += effect.seconds
+                effect = flow.send(Outcome())
+            elif outcomes:
+                effect = flow.send(outcomes.pop())
+            else:
+                driver.clock.now = max(driver.clock.now, deadline - early_s)
+                effect = flow.send(Outcome((), SILENT))
+    assert request.reply.message == "not done within 1 s: CLUSTERDOWN no leader; then CONNECTION slow"
+
+
 def test_at_the_deadline_a_write_in_doubt_is_unknown_and_any_other_is_not_done():
     driver = PolicyDriver(deadline_s=1.0)
     driver.run([write()], [SESSION], [1])
