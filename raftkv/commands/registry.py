@@ -192,7 +192,7 @@ class Context:
     """Receives the code of each command error that a script catches, for this node's statistics."""
     meter: GrowthMeter | None = None
     """Set while a script runs whose writes count against ``maxmemory``."""
-    refused_slots: frozenset[int] = frozenset()
+    refused_slots: set[int] = field(default_factory=set)
     """The slots in which a lock has refused a command."""
     in_transaction: bool = False
     """Whether the command is one of a transaction's, and so cannot be refused and run again by itself."""

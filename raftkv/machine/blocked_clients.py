@@ -462,7 +462,7 @@ class BlockedClients:
         refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
         if refusal is not None:
             self._runner.set_refusal(None)
-        is_undone, refused, context.refused_slots = True, context.refused_slots, frozenset()
+        is_undone, refused, context.refused_slots = True, context.refused_slots, set()
         for argv in undo:
             if guard is not None:
                 guard.thaw(key_slot(argv[1]))

@@ -132,7 +132,7 @@ class ScriptRuntime:
             except CommandError as error:
                 reply = error.with_traceback(None)
             if ctx.keyspace.slot_states is not None and (slot := self._slot.refused) is not None:
-                ctx.refused_slots |= {slot}
+                ctx.refused_slots.add(slot)
                 return CommandError(str(slot), code="WRONGSHARD")
             return without_redirect(reply) if isinstance(reply, CommandError) else reply
         finally:

@@ -114,7 +114,7 @@ class SlotGuard:
             claim = claim_of(context.keyspace, commands, context.version, watched)
             # A command for another key of the slot must not overtake a refused one, which may be its client's.
             if slot in context.refused_slots or self._locks.refuses(context.keyspace, claim):
-                context.refused_slots |= {slot}
+                context.refused_slots.add(slot)
                 raise SlotError(slot)
 
     def _check_several_slots(self, context: Context, keys: Sequence[bytes]) -> None:

@@ -123,6 +123,14 @@ def test_no_command_overtakes_a_refused_one_of_its_slot(shard):
     assert [None if is_refused(reply) else reply for reply in replies] == [1, None, None, 1]
 
 
+def test_the_refused_slots_are_not_copied_for_each_refusal(shard):
+    shard.prepare(1, "MSET a 1 b 1")
+    context = shard.machine.read_context(shard.now_ms, Random(0))
+    refused = context.refused_slots
+    shard.machine.run(context, 0, words("GET a", "GET b"))
+    assert refused == {key_slot(b"a"), key_slot(b"b")}
+
+
 def test_readers_share_a_lock_until_its_key_expires(shard):
     shard.run("SET a 1 PX 100")
     assert shard.prepare(1, "GET a").state == shard.prepare(2, "GET a").state == "prepared"
