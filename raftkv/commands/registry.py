@@ -341,6 +341,8 @@ class Command:
     """What a script is charged for the command, or None for the default (:mod:`raftkv.commands.costs`)."""
     growth: Growth | None = None
     """How much memory the command can add, for enforcing ``maxmemory``. None means about the size of its arguments."""
+    pads_to: Callable[[Argv], int] | None = None
+    """Returns the length to which a call extends the string at its first key. Raises CommandError."""
 
     increments: Condition = never
     """Whether a call adds to a number at its first key. An eventual database sums concurrent increments."""
@@ -465,6 +467,7 @@ def command(
     events: EventRule | None = None,
     script_cost: Cost | None = None,
     growth: Growth | None = None,
+    pads_to: Callable[[Argv], int] | None = None,
     increments: Condition = never,
     if_absent: Condition = never,
     cross_database: Condition = never,
@@ -515,6 +518,7 @@ def command(
             events=events,
             script_cost=script_cost,
             growth=growth,
+            pads_to=pads_to,
             increments=increments,
             if_absent=if_absent,
             cross_database=cross_database,

@@ -150,7 +150,9 @@ class Confirm(_Order, frozen=True):
 
 
 TransactionOrder: TypeAlias = Prepare | Decide | Commit | Abort | Resolve | Confirm
-State: TypeAlias = Literal["prepared", "committed", "aborted", "forgotten", "repeated", "changed", "locked", "moved"]
+State: TypeAlias = Literal[
+    "prepared", "committed", "aborted", "forgotten", "repeated", "changed", "locked", "full", "moved"
+]
 
 
 class Outcome(Struct, frozen=True, array_like=True):
@@ -165,6 +167,7 @@ class Outcome(Struct, frozen=True, array_like=True):
                client's reply as the only one of ``replies``. ``index`` is the entry that decided it.
     changed    A watched key has changed.
     locked     Another transaction holds a lock, or ``slot`` is moving.
+    full       Other transactions have reserved the free memory.
     moved      ``slot`` belongs to ``shard``, as far as this shard knows.
     =========  ==========================================================================================
     """

@@ -31,6 +31,7 @@ from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.locks import EVERYTHING, Claim, Locks, claim_of
 from raftkv.machine.shards.outcomes import Origin, Outcomes
+from raftkv.machine.shards.reservations import reservation_of
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.transactions import admit_transaction, run_admitted
@@ -62,6 +63,8 @@ class Prepared(msgspec.Struct, array_like=True):
     writes: bool
     put_backs: list[tuple[Natural, list[Argv]]] = []
     """The undelivered elements that return to its keys afterwards: a database, and the commands that undo one pop."""
+    reserved_bytes: Natural = 0
+    """About how much memory it will add, or 0 if memory was not limited."""
 
     @property
     def is_final(self) -> bool:
@@ -119,6 +122,15 @@ class TransactionState:
         decided = (decision.slots for decision in self.decisions.values())
         return any(slot in slots for slot in chain(self.locks.by_slot, *decided))
 
+    def lacks_room(self, order: orders.Prepare, version: int = LATEST) -> bool:
+        """Return whether a part must wait, because it adds data and other parts have reserved all free memory."""
+        growth = self._host.runner.growth
+        if growth.ceiling is None:
+            return False
+        reserved = sum(item.reserved_bytes for transaction, item in self.prepared.items() if transaction != order.id)
+        is_taken = reserved > max(growth.ceiling - growth.grown, 0)
+        return is_taken and reservation_of(self._host.keyspace, order.part, version) > 0
+
     def defer_put_back(self, database: int, undo: Sequence[Argv]) -> bool:
         """If a transaction has locked a key of ``undo``, keep the commands until it ends, and return True."""
         blockers = {*self.locks.blockers(claim_of(self._host.keyspace, undo, V10))}
@@ -165,10 +177,15 @@ class TransactionState:
         claim, time_ms = self._claim(context, order), order.at_ms or context.now_ms
         if (refusal := self._admit(context, order, claim, time_ms)) is not None:
             return refusal
+        if self.lacks_room(order, context.version):
+            return Outcome("full")
+        is_limited = self._host.runner.growth.ceiling is not None
+        reserved = reservation_of(context.keyspace, order.part, context.version) if is_limited else 0
         slots = None if claim.is_everything else sorted(claim.slots)
         keys = None if claim.keys is None else sorted(claim.keys)
         put_backs = [] if known is None else known.put_backs
-        self._lock(Prepared(order, time_ms, context.out_of_memory, slots, keys, claim.writes, put_backs), claim)
+        prepared = Prepared(order, time_ms, context.out_of_memory, slots, keys, claim.writes, put_backs, reserved)
+        self._lock(prepared, claim)
         return Outcome("prepared", time_ms=time_ms)
 
     def _decide(self, context: Context, order: orders.Decide) -> Outcome:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 import redis
@@ -82,6 +83,24 @@ def test_a_full_shard_refuses_the_whole_transaction(sharded, connect, keys):
     finally:
         full.config_set("maxmemory", 0)
     assert b"new" not in db.mget(keys)
+
+
+def test_concurrent_transactions_exceed_maxmemory_by_one_at_most(sharded, connect):
+    limited, size = connect(port=sharded[0].ports[0]), 3_000_000
+    jobs = [(connect(), *(sharded.key_in(shard, f"{number}:") for shard in (0, 1))) for number in range(12)]
+
+    def grow(db, large, marker):
+        with suppress(redis.ResponseError):
+            db.pipeline().setrange(large, size, "x").set(marker, 1).execute()
+
+    limited.config_set("maxmemory", size * 3 // 2)
+    try:
+        with ThreadPoolExecutor(len(jobs)) as threads:
+            for future in [threads.submit(grow, *job) for job in jobs]:
+                future.result()
+    finally:
+        limited.config_set("maxmemory", 0)
+    assert sorted(db.exists(*keys) for db, *keys in jobs) == [0] * 10 + [2] * 2
 
 
 def test_a_restricted_user_cannot_reach_other_keys_through_another_shard(sharded, connect):

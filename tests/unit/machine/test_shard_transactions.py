@@ -12,7 +12,7 @@ from raftkv.machine.batch import OPEN, PLAIN, TICK, TXN, WATCH, Group, SessionRe
 from raftkv.machine.blocked_clients import ASK, LEAVE, WAITING
 from raftkv.machine.components import control_group
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.memory import MEMORY
+from raftkv.machine.memory import MEMORY, ceiling_group
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Shard
 from raftkv.machine.shards.guard import SlotError
@@ -165,6 +165,40 @@ def test_full_memory_refuses_a_prepare_but_not_a_commit(shard):
         shard.prepare(2, "SET b 1")
     assert shard.order(Commit(attempt(1))).replies == [b"+OK\r\n"]
     assert shard.run("SET b 1")[0].code == "OOM"
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        ["SET {} " + "x" * 60_000],
+        ["SETRANGE {} 60000 x"],
+        ["SETBIT {} 480000 1"],
+        ["BITFIELD {} GET u8 4000000000 SET u8 #60000 1"],
+        ["COPY string:{0} {0}"],
+        ["SELECT 1", "SUNIONSTORE {0} set:{0}"],
+    ],
+    ids=lambda lines: lines[-1].split()[0],
+)
+def test_a_part_waits_while_others_have_reserved_the_free_memory(shard, lines):
+    def prepare(number):
+        return shard.prepare(number, *(line.format(number) for line in lines)).state
+
+    for number in (1, 2, 3):
+        shard.run(f"SETRANGE string:{number} 60000 x")
+        shard.run("SELECT 1", f"SADD set:{number} " + " ".join(map(str, range(600))), kind=TXN)
+    shard.apply(ceiling_group(0, 100_000))
+    assert [prepare(number) for number in (1, 2, 3)] == ["prepared", "prepared", "full"]
+    assert shard.prepare(4, "GET other", "DEL other").state == "prepared"
+    shard.order(Abort(attempt(1)))
+    assert prepare(3) == "prepared"
+
+
+def test_a_part_reserves_nothing_for_what_exists_or_will_fail(shard):
+    shard.run("SETBIT large 8000000 1")
+    shard.apply(ceiling_group(0, 100_000))
+    failing = ["SETRANGE a 99999999999 x", "SETBIT a -1 1", "BITFIELD a SET", "SETRANGE a", "SELECT x", "NONE a"]
+    assert shard.prepare(1, "SETBIT large 7999999 1", *failing).state == "prepared"
+    assert shard.prepare(2, "SET b 1").state == "prepared"
 
 
 def test_prepare_settles_the_watched_keys(shard):

@@ -56,6 +56,10 @@ _BUSY: Final = (
     "the keys stayed locked or moving until request_timeout_ms had passed; nothing was done, try again. RAFT.SHARDS "
     "STATUS lists the open moves and the transactions in doubt"
 )
+_RESERVED: Final = (
+    "other transactions kept the free memory of shard {} reserved until request_timeout_ms had passed; nothing was done, "
+    "try again or raise maxmemory. RAFT.SHARDS STATUS lists the transactions in doubt"
+)
 
 
 class _RetryError(BusyError):
@@ -258,7 +262,7 @@ class TransactionCoordinator:
             answer = await self._submit(attempt, shard, submission, attempt.locked)
         except RaftKVError as error:
             raise error if error.definite else _RetryError(f"{error.message}; nothing was done") from None
-        if answer.outcome.state == "locked" and not at_ms:
+        if answer.outcome.state in {"locked", "full"} and not at_ms:
             attempt.locked.remove(shard)  # it holds nothing, and Abort would cost a log entry for each wait
         if answer.outcome.state != "prepared":
             raise self._setback(attempt, shard, answer.outcome, hints)
@@ -303,7 +307,7 @@ class TransactionCoordinator:
                 item.shard == shard and key_slot(item.key.key) == outcome.slot for item in attempt.transaction.watches
             ):
                 return _ChangedError("")
-        return _RetryError(_BUSY)
+        return _RetryError(_RESERVED.format(shard) if outcome.state == "full" else _BUSY)
 
     def _redirect(self, shard: int, outcome: Outcome, hints: dict[int, int]) -> None:
         if len(hints) >= HINTS_MAX:

@@ -63,6 +63,8 @@ class Participant:
             raise AbortedError(QUARANTINED)
         if machine.refusal is not None and (refusal := machine.runner.transaction_refusal(order.part.commands)):
             raise refusal  # the order itself would take space on the full disk
+        if isinstance(order, orders.Prepare) and machine.transactions.lacks_room(order):
+            return Answer(Outcome("full"))  # apply checks again, but waiting should not fill the log
         if order.id in machine.transactions.prepared:  # it has its locks already
             outcome = await self._commit(order)
         else:

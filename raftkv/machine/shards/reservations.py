@@ -1,0 +1,49 @@
+"""Estimates the memory that a prepared part will add when it commits.
+
+``Commit`` cannot be refused, so a shard with a memory limit makes a ``Prepare`` wait while the parts before it have reserved
+all free memory. Otherwise any number of them could pass the same check. An estimate that is too high only delays others:
+it never evicts a key. Log entries depend on these numbers, so changing one requires a new cluster version.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv, Command
+from raftkv.commands.slots import data_command
+from raftkv.commands.traits import Growth
+from raftkv.errors import CommandError
+from raftkv.machine.alarms import takes_space
+from raftkv.machine.growth import ARGUMENT_OVERHEAD_BYTES
+from raftkv.machine.shards.transaction_orders import Part
+from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.sizes import charged_length, is_container
+
+ELEMENT_BYTES: Final = 100
+"""The assumed size of a copied element. Measuring a source could take much longer than the command."""
+
+
+def reservation_of(keyspace: Keyspace, part: Part, version: int) -> int:
+    """Return about how many bytes ``part`` will add. A script counts only with its arguments."""
+    database, total = keyspace[part.database], 0
+    for argv in part.commands:
+        with suppress(CommandError):  # the command will fail without adding anything
+            if argv[0].upper() == b"SELECT" and len(argv) == 2:
+                database = keyspace[parse_int(argv[1])]
+            elif (command := data_command(argv, version)) is not None:
+                total += _added_bytes(database, command, argv)
+    return total
+
+
+def _added_bytes(database: Database, command: Command, argv: Argv) -> int:
+    if not takes_space(command) and command.growth is not Growth.SCRIPT:
+        return 0
+    added = sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
+    if command.pads_to is not None:
+        added += max(command.pads_to(argv) - charged_length(database.stored(argv[1])), 0)
+    elif command.growth is Growth.AMPLIFYING and len(keys := command.keys_of(argv)) > 1:  # it may copy any of them
+        values = map(database.stored, keys)
+        added += sum(charged_length(value) * (ELEMENT_BYTES if is_container(value) else 1) for value in values)
+    return added
