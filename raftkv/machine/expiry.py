@@ -11,8 +11,8 @@ From version 4 on, an entry removes keys twice:
 * after the commands have run, one expired key for each deadline that the commands added. So the number of keys with a
   deadline cannot grow while there is a backlog, whatever the write rate and however the keys were written.
 
-Hash fields follow the same two rules, with a budget of their own. Nothing is removed from a slot that a transaction
-has locked, because that transaction will run as of an earlier time.
+Hash fields follow the same two rules, with a budget of their own. A key that a transaction has locked stays as it
+is, because that transaction will run as of an earlier time.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from typing import Final, TypeAlias
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import freeing_work
-from raftkv.store.slots import key_slot
 from raftkv.versions import V4
 
 KEYS_BEFORE_V4: Final = 200
@@ -66,7 +65,7 @@ class Expiry:
         removed = 0
         for database in due:
             with deferred_indexing(database):
-                removed += self._remove(keyspace, database, _affordable(database, _due(keyspace, database, work), work))
+                removed += self._remove(keyspace, database, _affordable(database, database.removable_keys(work), work))
         for database in due:
             with deferred_indexing(database):
                 database.expire_due_fields(FIELDS_PER_ENTRY // len(due))
@@ -87,7 +86,7 @@ class Expiry:
         for database in keyspace.overdue():
             with deferred_indexing(database):
                 if removed < added:
-                    removed += self._remove(keyspace, database, _due(keyspace, database, added - removed))
+                    removed += self._remove(keyspace, database, database.removable_keys(added - removed))
                 if fields > 0:
                     fields -= database.expire_due_fields(fields)
         return removed
@@ -104,12 +103,6 @@ def _deadlines(keyspace: Keyspace) -> int:
 
 def _field_deadlines(keyspace: Keyspace) -> int:
     return sum(database.field_expires_count for database in keyspace.databases)
-
-
-def _due(keyspace: Keyspace, database: Database, limit: int) -> list[bytes]:
-    if not (locked := keyspace.locked_slots):
-        return database.due_keys(limit)
-    return [key for key in database.due_keys(limit + len(locked)) if key_slot(key) not in locked][:limit]
 
 
 def _affordable(database: Database, keys: list[bytes], work: int) -> list[bytes]:

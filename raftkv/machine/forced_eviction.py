@@ -3,7 +3,7 @@
 Every replica must choose the same keys, so the choice uses only replicated state. LRU and LFU statistics are local to
 each node; only the ordinary evictions, which the leader proposes, can use them. Under a ``volatile-`` policy this
 module picks the keys that expire soonest. Otherwise it picks the keys of consecutive hash slots, starting at a random
-slot. Keys that are locked, or being copied to another shard, are never evicted.
+slot. It skips the slots that have a lock or are being copied to another shard.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ Key sizes and access statistics differ between replicas, so apply must not depen
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import filterfalse
 from typing import Final
 
 import msgspec
@@ -36,7 +37,6 @@ from raftkv.store.extensions import reclaim
 from raftkv.store.index_builds import all_indexes
 from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.slots import key_slot
 from raftkv.versions import V9, V10
 
 MEMORY: Final = b"memory"
@@ -161,8 +161,8 @@ class MemoryState:
                     return 0
                 if which == b"EXPIRING":
                     keys = list(filter(context.db.expiries.__contains__, keys))
-                if pinned := context.db.pinned_slots:  # the keys may have been chosen before the move or the lock
-                    keys = [key for key in keys if key_slot(key) not in pinned]
+                if context.db.pinned_slots:  # the keys may have been chosen before the move or the lock
+                    keys = list(filterfalse(context.db.is_pinned, keys))
                 return self._evict(context, keys) if revision == b"%d" % self.revision else 0
             case [b"RECLAIM", wanted] if context.version >= V9:
                 reclaim(context.keyspace, parse_int(wanted, low=0))

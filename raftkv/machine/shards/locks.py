@@ -93,7 +93,7 @@ class Locks:
         """Lock a claim, which may extend an earlier one of the same holder."""
         states = keyspace.slot_states
         assert states is not None
-        keyspace.locked_slots, self.are_in_use = self.by_slot.keys(), True
+        keyspace.locked_slots, keyspace.is_locked, self.are_in_use = self.by_slot.keys(), self.covers, True
         for slot in claim.slots:
             self.by_slot.setdefault(slot, {})[holder] = claim
             if states[slot] == OWNED:
@@ -109,6 +109,14 @@ class Locks:
                 del self.by_slot[slot]
                 if states[slot] == LOCKED:
                     states[slot] = OWNED
+
+    def covers(self, key: bytes) -> bool:
+        """Return whether any holder has locked ``key``, by name or with its whole slot."""
+        if holders := self.by_slot.get(key_slot(key)):
+            for claim in holders.values():  # a generator would double the cost, which expiry pays for thousands of keys
+                if claim.keys is None or key in claim.keys:
+                    return True
+        return False
 
     def blockers(self, claim: Claim) -> Iterator[Hashable]:
         """Yield each holder whose lock conflicts with ``claim``, in no particular order."""

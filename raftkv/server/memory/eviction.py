@@ -14,7 +14,6 @@ from typing import Final, TypeAlias, TypeVar
 
 from raftkv.store.keyspace import Database
 from raftkv.store.memory import DEADLINE_BYTES
-from raftkv.store.slots import key_slot
 from raftkv.store.usage import MemoryUsage
 
 T = TypeVar("T")
@@ -131,11 +130,10 @@ class EvictionSelector:
         """
         count = int(share * self._candidates(usage) + self._rng.random())
         database = usage.database
-        pinned = database.pinned_slots
-        if not (pinned or database.family):
+        if not (database.pinned_slots or database.family):
             return self._sample(usage, count, most)
         rows = self._sample(usage, count, count)
-        return [row for row in rows if key_slot(row[2]) not in pinned and not database.is_shared(row[2])]
+        return [row for row in rows if not (database.is_pinned(row[2]) or database.is_shared(row[2]))]
 
     def _sample(self, usage: MemoryUsage, count: int, most: int) -> list[Row]:
         database, ledger = usage.database, usage.ledger

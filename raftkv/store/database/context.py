@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 from raftkv.store.database.loads import ColdLoads
@@ -17,6 +17,7 @@ class KeyspaceContext:
         "cause",
         "changes_all",
         "frozen_slots",
+        "is_locked",
         "loads",
         "local",
         "locked_slots",
@@ -65,7 +66,9 @@ class KeyspaceContext:
         self.frozen_slots = range(0)
         """The slots that are being copied to another shard. Only expiry may change their keys."""
         self.locked_slots: Collection[int] = ()
-        """The slots in which prepared transactions hold locks. Expiry leaves their keys alone."""
+        """The slots in which prepared transactions hold locks."""
+        self.is_locked: Callable[[bytes], bool] = frozenset[bytes]().__contains__
+        """Returns whether one of those locks covers a key, which must then neither expire nor be evicted."""
 
     def mark_used(self, value_type: ValueType[Any]) -> None:
         """Record that a value of ``value_type`` was created, by raising the keyspace's snapshot version to the one that

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from itertools import chain, compress, starmap
+from itertools import chain, compress, filterfalse, islice, starmap
 from random import Random
 from typing import Any, ClassVar, Final
 
@@ -22,6 +22,8 @@ from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import known_type_of, value_type_of
 from raftkv.store.value_types.timeseries import TIME_SERIES
 
+LOCKED_KEYS_SKIPPED_MAX: Final = 2048
+"""How many expired but locked keys active expiry passes over. It does so in every log entry until their locks end."""
 KEYS_PER_UNIT: Final = 64
 """The unit of :meth:`Tables.release`: about the keys of one slot in a database of a million."""
 UNITS_PER_STEP: Final = 16
@@ -138,9 +140,13 @@ class Tables:
 
     @property
     def pinned_slots(self) -> Collection[int]:
-        """The slots whose keys must not be evicted, because they are frozen or locked."""
+        """The slots in which :meth:`is_pinned` may be true."""
         frozen, locked = self._keyspace.frozen_slots, self._keyspace.locked_slots
         return {*frozen, *locked} if locked else frozen
+
+    def is_pinned(self, key: bytes) -> bool:
+        """Return whether ``key`` must not be evicted, because it is locked or its slot is frozen."""
+        return key_slot(key) in self._keyspace.frozen_slots or self._keyspace.is_locked(key)
 
     def take_dirty(self) -> list[int]:
         """Return the slots that changed since the last call, and mark them clean."""
@@ -175,6 +181,17 @@ class Tables:
     def due_keys(self, limit: int) -> list[bytes]:
         """Return up to ``limit`` expired keys, ordered by (deadline, key)."""
         return self._by_deadline.due(self._keyspace.now_ms, limit)
+
+    def removable_keys(self, limit: int) -> list[bytes]:
+        """Like :meth:`due_keys`, without the keys that transactions have locked."""
+        return self._due_and_unlocked(self._by_deadline, limit)
+
+    def _due_and_unlocked(self, index: ExpiryIndex, limit: int) -> list[bytes]:
+        keyspace = self._keyspace
+        if not keyspace.locked_slots:
+            return index.due(keyspace.now_ms, limit)
+        due = index.due(keyspace.now_ms, limit + LOCKED_KEYS_SKIPPED_MAX)
+        return [*islice(filterfalse(keyspace.is_locked, due), limit)]
 
     def soonest_keys(self, limit: int) -> list[bytes]:
         """Return up to ``limit`` keys that have a TTL, expired or not, ordered by (deadline, key)."""

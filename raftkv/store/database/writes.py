@@ -165,9 +165,9 @@ class WritableDatabase(ReadableDatabase):
 
     def expire_due_fields(self, limit: int) -> int:
         """Remove up to ``limit`` expired fields, starting with the hash that has the oldest. Return their number."""
-        removed, locked = 0, self._keyspace.locked_slots
-        for key in self._by_field_deadline.due(self.now_ms, limit + len(locked)):
-            if removed < limit and not (locked and key_slot(key) in locked):
+        removed = 0
+        for key in self._due_and_unlocked(self._by_field_deadline, limit):
+            if removed < limit:
                 removed += self.expire_fields(key, limit - removed)
         return removed
 

@@ -151,10 +151,28 @@ def test_a_locked_key_outlives_its_deadline_without_keeping_the_leader_busy(shar
     assert shard.run("GET a", "EXISTS h") == [b"6", 0]
 
 
-def test_a_locked_key_is_not_evicted(shard):
-    shard.run("SET a 1", "SET b 1")
+@pytest.mark.parametrize(("locker", "left"), [("INCR {t}0", 1), ("EVAL return 1 {t}0", 1000)])
+def test_a_lock_holds_up_the_expiry_of_no_other_key(shard, locker, left):
+    shard.run(*(f"SET {{t}}{number} 1 PX 100" for number in range(1000)), "SET later 1 PX 200")
+    shard.prepare(1, locker)
+    for _ in range(3):
+        shard.tick(200)
+    assert shard.machine.keyspace.databases[0].size == left
+
+
+def test_a_lock_holds_up_the_expiry_of_no_other_hash(shard):
+    for line in ("HSET {{t}}{} f 1", "HPEXPIRE {{t}}{} 100 FIELDS 1 f"):
+        shard.run(*map(line.format, range(500)))
+    shard.prepare(1, "HGET {t}0 f")
+    for _ in range(2):
+        shard.tick(200)
+    assert shard.machine.keyspace.databases[0].stored_keys() == [b"{t}0"]
+
+
+def test_a_locked_key_is_not_evicted_but_others_of_its_slot_are(shard):
+    shard.run("SET a 1", "SET b 1", "SET {a}c 1")
     shard.prepare(1, "INCR a")
-    assert shard.apply(control_group(MEMORY, b"EVICT", b"0", b"ANY", b"a", b"b")) == 1
+    assert shard.apply(control_group(MEMORY, b"EVICT", b"0", b"ANY", b"a", b"b", b"{a}c")) == 2
     assert shard.order(Commit(attempt(1))).replies == [b":2\r\n"]
 
 

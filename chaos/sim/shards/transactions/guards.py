@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from chaos.sim.faults.guards import GuardSwitch
 from raftkv.commands.registry import Context
 from raftkv.errors import RaftKVError
-from raftkv.machine import expiry, memory
+from raftkv.fast import ExpiryIndex
 from raftkv.machine.runner import Runner
 from raftkv.machine.shards import guard, transactions
 from raftkv.machine.shards import transaction_orders as orders
@@ -23,7 +23,7 @@ from raftkv.machine.shards.transactions import TransactionState
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.server.shards import Completion, Recovery, TransactionCoordinator, reads
-from raftkv.store.keyspace import Keyspace
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import LOCKED, OWNED
 
 _refuses = Locks.refuses
@@ -151,8 +151,8 @@ async def _skip(*_args: object) -> None:
     return None
 
 
-def _no_slot(_key: bytes) -> int:
-    return -1
+def _due_even_if_locked(self: Database, index: ExpiryIndex, limit: int) -> list[bytes]:
+    return index.due(self.now_ms, limit)
 
 
 def _switch(stops: str, *replacements: tuple[Any, str, Any]) -> GuardSwitch:
@@ -176,8 +176,8 @@ TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
         "a watched key changes between PREPARE and the decision",
         (transactions, "claim_of_part", _claim_without_watches),
     ),
-    "lock-expiry": _switch("expiry removes a locked key", (expiry, "key_slot", _no_slot)),
-    "lock-eviction": _switch("eviction removes a locked key", (memory, "key_slot", _no_slot)),
+    "lock-expiry": _switch("expiry removes a locked key", (Database, "_due_and_unlocked", _due_even_if_locked)),
+    "lock-eviction": _switch("eviction removes a locked key", (Database, "is_pinned", _do_nothing)),
     "lock-flush": _switch(
         "FLUSHDB removes a locked key", (guard, "writes_all_shards", _do_nothing), (guard, "check_flush", _do_nothing)
     ),
