@@ -30,6 +30,7 @@ IN_CI = {
     ("two rounds", "late"),
     ("once", "isolate coordinator"),
     ("once", "move decider"),
+    ("once", "cancel coordinator"),
     ("once in two rounds", "late"),
     ("session", "kill decider"),
     ("session with watch", "late"),

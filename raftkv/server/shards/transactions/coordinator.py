@@ -95,6 +95,9 @@ class _Attempt:
     locked: list[int] = field(default_factory=list)
     """The shards that may hold locks, for as long as the attempt may be aborted."""
     keeps_outcomes: bool = False
+    """Whether it may have committed for a client that can retry, whose reply is built from the shards' outcomes."""
+    is_confirming: bool = False
+    """Whether it ends only with the ``Confirm`` that stores that reply."""
     read: dict[int, list[bytes]] | None = None
     """The replies so far by shard, for as long as every part has been read outside the log."""
 
@@ -172,12 +175,12 @@ class TransactionCoordinator:
 
     def _end(self, attempt: _Attempt) -> None:
         self._abort(attempt, attempt.locked)
-        if not attempt.keeps_outcomes:
-            del attempt.origin.open[attempt.id.sequence]
+        if not attempt.is_confirming:
+            self._let_go(attempt, not attempt.keeps_outcomes)
 
-    def _let_go(self, attempt: _Attempt, is_confirmed: bool) -> None:
-        """End an attempt whose replies a retry may need until its decision is confirmed."""
-        if is_confirmed:
+    def _let_go(self, attempt: _Attempt, is_finished: bool) -> None:
+        """Let the shards drop an attempt's outcomes if no retry can need them, and otherwise leave them to expire."""
+        if is_finished:
             del attempt.origin.open[attempt.id.sequence]
         elif attempt.origin is self._origin:  # the shards keep the old origin's outcomes until they expire
             self._origin = _Origin(xxh3_64_digest(self._origin.name))
@@ -337,19 +340,21 @@ class TransactionCoordinator:
         )
         submission, is_answered = Submission(order, b"", transaction.caller, attempt.read is not None), True
         locked, attempt.locked = attempt.locked, []  # nothing may abort them while the outcome is open
+        attempt.keeps_outcomes = bool(session or once)
         try:
             outcome = (await self._submit(attempt, decider, submission, locked)).outcome
         except RaftKVError as error:
             if error.definite:
-                attempt.locked = locked
+                attempt.locked, attempt.keeps_outcomes = locked, False
                 raise
             outcome, is_answered = await self._resolve(attempt), False
         if outcome.state == "committed":
             if not outcome.index and (session or once):  # it has been confirmed meanwhile, so its reply is stored
+                attempt.keeps_outcomes = False
                 raise _RetryError(_BUSY)
             decision = Decision(attempt.id, others, layout, session, once, (), outcome.index, outcome.replies or [])
             return _for_client(transaction, await self._finish(attempt, decision), outcome.index, is_cached=False)
-        attempt.locked = locked
+        attempt.locked, attempt.keeps_outcomes = locked, False
         if is_answered and attempt.read is not None:  # nothing was decided, so the locks end with Abort
             self._count(others)
             return assemble(layout, attempt.read)
@@ -367,32 +372,21 @@ class TransactionCoordinator:
                 attempt.decider, orders.Resolve(attempt.id), attempt.outcome_deadline, call_s
             )
         except RaftKVError as error:
-            self._keep_outcomes(attempt)
             raise UnknownOutcomeError(f"{error.message}; the transaction may have committed") from None
         if outcome.state == "forgotten":
             raise UnknownOutcomeError(f"shard {attempt.decider} no longer knows whether the transaction has committed")
         return outcome
-
-    def _keep_outcomes(self, attempt: _Attempt) -> None:
-        if attempt.transaction.session or attempt.transaction.once:
-            attempt.keeps_outcomes = True
-            self._let_go(attempt, False)
 
     def _count(self, others: tuple[int, ...]) -> None:
         self.counters.several_shards += bool(others)
         self.counters.one_shard += not others
 
     async def _finish(self, attempt: _Attempt, decision: Decision) -> bytes:
-        has_request = bool(decision.session or decision.once)
         self._count(decision.others)
-        try:
-            reply = await self._completion.commit(
-                attempt.decider, decision, attempt.outcome_deadline, CALL_S + attempt.extra_s
-            )
-        except RaftKVError:
-            self._keep_outcomes(attempt)
-            raise
-        attempt.keeps_outcomes = has_request
+        reply = await self._completion.commit(
+            attempt.decider, decision, attempt.outcome_deadline, CALL_S + attempt.extra_s
+        )
+        attempt.is_confirming = has_request = attempt.keeps_outcomes
         if decision.others or has_request:
             done = partial(self._let_go, attempt) if has_request else _ignore
             self._completion.confirm(attempt.decider, decision, reply, done)
