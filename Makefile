@@ -93,18 +93,19 @@ bench: $(TOOLS) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--quic
 # Each part of the soak takes under 30 minutes on two cores. A part that is a whole folder omits the other parts in it.
 SOAK_simulator := tests/simulation/test_simulation.py
 SOAK_shards := tests/simulation/test_shards.py tests/integration/shards
-SOAK_models := tests/simulation $(patsubst %,--ignore %,$(SOAK_simulator) $(SOAK_shards))
+SOAK_transactions := tests/simulation/test_shard_transactions.py
+SOAK_models := tests/simulation $(patsubst %,--ignore %,$(SOAK_simulator) $(SOAK_shards) $(SOAK_transactions))
 SOAK_nemeses := $(patsubst %,tests/integration/chaos/test_chaos_%.py,nemeses upgrade features redis)
 SOAK_chaos := tests/integration/chaos $(patsubst %,--ignore %,$(SOAK_nemeses))
 SOAK_consensus := tests/integration/consensus tests/integration/persistence
 SOAK_frameworks := tests/integration/frameworks
 SOAK_server := tests/integration $(patsubst %,--ignore %,$(SOAK_shards) tests/integration/chaos $(SOAK_consensus) $(SOAK_frameworks))
 SOAK_unit := tests --ignore tests/simulation --ignore tests/integration
-SOAK_PARTS := sanitize unit simulator shards models chaos nemeses consensus server frameworks python-unit python-processes
+SOAK_PARTS := sanitize unit simulator shards transactions models chaos nemeses consensus server frameworks python-unit python-processes
 
 soak: $(SOAK_PARTS:%=soak-%) ## run every part of the long tests; with -k, also those after a failed one
 
-soak-%: setup ## run one part: sanitize, unit, simulator, shards, models, chaos, nemeses, consensus, server, frameworks, python-unit or python-processes; SCALE=1 multiplies the seeds
+soak-%: setup ## run one part: sanitize, unit, simulator, shards, transactions, models, chaos, nemeses, consensus, server, frameworks, python-unit or python-processes; SCALE=1 multiplies the seeds
 	$(if $(SOAK_$*),,$(error the soak has no part "$*", but these: $(SOAK_PARTS)))
 	@$(TEST_BASE) SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest --numprocesses $(WORKERS) -m soak $(SOAK_$*) $(ARGS)
 
