@@ -48,6 +48,7 @@ BUGS = {
     "lock-read": ("two shards", "read", "not serializable"),
     "lock-write": ("two shards", "write", "locked key changed"),
     "lock-conflict": ("two shards", "rival", "locked twice"),
+    "lock-order": ("three shards", "rival", "lock order"),
     "lock-watch": ("watch", "write", "not serializable"),
     "lock-expiry": ("lease", "expire", "locked key changed"),
     "lock-eviction": ("lease", "evict", "locked key changed"),

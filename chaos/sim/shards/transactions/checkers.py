@@ -39,8 +39,8 @@ class Atomicity:
     """Follows each transaction through the logs of all shards.
 
     A transaction is decided at most once, while all its other parts are prepared, and not after it has ended there. A
-    part commits if and only if it was decided, and the decision outlives all parts. Locks exclude each other, and their
-    keys neither change nor move.
+    part commits if and only if it was decided, and the decision outlives all parts. Locks are taken in shard order and
+    exclude each other, and their keys neither change nor move.
     """
 
     def __init__(self, timeline: Timeline) -> None:
@@ -106,6 +106,9 @@ class Atomicity:
         if (prepared := state.prepared.get(transaction)) is not None:
             if transaction in shard.ended:
                 raise Violation("prepared again", f"{transaction} has ended on shard {number}, but locks keys there")
+            highest = max((at for at, other in self._shards.items() if transaction in other.held), default=number)
+            if transaction not in shard.held and highest > number:
+                raise Violation("lock order", f"{transaction} locks shard {number} after shard {highest}")
             shard.held[transaction] = prepared.order
             return
         if not isinstance(order, orders.Prepare):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
+from functools import partial
+from inspect import getmodule
 from typing import Any, Final
 from unittest import mock
 
@@ -171,6 +173,10 @@ TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
         "two transactions hold conflicting locks",
         (Locks, "refuses", _refuses_no_transaction),
         (Locks, "blockers", _no_blockers),
+    ),
+    "lock-order": _switch(
+        "two transactions can wait for each other's locks",
+        (getmodule(TransactionCoordinator), "sorted", partial(sorted, reverse=True)),
     ),
     "lock-watch": _switch(
         "a watched key changes between PREPARE and the decision",
