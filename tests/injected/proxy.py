@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from itertools import count
 
 from chaos.patches import inject
 from raftkv.server.connections.reply_writer import ReplyWriter
 from raftkv.server.proxy.receiver import UpstreamReceiver
+from raftkv.server.proxy.upstream import Upstream
+from raftkv.server.shards.transactions import turns
 
 LOST_REPLY = "injected: a reply to a proxy was lost"
 """The line that :func:`lose_replies_to_proxies` adds to the node's log for each reply."""
@@ -25,3 +28,19 @@ def lose_replies_to_proxies():
             write(self, data)
 
     inject(ReplyWriter, "_write_to_transport", lose)
+
+
+def delay_requests_of_proxies(delay_s):
+    """Send each exchange late, as over a slow link."""
+    write = Upstream.write
+
+    def delay(self, context, data):
+        asyncio.get_running_loop().call_later(delay_s, write, self, context, data)
+
+    inject(Upstream, "write", delay)
+
+
+def never_time_turns_out():
+    """Make turns in the lock queue independent of the machine's speed."""
+    inject(turns, "WAIT_S", 60.0)
+    inject(turns, "TURN_S", 60.0)

@@ -40,6 +40,10 @@ def run_blocking(
     had_hung_up, started = has_hung_up(connection), node.clock.monotonic()
     client.socket_state.last_command = resolved.command.full_name
     is_awaiting = False
+    # A session stores the refusal of a pop, so the turn must last until the proxy has sent the pop anew.
+    turns = None if run is None or connection.redirects else node.shards.control.turns
+    if turns is not None:
+        turns.on_resent(client.address)
 
     def on_late() -> None:
         nonlocal is_awaiting
@@ -53,7 +57,9 @@ def run_blocking(
             connection.pops_at_once = not request.has_waited and node.machine.cluster_version >= V10
             value = error if reply is None else _reply(reply[client.proto - 2])
             if (slot := slot_of_result(value)) is not None and node.redirector.applies:
-                node.redirector.resolve(connection, (slot,), node.redirector.deadline(), partial(decided, slot), [argv])
+                take_turn = None if turns is None else partial(turns.take, resender=client.address)
+                deadline = node.redirector.deadline()
+                node.redirector.resolve(connection, (slot,), deadline, partial(decided, slot), [argv], (), take_turn)
                 return True
             # Time spent blocked does not count as execution time.
             connection.finish(resolved, node.clock.monotonic(), value)

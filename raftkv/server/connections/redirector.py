@@ -30,6 +30,7 @@ from raftkv.versions import V7
 
 Verdicts: TypeAlias = dict[int, RaftKVError | None]
 """The reply for the commands of each slot, or None if they should run again on this shard."""
+TakeTurn: TypeAlias = Callable[[Claim, Callable[[], None]], None]
 
 
 class Owners(Protocol):
@@ -56,6 +57,7 @@ class _Wait:
     done: Callable[[Verdicts], None]
     commands: Sequence[Argv]
     watched: Sequence[bytes]
+    take_turn: TakeTurn | None
     has_asked: bool = False
     """Whether a read barrier was requested."""
     is_current: bool = False
@@ -112,11 +114,13 @@ class Redirector(Component):
         done: Callable[[Verdicts], None],
         commands: Sequence[Argv] = (),
         watched: Sequence[bytes] = (),
+        take_turn: TakeTurn | None = None,
     ) -> None:
         """Call ``done`` with the verdicts for all ``slots``, in a later event loop iteration. If a lock may have refused
-        the ``commands``, that is when their keys and the ``watched`` ones are free.
+        the ``commands``, that is when their keys and the ``watched`` ones are free. ``take_turn`` replaces the
+        usual way to wait for that.
         """
-        self._waits.append(_Wait(connection, slots, deadline, done, commands, watched))
+        self._waits.append(_Wait(connection, slots, deadline, done, commands, watched, take_turn))
         self._wake()
 
     def for_session(
@@ -172,7 +176,7 @@ class Redirector(Component):
         if wait.is_current and machine.transactions.locks.are_in_use and (wait.commands or wait.watched):
             wait.is_current = False
             claim = claim_of_refused(machine.keyspace, wait.commands, wait.slots, wait.watched)
-            self._owners.take_turn(claim, partial(self._has_turn, wait))
+            (wait.take_turn or self._owners.take_turn)(claim, partial(self._has_turn, wait))
         else:
             self._call_soon(self._wake)
 

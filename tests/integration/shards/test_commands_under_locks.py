@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import threading
 import time
@@ -10,9 +11,11 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from raftkv.admin.resp import encode
 from raftkv.client import RaftKV
+from tests.injected.proxy import delay_requests_of_proxies, never_time_turns_out
 from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
 from tests.ports import free_ports
 
@@ -59,7 +62,7 @@ def locked_all_the_time(sharded, *keys, clients=4):
     far, stop, started = sharded.key_in(1), threading.Event(), threading.Barrier(clients + 1, timeout=30)
 
     def contend(number):
-        with sharded.connect_proxy(1, number % 2) as connection:
+        with sharded.connect_proxy(1, number % len(sharded[1].members)) as connection:
             turn = number
             while not stop.is_set():
                 key = keys[turn % len(keys)]
@@ -197,3 +200,18 @@ def test_input_that_waits_for_earlier_writes_is_answered_after_a_half_close(shar
             time.sleep(0.001)
         connection.stream.shutdown(socket.SHUT_WR)
         assert [connection.read() for _ in range(41)] == [*range(1, 41), b"last"]
+
+
+def test_the_turn_of_a_pop_lasts_until_a_distant_proxy_has_resent_it(make_sharded):
+    sharded, pops = make_sharded(0, proxy=True, fsync="no"), 10
+    sharded.prepare().patches[0] = Patch.of(never_time_turns_out)
+    sharded.prepare().patches[0] = Patch.of(delay_requests_of_proxies, 0.03)
+    sharded.start(2)
+    hot = sharded.key_in(0)
+    with sharded.connect() as owner, sharded.connect_proxy(1) as worker:
+        worker.request("RPUSH", hot, *range(pops))
+        owner.request("CONFIG", "RESETSTAT")
+        with locked_all_the_time(sharded, hot):
+            assert [int(worker.request("BLPOP", hot, 0)[1]) for _ in range(pops)] == [*range(pops)]
+        refusals = re.findall(rb"errorstat_MOVED:count=(\d+)", owner.request("INFO", "errorstats"))
+    assert sum(map(int, refusals)) <= pops

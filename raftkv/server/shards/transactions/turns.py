@@ -16,7 +16,7 @@ from raftkv.machine.shards.locks import EVERYTHING, Claim
 from raftkv.server.shards.messages import Method
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
-from raftkv.server.shards.tasks import Done, Task
+from raftkv.server.shards.tasks import Done, Signal, Task
 from raftkv.server.shards.transactions.lock_queue import LockQueue, Release
 
 WAIT_S: Final = 1.5
@@ -46,18 +46,31 @@ class Turns:
         self._replica, self._rpc, self._queue = replica, rpc, queue
         self._granted: dict[int, Release] = {}
         self._numbers = count(1)
+        self._resent: dict[str, Signal] = {}
+        """The turns that wait for a proxy to resend a command, by the address of its client."""
         rpc.register_steps(_BEGIN, self._grant)
         rpc.register(_END, self._serve_end)
 
-    def take(self, claim: Claim, run: Callable[[], None]) -> None:
+    def take(self, claim: Claim, run: Callable[[], None], resender: str = "") -> None:
         """Call ``run`` when commands that locks have refused should be tried again, and keep new locks off their claim
-        until they have had time to run.
+        until they have had time to run. If a proxy must resend them, ``resender`` is the address of its client, and
+        that time begins with :meth:`on_resent`.
         """
-        Task(self._replica.call_later, self._take(claim, run))
+        Task(self._replica.call_later, self._take(claim, run, resender))
 
-    async def _take(self, claim: Claim, run: Callable[[], None]) -> None:
+    def on_resent(self, resender: str) -> None:
+        """Record that a proxy has sent a command for this client."""
+        if (resent := self._resent.pop(resender, None)) is not None:
+            resent.notify()
+
+    async def _take(self, claim: Claim, run: Callable[[], None], resender: str) -> None:
         end_turn = await self.begin(claim)
         self._replica.call_later(0, run)
+        if resender:
+            resent = self._resent[resender] = Signal(self._replica.call_later)
+            await resent.wait(TURN_S)
+            if self._resent.get(resender) is resent:
+                del self._resent[resender]
         await self._replica.sleep(GRACE_S)
         with suppress(RaftKVError):
             await self._replica.barrier()  # the reads that began earlier have then passed theirs
