@@ -24,7 +24,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import OK, ByProtocol, Reply
 from raftkv.store.probabilistic.bloom import EXACT_SIZE, NONSCALING, TIGHTENING, WIDE_HASH, BloomFilter, dimensions
-from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Work
+from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Work, check_work
 
 _CAPACITY_MAX: Final = 2**30
 _EXPANSION_MAX: Final = 32768
@@ -51,7 +51,7 @@ class _Settings:
     is_nonscaling: bool = False
 
 
-def _create(ctx: Context, key: bytes, settings: _Settings) -> BloomFilter:
+def _create(ctx: Context, key: bytes, settings: _Settings, only_item: bytes = b"") -> BloomFilter:
     scales = settings.expansion > 0 and not settings.is_nonscaling
     error_rate = min(settings.error_rate, _ERROR_RATE_MAX) * (TIGHTENING if scales else 1)
     if not error_rate:
@@ -60,6 +60,7 @@ def _create(ctx: Context, key: bytes, settings: _Settings) -> BloomFilter:
     first = dimensions(settings.capacity, error_rate)
     check_size(first.size, "Choose a lower capacity or a higher error rate")
     value = BloomFilter(EXACT_SIZE | WIDE_HASH | (0 if scales else NONSCALING), settings.expansion, [first], [0])
+    check_work(value.steps(only_item))  # a refused command must leave no filter behind
     store(ctx, key, value)
     return value
 
@@ -134,7 +135,7 @@ def _add(ctx: Context, key: bytes, value: BloomFilter, work: Work, item: bytes) 
     **_WRITE,
 )
 def bf_add(ctx: Context, argv: Argv) -> Reply:
-    value = ctx.db.typed(argv[1], BloomFilter) or _create(ctx, argv[1], _Settings())
+    value = ctx.db.typed(argv[1], BloomFilter) or _create(ctx, argv[1], _Settings(), argv[2])
     return _add(ctx, argv[1], value, Work(ctx), argv[2])
 
 

@@ -29,7 +29,7 @@ from raftkv.store.probabilistic.cuckoo import (
     locate,
     power_of_two,
 )
-from raftkv.store.probabilistic.sketch import STEPS_MAX, Work
+from raftkv.store.probabilistic.sketch import STEPS_MAX, Work, check_work
 
 _CAPACITY: Final = 1024
 _CAPACITY_MAX: Final = 2**30
@@ -53,13 +53,11 @@ _ADD_COMPLEXITY: Final = "O(K + I) for each item, with K sub-filters and I itera
 _FIND_COMPLEXITY: Final = "O(K) for each item, with K sub-filters"
 
 
-def _create(ctx: Context, key: bytes, capacity: int, options: dict[bytes, int]) -> CuckooFilter:
+def _new_filter(capacity: int, options: dict[bytes, int]) -> CuckooFilter:
     bucket_size, iterations, expansion = options.values()
     buckets = power_of_two(capacity // bucket_size)
     check_size(buckets * bucket_size, "Choose a lower capacity")
-    value = CuckooFilter(buckets, bucket_size, iterations, power_of_two(expansion))
-    store(ctx, key, value)
-    return value
+    return CuckooFilter(buckets, bucket_size, iterations, power_of_two(expansion))
 
 
 @command(
@@ -85,8 +83,7 @@ def cf_reserve(ctx: Context, argv: Argv) -> Reply:
         raise module_error(f"Capacity must be in the range [2 * BUCKETSIZE, {_CAPACITY_MAX}]")
     if ctx.db.typed(argv[1], CuckooFilter) is not None:
         raise CommandError("item exists")
-    _create(ctx, argv[1], capacity, options)
-    return OK
+    return store(ctx, argv[1], _new_filter(capacity, options))
 
 
 # ------------------------------------------------------------------ adding
@@ -100,7 +97,7 @@ class _Adder:
         if value is None:
             if capacity is None:
                 raise module_error(_NOT_FOUND)
-            value = _create(ctx, key, capacity, _DEFAULTS)
+            store(ctx, key, value := _new_filter(capacity, _DEFAULTS))
         if len(value.tables) >= _EXPANSIONS_MAX:
             raise module_error(_NO_MORE_EXPANSIONS)
         self._ctx, self._key, self._value, self._work = ctx, key, value, Work(ctx)
@@ -108,7 +105,7 @@ class _Adder:
     def add(self, item: bytes, *, if_absent: bool) -> int:
         """Return 1 if the item was added, 0 if it may be present, and -1 if the filter is full."""
         value = self._value
-        self._work.spend((1 + if_absent) * value.steps(item))
+        self._work.spend(_steps(value, item, if_absent=if_absent))
         hashed, fingerprint = locate(item)
         if if_absent and value.contains(hashed, fingerprint):
             return 0
@@ -124,7 +121,13 @@ class _Adder:
         return 1
 
 
+def _steps(value: CuckooFilter, item: bytes, *, if_absent: bool) -> int:
+    return (1 + if_absent) * value.steps(item)
+
+
 def _add_one(ctx: Context, argv: Argv, *, if_absent: bool) -> bool:
+    if argv[1] not in ctx.db:  # a refused command must leave no filter behind
+        check_work(_steps(_new_filter(_CAPACITY, _DEFAULTS), argv[2], if_absent=if_absent))
     outcome = _Adder(ctx, argv[1], _CAPACITY).add(argv[2], if_absent=if_absent)
     if outcome < 0:
         raise module_error("Filter is full")

@@ -43,10 +43,20 @@ class Work:
     def spend(self, steps: int) -> None:
         """Account for work that is about to be done. Raises CommandError if the budget does not cover it."""
         if self._meter.examined + steps > self._limit:
-            raise CommandError(
-                f"this takes more than {STEPS_MAX} steps, the most for one command. Send fewer or shorter items at once"
-            )
+            raise _too_much_work()
         self._meter.examined += steps
+
+
+def check_work(steps: int) -> None:
+    """Raise CommandError if a whole budget does not cover this work."""
+    if steps > STEPS_MAX:
+        raise _too_much_work()
+
+
+def _too_much_work() -> CommandError:
+    return CommandError(
+        f"this takes more than {STEPS_MAX} steps, the most for one command. Send fewer or shorter items at once"
+    )
 
 
 class Sketch(ABC):

@@ -175,7 +175,10 @@ def test_maxmemory_refuses_reservations_and_growth_beforehand(policy):
     "call",
     [
         ["BF.MEXISTS", "bloom", *range(200)],
+        ["BF.ADD", "missing", "x" * 128_000],
         ["CF.ADD", "full", "a"],
+        ["CF.ADD", "missing", "x" * 128_000],
+        ["CF.ADDNX", "missing", "x" * 64_000],
         ["CMS.INCRBY", "cms", "a", 1, "x" * 5000, 1],
         ["CMS.MERGE", "cms", 50, *["{t}cms"] * 50],
         ["TOPK.INCRBY", "slow", "b", 100_000],
