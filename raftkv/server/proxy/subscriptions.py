@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, TypeAlias
 
+from raftkv.commands.registry import lookup
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
@@ -75,6 +76,8 @@ class RemoteSubscriptions:
         """Handle SSUBSCRIBE. Its channels may be in any slots, because nothing about it is atomic."""
         with self.expecting([(SHARD, name) for name in names]):
             await self.synchronize()
+            argv = [b"SSUBSCRIBE", *names]
+            self._router.node.access.check(self._client, lookup(argv), argv)  # its permissions may have changed
             own, replies = self._shard_channels(), []
             for name in names:
                 own[name] = None

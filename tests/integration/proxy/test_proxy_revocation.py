@@ -1,0 +1,24 @@
+"""A permission that is withdrawn while the proxy waits for a shard does not leave a client with a stream of messages."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.cluster import wait_until
+from raftkv.admin.resp import encode
+
+
+@pytest.mark.parametrize("command", ["SSUBSCRIBE {far}"])
+def test_the_command_is_checked_again_after_the_wait(make_sharded, command):
+    sharded = make_sharded(2, proxy=True, fsync="no", request_timeout_ms=20_000)
+    words = command.format(far=sharded.key_in(1)).split()
+    with sharded.connect_proxy() as client, sharded.connect() as admin, sharded.connect() as observer:
+        admin.request("ACL", "SETUSER", "app", "on", "nopass", "+@all", "&*")
+        client.request("AUTH", "app", "any")
+        sharded[1].pause(0)
+        client.send(encode(words))
+        observer.request("PING")
+        admin.send(encode(("ACL", "SETUSER", "app", "resetchannels", "-@all")))  # its reply waits for shard 1
+        wait_until(lambda: observer.request("ACL", "DRYRUN", "app", *words) != "OK", "the change is applied")
+        sharded[1].resume(0)
+        assert str(client.read()).startswith("NOPERM")
