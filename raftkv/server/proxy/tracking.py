@@ -160,8 +160,10 @@ class ProxyTracking:
     def step(self) -> None:
         """Follow every shard while there are tracking clients. Called periodically."""
         now = self._router.node.now
-        if client := next(iter(self._table.clients.values()), None):
-            self._user, self._wanted_until = client.user, now + LINGER_S
+        if clients := self._table.clients.values():
+            # A client that disables its own user stays connected, but the shards refuse new connections of that user.
+            enabled = (item.user for item in clients if self._router.node.access.effective_user(item.user).enabled)
+            self._user, self._wanted_until = next(enabled, self._user), now + LINGER_S
         elif not self._followers and now >= self._wanted_until:
             return
         shards = {*self._router.shards()} if now < self._wanted_until else set()

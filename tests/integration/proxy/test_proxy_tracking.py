@@ -201,3 +201,19 @@ def test_a_silent_leader_flushes_the_cache_and_its_successor_takes_over(make_sha
         with sharded.connect(1) as writer:
             writer.request("SET", key, 1)
         cache.wait_until_dropped(key)
+
+
+def test_a_user_who_disables_itself_does_not_silence_other_clients(make_sharded):
+    sharded = make_sharded(2, proxy=True, fsync="no")
+    key = sharded.key_in(1).encode()
+    with Listener(sharded.proxy_ports[0][0]) as first, sharded.connect(1) as writer:
+        first.do("ACL", "SETUSER", "leaver", "on", "nopass", "+@all")
+        assert [first.do("AUTH", "leaver", "any"), first.do("CLIENT", "TRACKING", "ON")] == [b"OK"] * 2
+        with tracking(sharded, "BCAST") as reader:
+            assert first.do("ACL", "SETUSER", "leaver", "off") == b"OK"  # which keeps its own connection open
+
+            def is_reported():
+                writer.request("SET", key, 1)
+                return reader.do("PING") and invalidation(key) in reader.pushes
+
+            wait_until(is_reported, "changes are reported")
