@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import select
 from functools import partial
 
@@ -31,9 +32,16 @@ def blocking_timeout_ms(client: Client, resolved: ResolvedCommand) -> int | None
 
 
 def run_blocking(
-    connection: ReplySequencer, resolved: ResolvedCommand, timeout_ms: int, run: SessionRequest | None = None
+    connection: ReplySequencer,
+    resolved: ResolvedCommand,
+    timeout_ms: int,
+    run: SessionRequest | None = None,
+    give_up_at: float = math.inf,
 ) -> None:
-    """Run a blocking command, and suspend the connection until the command has been replied to."""
+    """Run a blocking command, and suspend the connection until the command has been replied to.
+
+    A command with a timeout that locks keep refusing ends with TRYAGAIN at ``give_up_at``, which its first refusal sets.
+    """
     client, node, argv = connection.client, connection.node, resolved.argv
     connection.suspend()
     client.blocked_command = argv
@@ -50,6 +58,7 @@ def run_blocking(
         is_awaiting = not has_hung_up(connection)
 
     def done(reply: EncodedReply | None, error: RaftKVError | None) -> bool:
+        nonlocal give_up_at
         try:
             if close_if_disconnected(connection, was_awaiting=client.blocked or is_awaiting):
                 return False
@@ -59,6 +68,9 @@ def run_blocking(
             if (slot := slot_of_result(value)) is not None and node.redirector.applies:
                 take_turn = None if turns is None else partial(turns.take, resender=client.address)
                 deadline = node.redirector.deadline()
+                if timeout_ms:
+                    give_up_at = min(give_up_at, deadline + timeout_ms / 1000)
+                    deadline = min(deadline, give_up_at)
                 node.redirector.resolve(connection, (slot,), deadline, partial(decided, slot), [argv], (), take_turn)
                 return True
             # Time spent blocked does not count as execution time.
@@ -78,7 +90,7 @@ def run_blocking(
             connection.resume()
         elif not client.closing:
             waited_ms = int(1000 * (node.clock.monotonic() - started))
-            run_blocking(connection, resolved, timeout_ms and max(1, timeout_ms - waited_ms))
+            run_blocking(connection, resolved, timeout_ms and max(1, timeout_ms - waited_ms), None, give_up_at)
 
     def on_blocked() -> None:
         if not (had_hung_up or connection.is_half_closed):

@@ -17,6 +17,7 @@ from raftkv.admin.resp import encode
 from raftkv.client import RaftKV
 from tests.injected.proxy import delay_requests_of_proxies, never_time_turns_out
 from tests.integration.conftest import SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
+from tests.integration.doubt import in_doubt
 from tests.ports import free_ports
 
 WAYS = ["leader", "follower", "own proxy", "other proxy"]
@@ -215,3 +216,11 @@ def test_the_turn_of_a_pop_lasts_until_a_distant_proxy_has_resent_it(make_sharde
             assert [int(worker.request("BLPOP", hot, 0)[1]) for _ in range(pops)] == [*range(pops)]
         refusals = re.findall(rb"errorstat_MOVED:count=(\d+)", owner.request("INFO", "errorstats"))
     assert sum(map(int, refusals)) <= pops
+
+
+def test_a_pop_with_a_timeout_gives_up_on_a_key_in_doubt(make_sharded):
+    sharded = make_sharded(2, fsync="no")
+    near, far = sharded.key_in(0), sharded.key_in(1)
+    with in_doubt(sharded, near, far), sharded.connect() as worker:
+        worker.request("CONFIG", "SET", "request_timeout_ms", 2000)  # longer than the wait for one turn
+        assert worker.call("BLPOP", near, "0.1").startswith("TRYAGAIN")
