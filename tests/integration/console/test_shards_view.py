@@ -10,6 +10,7 @@ from playwright.sync_api import expect
 from chaos.shards import ShardedCluster, slot_of
 from tests.integration.conftest import CLUSTERS, SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
 from tests.integration.console.conftest import PASSWORD, Console
+from tests.integration.doubt import in_doubt
 from tests.integration.web import ApiClient, ask
 from tests.ports import free_ports
 
@@ -86,6 +87,16 @@ def test_the_view_follows_a_migration_and_the_loss_of_a_shard(growing):
     growing.screenshot("shards-down")
     sharded[0].kill(0)
     expect(headline).to_have_text("Stale")
+
+
+def test_a_notice_shows_a_transaction_in_doubt_until_it_is_resolved(growing):
+    sharded = growing.cluster
+    sharded.add(1)
+    problems = growing.open("shards").locator(".shard-problems")
+    with in_doubt(sharded, sharded.key_in(0), sharded.key_in(1)):
+        expect(problems).to_contain_text("Shard 0: the keys of 1 transaction stay locked, waiting for shard 1.")
+        growing.screenshot("shards-doubt")
+    expect(problems).to_be_empty()
 
 
 def test_the_routes_need_the_status_command(served):
