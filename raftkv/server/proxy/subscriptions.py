@@ -199,6 +199,8 @@ class _Feed:
                 self._handle(item)
             elif not isinstance(item, RaftKVError):
                 self._settled.set()
+            elif item.code == "NOPERM":  # an ACL change has restricted this connection, so PONG may never come
+                self.close()
             elif self._router.redirect_in(encode(item, 2)) is None:
                 self._error = item
 

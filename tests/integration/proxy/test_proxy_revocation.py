@@ -12,13 +12,12 @@ from raftkv.admin.resp import encode
 def test_the_command_is_checked_again_after_the_wait(make_sharded, command):
     sharded = make_sharded(2, proxy=True, fsync="no", request_timeout_ms=20_000)
     words = command.format(far=sharded.key_in(1)).split()
-    with sharded.connect_proxy() as client, sharded.connect() as admin, sharded.connect() as observer:
+    with sharded.connect_proxy() as client, sharded.connect() as admin, sharded.connect(1) as far:
         admin.request("ACL", "SETUSER", "app", "on", "nopass", "+@all", "&*")
         client.request("AUTH", "app", "any")
-        sharded[1].pause(0)
+        far.request("CLIENT", "PAUSE", 60_000)
         client.send(encode(words))
-        observer.request("PING")
-        admin.send(encode(("ACL", "SETUSER", "app", "resetchannels", "-@all")))  # its reply waits for shard 1
-        wait_until(lambda: observer.request("ACL", "DRYRUN", "app", *words) != "OK", "the change is applied")
-        sharded[1].resume(0)
+        wait_until(lambda: b"user=app" in far.request("CLIENT", "LIST"), "the proxy waits for shard 1")
+        admin.request("ACL", "SETUSER", "app", "resetchannels", "-@all")
+        far.request("CLIENT", "UNPAUSE")
         assert str(client.read()).startswith("NOPERM")
