@@ -365,6 +365,7 @@ class ProxiedConnection(Connection):
         with subscriptions.expecting([(kind, name) for name in resolved.argv[1:]]):
             with suppress(RaftKVError):  # a shard that is down has nothing to report
                 await subscriptions.synchronize()
+            self.node.access.check(self.client, resolved.command, resolved.argv)  # its permissions may have changed
             reply = self.context.run(resolved.command, resolved.argv)
             return await reply if isinstance(reply, Awaitable) else reply
 

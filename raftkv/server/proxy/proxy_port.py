@@ -65,6 +65,7 @@ class ProxyPortConnection(StandaloneConnection):
     # ------------------------------------------------------------ CLIENT TRACKING
     async def _enable_tracking(self, resolved: ResolvedCommand) -> Reply:
         await self._tracking.connect(self.client.user)
+        self.node.access.check(self.client, resolved.command, resolved.argv)  # its permissions may have changed
         return self.context.run(resolved.command, resolved.argv)
 
     def _on_backlog_empty(self) -> None:
