@@ -65,6 +65,8 @@ class BlockedCommand:
                     if reply is not None:
                         if (redirect := router.redirect_in(reply)) is None:
                             return reply
+                        if redirect.shard == shard and self._is_overdue:  # its key stays locked
+                            raise BusyError(STILL_MOVING)
                         shard = redirect.shard
                     is_resent = True
                     if self._loop.time() - began > UNBLOCK_S:
@@ -114,6 +116,11 @@ class BlockedCommand:
     @property
     def _is_over(self) -> bool:
         return self._is_ending or (self._deadline is not None and self._loop.time() >= self._deadline)
+
+    @property
+    def _is_overdue(self) -> bool:
+        grace_s = self._router.node.settings.request_timeout_ms / 1000
+        return self._deadline is not None and self._loop.time() >= self._deadline + grace_s
 
     def _start_timer(self, *, is_resent: bool) -> None:
         self._stop_timer()

@@ -219,8 +219,9 @@ def test_the_turn_of_a_pop_lasts_until_a_distant_proxy_has_resent_it(make_sharde
 
 
 def test_a_pop_with_a_timeout_gives_up_on_a_key_in_doubt(make_sharded):
-    sharded = make_sharded(2, fsync="no")
+    sharded = make_sharded(3, proxy=True, fsync="no")
     near, far = sharded.key_in(0), sharded.key_in(1)
-    with in_doubt(sharded, near, far), sharded.connect() as worker:
-        worker.request("CONFIG", "SET", "request_timeout_ms", 2000)  # longer than the wait for one turn
-        assert worker.call("BLPOP", near, "0.1").startswith("TRYAGAIN")
+    with in_doubt(sharded, near, far), sharded.connect() as own, sharded.connect_proxy(2) as other:
+        for worker in (own, other):
+            worker.request("CONFIG", "SET", "request_timeout_ms", 2000)  # longer than the wait for one turn
+            assert worker.call("BLPOP", near, "0.1").startswith("TRYAGAIN")
