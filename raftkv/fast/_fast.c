@@ -255,19 +255,22 @@ static Outcome run_session_request(Run *run, const Sessions *sessions, PyObject 
     Prepared one;
     Py_buffer data;
     const char *at, *end;
+    PyObject *numbers = PyTuple_GET_ITEM(group, FIELD_NUMBERS);
+    long long proto;
     Outcome outcome = FALLBACK;
-    if (natural_of(PyTuple_GET_ITEM(group, FIELD_KIND)) != GROUP_PLAIN ||
+    if (!PyTuple_CheckExact(numbers) || natural_of(PyTuple_GET_ITEM(group, FIELD_KIND)) != GROUP_PLAIN ||
         natural_of(PyTuple_GET_ITEM(group, FIELD_COMMANDS)) != 1 || PyTuple_GET_ITEM(group, FIELD_RUN) == Py_None ||
         !find_new_request(sessions, PyTuple_GET_ITEM(group, FIELD_RUN), &request) ||
         PyObject_GetBuffer(PyTuple_GET_ITEM(group, FIELD_DATA), &data, PyBUF_SIMPLE))
         return FALLBACK;
+    proto = PyTuple_GET_SIZE(numbers) ? natural_of(PyTuple_GET_ITEM(numbers, 0)) : 0;
     at = data.buf;
     end = at + data.len;
     run->replies.size = 0;
     if (prepare_command(run, &at, end, &one) && at == end && PySet_Contains(scalars, names[one.command - COMMANDS]) > 0)
         outcome = run_one(run, &one);
     PyBuffer_Release(&data);
-    return outcome == DONE ? append_new(results, record_request(sessions, &request, &run->replies)) : outcome;
+    return outcome == DONE ? append_new(results, record_request(sessions, &request, &run->replies, proto)) : outcome;
 }
 
 static PyObject *run_sessions(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)

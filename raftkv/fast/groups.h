@@ -6,7 +6,8 @@
 
 #include <stdint.h>
 
-enum { GROUP_PLAIN = 0, GROUP_RUN = 3 };
+enum { GROUP_PLAIN = 0, GROUP_RUN = 3, GROUP_WATCH = 4, GROUP_WAITING = 9, GROUP_ORDER = 10 };
+enum { INNER_PIPELINE = 128 }; /* plus the RESP version */
 enum { FIELD_KIND, FIELD_DATABASE, FIELD_COMMANDS, FIELD_DATA, FIELD_WATCHES, FIELD_RUN, FIELD_NUMBERS, GROUP_FIELDS };
 enum {
     GROUP_HEAD_BYTES = 10, /* kind, database, commands, bytes */
@@ -23,13 +24,14 @@ static inline unsigned long long big_endian(const uint8_t *at, int size)
     return number;
 }
 
-/* Return the group at offset *at and advance *at, if it is a valid PLAIN group, in a session or not. NULL for any other,
- * or with an exception. */
+/* Return the group at offset *at and advance *at, if it is valid and has no head, or is a session's command or pipeline.
+ * NULL for any other, or with an exception. */
 static PyObject *decode_group(PyObject *entry, const Py_buffer *data, Py_ssize_t *at, PyObject *new_group, PyObject *new_run)
 {
     const uint8_t *head = (const uint8_t *)data->buf + *at, *body;
     Py_ssize_t start = *at + GROUP_HEAD_BYTES;
     unsigned long long commands, size;
+    int kind, proto = 0;
     PyObject *run, *slice, *fields = NULL, *group;
     if (start > data->len)
         return NULL;
@@ -38,17 +40,24 @@ static PyObject *decode_group(PyObject *entry, const Py_buffer *data, Py_ssize_t
     size = big_endian(head + 6, 4);
     if (size > (unsigned long long)(data->len - start) || commands * COMMAND_BYTES_MIN > size)
         return NULL;
-    if (head[0] == GROUP_PLAIN)
-        run = Py_NewRef(Py_None);
-    else if (head[0] == GROUP_RUN && size >= RUN_HEAD_BYTES && body[RUN_HEAD_BYTES - 1] == GROUP_PLAIN)
+    kind = head[0];
+    if (kind == GROUP_RUN && size >= RUN_HEAD_BYTES) {
+        int inner = body[RUN_HEAD_BYTES - 1];
+        if (inner == INNER_PIPELINE + 2 || inner == INNER_PIPELINE + 3)
+            proto = inner - INNER_PIPELINE;
+        else if (inner != GROUP_PLAIN)
+            return NULL;
+        kind = GROUP_PLAIN;
         run = PyObject_CallFunction(new_run, "y#KK", body, (Py_ssize_t)SESSION_ID_BYTES,
                                     big_endian(body + SESSION_ID_BYTES, 8), big_endian(body + SESSION_ID_BYTES + 8, 8));
+    } else if (kind == GROUP_PLAIN || kind == GROUP_WATCH || kind == GROUP_WAITING || kind == GROUP_ORDER)
+        run = Py_NewRef(Py_None);
     else
         return NULL;
     *at = start + (Py_ssize_t)size;
     slice = run ? PySequence_GetSlice(entry, head[0] == GROUP_RUN ? start + RUN_HEAD_BYTES : start, *at) : NULL;
     if (slice)
-        fields = Py_BuildValue("(iiKO()O())", GROUP_PLAIN, head[1], commands, slice, run);
+        fields = Py_BuildValue(proto ? "(iiKO()O(i))" : "(iiKO()O())", kind, head[1], commands, slice, run, proto);
     group = fields ? PyObject_CallOneArg(new_group, fields) : NULL;
     Py_XDECREF(fields);
     Py_XDECREF(slice);

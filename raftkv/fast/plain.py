@@ -245,10 +245,10 @@ def run_sessions(
     _groups: list[Any], _at: int, _sessions: SessionTable, _proto: int, *_database: Any
 ) -> tuple[list[tuple[bytes, bytes]], int]:
     """Like :func:`run`, for the groups of a log entry from index ``_at`` on, as long as each is a new session request
-    for one command in the same database. ``_proto`` must be 2.
+    for one command in the same database. It may be a pipeline of that one command. ``_proto`` must be 2.
 
-    Store each reply in its session. Return these (RESP2, RESP3) pairs and the change in the number of keys. The Python
-    version executes nothing: :mod:`raftkv.machine.sessions` defines the behaviour.
+    Store each reply in its session. Return the groups' results and the change in the number of keys. The Python version
+    executes nothing: :mod:`raftkv.machine.machine` and :mod:`raftkv.machine.sessions` define the behaviour.
     """
     return [], 0
 
@@ -256,8 +256,8 @@ def run_sessions(
 def read_groups(
     _entry: Buffer, at: int, _new_group: Callable[..., Any], _new_run: Callable[..., Any], /
 ) -> tuple[list[Any], int]:
-    """Decode a log entry's groups from offset ``at`` on, as long as they are valid and hold independent commands, in a
-    session or not. Return them and the offset of the next.
+    """Decode a log entry's groups from offset ``at`` on, as long as they are valid and of a common kind: independent
+    commands, in a session or not, WATCH, WAITING or ORDER. Return them and the offset of the next.
 
     ``_new_group`` takes the tuple of a group's fields, and ``_new_run`` takes (session, sequence, acknowledged). The
     Python version decodes nothing: :mod:`raftkv.machine.batch` defines the format.

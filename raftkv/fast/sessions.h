@@ -69,18 +69,25 @@ static int renew_session(const Sessions *all, const NewRequest *one)
     return !failed;
 }
 
-/* Store the RESP2 reply to a request, which is a string, an integer or nil. Return it in both protocol versions, or NULL
- * with an exception. */
-static PyObject *record_request(const Sessions *all, const NewRequest *one, const Replies *reply)
+/* Store the reply to a request, given in RESP2, which is a string, an integer or nil. Return the request's result, or
+ * NULL with an exception. `proto` is the only protocol version that a pipeline keeps, and 0 for any other request. */
+static PyObject *record_request(const Sessions *all, const NewRequest *one, const Replies *reply, long long proto)
 {
     int is_nil = reply->size == 5 && !memcmp(reply->bytes, "$-1", 3);
     PyObject *resp2 = PyBytes_FromStringAndSize(reply->bytes, reply->size);
-    PyObject *both = !resp2 ? NULL : is_nil ? Py_BuildValue("(Oy)", resp2, "_\r\n") : PyTuple_Pack(2, resp2, resp2);
+    PyObject *resp3 = resp2 && is_nil ? PyBytes_FromString("_\r\n") : Py_XNewRef(resp2);
+    PyObject *result = resp3 ? PyTuple_Pack(2, proto == 3 ? resp3 : resp2, proto == 2 ? resp2 : resp3) : NULL;
+    PyObject *kept = !result      ? NULL
+                     : proto == 2 ? Py_BuildValue("(Oy)", resp2, "")
+                     : proto == 3 ? Py_BuildValue("(yO)", "", resp3)
+                                  : Py_NewRef(result);
+    if (!kept || !renew_session(all, one) || (one->newly_acknowledged && !discard_acknowledged(one)) ||
+        PyDict_SetItem(one->replies, one->sequence, kept))
+        Py_CLEAR(result);
+    Py_XDECREF(kept);
+    Py_XDECREF(resp3);
     Py_XDECREF(resp2);
-    if (both && (!renew_session(all, one) || (one->newly_acknowledged && !discard_acknowledged(one)) ||
-                 PyDict_SetItem(one->replies, one->sequence, both)))
-        Py_CLEAR(both);
-    return both;
+    return result;
 }
 
 #endif

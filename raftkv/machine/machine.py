@@ -379,7 +379,8 @@ class StateMachine:
             if (
                 group.run is not None
                 and group.kind == PLAIN
-                and not (authored or group.numbers)
+                and group.commands == 1
+                and not authored
                 and (done := self._run_new_requests(found, at))
             ):
                 self._ordinal += len(done)

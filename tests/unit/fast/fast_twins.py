@@ -21,7 +21,7 @@ from raftkv.commands.registry import TABLE, Context
 from raftkv.errors import InvariantError
 from raftkv.fast import plain
 from raftkv.machine import batch
-from raftkv.machine.batch import OPEN, PLAIN, SessionRequest, encode_group, header
+from raftkv.machine.batch import OPEN, ORDER, PLAIN, WAITING, WATCH, SessionRequest, encode_group, header
 from raftkv.machine.batch import Group as LogGroup
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.runner import SCALAR_COMMANDS
@@ -200,13 +200,18 @@ class Twins:
             sequence = max(session.replies, default=session.acknowledged) + step + rng.choice((-1, 0, 1, 1, 1))
             sequence = min(max(sequence, 0), 2**64 - 1) if rng.random() < 0.995 else 2**63
             run = SessionRequest(identity, sequence, max(0, sequence - rng.choice((0, 1, 2, 2, 9, 9, 99, 99))))
-            parts.append(encode_group(LogGroup(PLAIN, int(rng.random() < 0.1), 1, encode_commands([argv]), run=run)))
+            proto = rng.choice(((), (), (2,), (3,)))  # a pipeline has one
+            data = encode_commands(sent := [argv] * (2 if proto and rng.random() < 0.1 else 1))
+            parts.append(encode_group(LogGroup(PLAIN, int(rng.random() < 0.1), len(sent), data, (), run, proto)))
         entry, index = b"".join(parts), self.slow.index + 1
         results = self.quick.apply(index, entry)
         assert repr(results) == repr(self.slow.apply(index, entry, on_step=lambda _position: None))
         assert repr(self.quick.sessions.by_id) == repr(self.slow.sessions.by_id), "the order matters too"
         self.compare()
-        play_entry(entry, rng)
+        parts.insert(
+            1, encode_group(LogGroup(rng.choice((WATCH, WAITING, ORDER)), 0, 1, encode_commands(commands[:1])))
+        )
+        play_entry(b"".join(parts), rng)
 
     def run_bytes(self, data: Buffer, proto: int, moment: int) -> None:
         """Run arbitrary bytes, and check that exactly the commands before the stopping point were executed."""

@@ -44,6 +44,16 @@ def test_a_retry_gets_all_replies_from_a_snapshot_and_runs_nothing(proto, nil):
     assert isinstance(apply(second, group), SessionError)
 
 
+@pytest.mark.parametrize(("proto", "kept"), [(2, (b"$-1\r\n", b"")), (3, (b"", b"_\r\n"))])
+def test_a_pipeline_of_one_command_is_stored_alike_behind_another_session_request(proto, kept):
+    machine = StateMachine()
+    first, second = open_session(machine), open_session(machine)
+    found = pipeline(first, 1, "INCR n")._replace(numbers=()), pipeline(second, 1, "LPOP none", proto=proto)
+    results = machine.apply(machine.index + 1, header(1, V10) + b"".join(map(encode_group, found)))
+    assert results[1] == (kept[proto - 2],) * 2
+    assert machine.sessions.by_id[second].replies == {1: kept}
+
+
 def test_large_replies_reach_the_first_attempt_but_are_not_kept(monkeypatch):
     monkeypatch.setattr(machine_module, "SESSION_REPLY_BYTES_MAX", 10)
     machine = StateMachine()
