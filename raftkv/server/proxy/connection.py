@@ -45,6 +45,7 @@ from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_
 from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
 from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, first_slot_in, needs_shard
+from raftkv.store.slots import key_slot
 from raftkv.versions import V10
 
 Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
@@ -232,7 +233,8 @@ class ProxiedConnection(Connection):
             return 0
         client = self.client
         client.socket_state.last_command = resolved.command.full_name
-        kind = BlockedAcrossSlots if spans_slots([resolved]) else BlockedCommand
+        slots = {*map(key_slot, keys_in(resolved.command, resolved.argv))}
+        kind = BlockedAcrossSlots if len(slots) > 1 else BlockedCommand
         command = kind(self._router, self._sender, resolved, timeout_ms)
         if self.is_half_closed or has_hung_up(self):  # the client may be gone, so it must not stay blocked
             command.unblock()

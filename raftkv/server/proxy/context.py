@@ -135,12 +135,12 @@ def may_be_in_session(command: Command) -> bool:
 
 def decode_session_head(data: bytes | bytearray) -> tuple[SessionRequest, bytes] | None:
     """Return the session request in ``data`` and its commands, or None if they are incomplete."""
-    if len(data) < _SESSION_HEAD.size:
+    if len(data) < (start := _SESSION_HEAD.size):
         return None
     _, session, sequence, length = _SESSION_HEAD.unpack_from(data)
-    if len(data) < _SESSION_HEAD.size + length:
+    if len(data) < start + length:
         return None
-    return SessionRequest(session, sequence, sequence - 1), bytes(data[_SESSION_HEAD.size :][:length])
+    return SessionRequest(session, sequence, sequence - 1), bytes(data[start : start + length])
 
 
 def encode_failure(error: RaftKVError) -> bytes:

@@ -117,9 +117,9 @@ class Exchange:
             if self._needs_session and self._sessions is not None and self._session is None:
                 self._session = await self._sessions.lease(self._destination.shard, self._sender)
                 self._needs_session = self._session is not None
-            ended = asyncio.Event()
-            self._send(await self._pool.lease(self._destination), ended.set)
-            await ended.wait()
+            ended = asyncio.get_running_loop().create_future()
+            self._send(await self._pool.lease(self._destination), partial(_wake, ended))
+            await ended
         except RaftKVError as error:
             if self.is_in_doubt:
                 self._retry_or_end(error)
@@ -212,6 +212,11 @@ class Exchange:
         session, self._session = self._session, None
         if session is not None and self._sessions is not None:
             self._sessions.discard(session)
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.cancelled():
+        waiter.set_result(None)
 
 
 def lost(shard: int, cause: str, *, writes: bool) -> RaftKVError:

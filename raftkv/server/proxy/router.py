@@ -10,7 +10,7 @@ import asyncio
 from array import array
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, module_error
@@ -43,6 +43,31 @@ class Redirect(NamedTuple):
 
     slot: int
     shard: int
+
+
+class _Attempts:
+    """Implements :meth:`Router.attempts`. An asynchronous generator would cost a task to close it after each success."""
+
+    __slots__ = ("_deadline", "_has_turn", "_node", "_number")
+
+    def __init__(self, node: ConnectionHost, has_turn: Callable[[], bool]) -> None:
+        self._node, self._has_turn = node, has_turn
+        self._number, self._deadline = -1, 0.0
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> int:
+        self._number = number = self._number + 1
+        if number:
+            now = self._node.clock.monotonic()
+            if number == 1:
+                self._deadline = now + self._node.settings.request_timeout_ms / 1000
+            if now >= self._deadline:
+                raise StopAsyncIteration
+            if number >= IMMEDIATE_ATTEMPTS and not self._has_turn():
+                await asyncio.sleep(min(BACKOFF_S * number, BACKOFF_S_MAX))
+        return number
 
 
 class Router:
@@ -124,20 +149,13 @@ class Router:
             self.node.shards.refresh(redirect.shard)
         return redirect
 
-    async def attempts(self, has_turn: Callable[[], bool] = bool) -> AsyncIterator[int]:
+    def attempts(self, has_turn: Callable[[], bool] = bool) -> AsyncIterator[int]:
         """Count attempts, with growing pauses, until request_timeout_ms has passed since the first one failed.
 
         ``has_turn`` returns whether a shard has just redirected to itself. It has then waited for a lock, and holds
         back new locks only for a moment, so there is no pause.
         """
-        yield 0
-        clock = self.node.clock
-        deadline, attempt = clock.monotonic() + self.node.settings.request_timeout_ms / 1000, 1
-        while clock.monotonic() < deadline:
-            if attempt >= IMMEDIATE_ATTEMPTS and not has_turn():
-                await asyncio.sleep(min(BACKOFF_S * attempt, BACKOFF_S_MAX))
-            yield attempt
-            attempt += 1
+        return _Attempts(self.node, has_turn)
 
     # ------------------------------------------------------------ one shard
     async def exchange(self, upstream: Upstream, sender: Sender, commands: list[Argv]) -> tuple[bytes, str]:
