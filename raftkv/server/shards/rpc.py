@@ -7,7 +7,7 @@ A request names the shard that it is meant for, so a node that has taken over an
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -54,9 +54,12 @@ def is_unsupported(error: RaftKVError) -> bool:
     return error.code == RaftKVError.code and f" {_UNSUPPORTED} '" in error.message
 
 
+_decoder_for: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = cache(msgspec.msgpack.Decoder)
+
+
 def _decode(data: bytes | msgspec.Raw, kind: Any) -> Any:
     try:
-        return msgspec.msgpack.decode(data, type=kind)
+        return _decoder_for(kind).decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RaftKVError(f"a message between shards cannot be read ({error}); run the same release on all") from None
 
@@ -102,7 +105,9 @@ class Rpc:
         clock, body = self._replica.clock, msgspec.Raw(encode_msgpack(request))
         data = encode_msgpack(_Request(method.name, None if recipient is None else recipient[:2], body, recipient))
         deadline = clock.monotonic() + timeout_s
-        untried = sorted(targets, key=lambda target: target.node_id in self.unreachable)
+        untried = [*targets]
+        if self.unreachable:
+            untried.sort(key=lambda target: target.node_id in self.unreachable)
         problems: dict[str, str] = {}
         in_doubt = False
         while untried and (left_s := deadline - clock.monotonic()) > 0:
@@ -188,7 +193,9 @@ class Rpc:
 
     def _response(self, result: object, error: RaftKVError | None, refusal: str = "") -> bytes:
         status = self._replica.status()
-        address = next((member.peer_address for member in status.members if member.node_id == status.leader_id), "")
+        address = ""
+        if refusal:  # only a caller that is refused needs it
+            address = next((item.peer_address for item in status.members if item.node_id == status.leader_id), "")
         failure = None if error is None else (error.code, error.message, error.definite)
         body = msgspec.Raw(encode_msgpack(result))
         return encode_msgpack(_Response(status.term, status.leader_id, address, body, failure, refusal))

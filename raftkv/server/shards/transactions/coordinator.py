@@ -413,20 +413,19 @@ class TransactionCoordinator:
         replica, hints, watches = self._replica, dict[int, int](), list[Watch]()
         deadline, problem = replica.clock.monotonic() + timeout_s, _BUSY
         while True:
-            slots: defaultdict[int, list[int]] = defaultdict(list)
-            for slot in missing:
-                slots[self._owner(hints, slot)].append(slot)
-            asked = {shard: [Registration(database, missing[at], caller) for at in own] for shard, own in slots.items()}
-            calls = (self._rpc.request(shard, WATCH_KEYS, own, CALL_S) for shard, own in asked.items())
-            for (shard, own), result in zip(slots.items(), await gather(replica.call_later, calls), strict=True):
+            asked: defaultdict[int, list[Registration]] = defaultdict(list)
+            for slot, found in missing.items():
+                asked[self._owner(hints, slot)].append(Registration(database, found, caller))
+            for (shard, own), result in zip(asked.items(), await self._register(asked), strict=True):
                 if isinstance(result, RaftKVError):
                     if result.code not in _TRANSIENT:
                         raise too_old(shard) if is_unsupported(result) else result
                     problem = result.message
                     continue
-                for slot, outcome in zip(own, result, strict=True):
+                for registration, outcome in zip(own, result, strict=True):
                     if outcome.state == "committed":
-                        watches += (Watch(shard, WatchedKey(database, key, outcome.index)) for key in missing.pop(slot))
+                        found = missing.pop(key_slot(registration.keys[0]))
+                        watches += [Watch(shard, WatchedKey(database, key, outcome.index)) for key in found]
                     elif outcome.state == "moved":
                         self._redirect(shard, outcome, hints)
             if not missing:
@@ -434,6 +433,16 @@ class TransactionCoordinator:
             if replica.clock.monotonic() >= deadline:
                 raise BusyError(problem)
             await replica.sleep(RETRY_S)
+
+    async def _register(self, asked: dict[int, list[Registration]]) -> list[list[Outcome] | RaftKVError]:
+        """Send each shard its registrations, and return its outcomes or its error."""
+        calls = [self._rpc.request(shard, WATCH_KEYS, own, CALL_S) for shard, own in asked.items()]
+        if len(calls) != 1:
+            return await gather(self._replica.call_later, calls)
+        try:
+            return [await calls[0]]  # this saves a task and a turn of the event loop
+        except RaftKVError as error:
+            return [error]
 
 
 def _with_watches(parts: dict[int, Part], transaction: Transaction) -> dict[int, Part]:
