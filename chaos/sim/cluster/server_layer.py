@@ -159,11 +159,11 @@ class ServerLayer:
         is_alive = other.up and str(other.incarnation) == incarnation
         if other is member:
             return "reachable" if is_alive else "ended"
-        if not self._is_connected(other):
-            return "silent"
-        if is_alive:
-            return "reachable" if member.replica.replication.is_alive(node) else "silent"
-        return "ended" if self._network.is_quiet(member.id, node) else "silent"
+        is_connected = self._is_connected(other)
+        if is_connected and is_alive and member.replica.replication.is_alive(node):
+            return "reachable"
+        has_exited = is_connected and not is_alive and self._network.is_quiet(member.id, node)
+        return "ended" if has_exited or node not in member.replica.core.other_members else "silent"
 
     def send(self, node: str, data: bytes) -> bool:
         return self._send(node, Application(data))
