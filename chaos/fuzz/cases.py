@@ -229,16 +229,19 @@ class CaseGenerator:
 
     def _in_session(self, database: int) -> list[Group]:
         """Generate requests that carry a client session's sequence numbers, by which the cluster detects retries. The
-        last request is sometimes sent twice, as a retry.
+        last request is sometimes sent twice, as a retry. From cluster version 10, some are pipelines, as a proxy's are.
         """
-        calls = self._calls()
+        calls, has_pipelines = self._calls(), self._generator.version >= V10
         if len(calls) % 2:
             groups = [group_of(batch.PLAIN, database, [call]) for call in calls]
         else:
-            groups = [group_of(batch.TXN, database, calls[1:]), group_of(batch.PLAIN, database, calls[:1])]
+            kind = batch.PLAIN if has_pipelines and self._index % 2 else batch.TXN
+            groups = [group_of(kind, database, calls[1:]), group_of(batch.PLAIN, database, calls[:1])]
         for at, group in enumerate(groups):
             self._sequence += 1
-            groups[at] = group._replace(run=SessionRequest(self._session, self._sequence, max(self._sequence - 3, 0)))
+            is_pipeline = has_pipelines and group.kind == batch.PLAIN and (group.commands > 1 or self._sequence % 3)
+            run = SessionRequest(self._session, self._sequence, max(self._sequence - 3, 0))
+            groups[at] = group._replace(run=run, numbers=(2 + self._sequence % 2,) if is_pipeline else ())
         return groups + groups[-1:] * (self._rng.random() < 0.2)
 
     def _blocking_requests(self, database: int) -> list[Group]:
@@ -344,6 +347,7 @@ def describe(steps: Sequence[Step]) -> Iterator[str]:
         yield f"entry {step.position}, version {step.version}, at {step.timestamp_ms - arguments.START_MS} ms{notes}"
         for group in step.groups:
             session = "" if group.run is None else f", session request {group.run.sequence}"
+            session += f", a pipeline in RESP{group.numbers[0]}" if group.is_session_pipeline else ""
             yield f"  {KIND_NAMES[group.kind]}, database {group.database}{session}"
             yield from (f"    {format_command(argv)}" for argv in commands_in(group))
         yield from (f"  read: {format_command(argv)}" for argv in step.reads)
