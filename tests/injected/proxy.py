@@ -30,12 +30,12 @@ def lose_replies_to_proxies():
     inject(ReplyWriter, "_write_to_transport", lose)
 
 
-def delay_requests_of_proxies(delay_s):
+def delay_requests_of_proxies(seconds):
     """Send each exchange late, as over a slow link."""
     write = Upstream.write
 
     def delay(self, context, data):
-        asyncio.get_running_loop().call_later(delay_s, write, self, context, data)
+        asyncio.get_running_loop().call_later(seconds, write, self, context, data)
 
     inject(Upstream, "write", delay)
 
