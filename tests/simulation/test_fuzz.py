@@ -27,7 +27,7 @@ from raftkv.errors import CommandError
 from raftkv.eventual import packing
 from raftkv.eventual.store import Store
 from raftkv.fast import HashValue
-from raftkv.machine import memory, runner
+from raftkv.machine import runner
 from raftkv.machine.batch import PLAIN
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import transfer
@@ -367,7 +367,7 @@ def test_a_move_that_loses_deadlines_is_found(finds, monkeypatch):
 
 
 def test_an_eviction_from_a_frozen_slot_is_found(finds, monkeypatch):
-    monkeypatch.setattr(memory, "key_slot", lambda _key: -1)
+    monkeypatch.setattr(Database, "is_pinned", lambda _database, _key: False)
     finds(fuzzer("sharded"), "a frozen slot has changed")
 
 
