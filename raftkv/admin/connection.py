@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import socket
-from ssl import SSLError
-from typing import Final, Self
+from ssl import SSLContext, SSLError
+from typing import Final, NamedTuple, Self
 
 from raftkv.admin import tls
 from raftkv.admin.resp import encode
@@ -25,18 +25,28 @@ class ReplyError(RaftKVError):
         self.definite = code not in {UnknownOutcomeError.code, PartialError.code}
 
 
+class TlsTarget(NamedTuple):
+    """The TLS settings for one node, for a program that connects to several clusters."""
+
+    context: SSLContext
+    server_name: str
+
+
 class Connection:
     """A blocking request/reply connection. Methods raise OSError (refused, timed out, closed) and ProtocolError.
 
-    ``timeout_s`` bounds each wait for data; None waits indefinitely. TLS is configured in :mod:`raftkv.admin.tls`.
+    ``timeout_s`` bounds each wait for data; None waits indefinitely. Without ``tls_target``, TLS is configured in
+    :mod:`raftkv.admin.tls`.
     """
 
-    def __init__(self, host: str, port: int, *, timeout_s: float | None = None) -> None:
-        context = tls.context()
+    def __init__(
+        self, host: str, port: int, *, timeout_s: float | None = None, tls_target: TlsTarget | None = None
+    ) -> None:
+        context, server_name = tls_target or (tls.context(), host)
         self._socket = socket.create_connection((host, port), timeout_s or CONNECT_TIMEOUT_S)
         if context is not None:
             try:
-                self._socket = context.wrap_socket(self._socket, server_hostname=host)
+                self._socket = context.wrap_socket(self._socket, server_hostname=server_name)
             except SSLError as error:
                 raise ConnectionError(explain(error)) from error
         self._socket.settimeout(timeout_s)

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftkv.admin.connection import Connection, ReplyError
+from raftkv.admin.connection import Connection, ReplyError, TlsTarget
 from raftkv.errors import AuthError, ProtocolError
 from raftkv.protocol.typed import ErrorText
 from raftkv.tls.errors import PLAIN_CODE, is_tls_failure
@@ -37,7 +37,7 @@ def _may_be_starting(error: Exception) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """An address and the credentials for it. TLS is configured in :mod:`raftkv.admin.tls`."""
+    """An address and the credentials for it. Without ``tls_target``, TLS is configured in :mod:`raftkv.admin.tls`."""
 
     host: str
     port: int
@@ -46,6 +46,7 @@ class Endpoint:
     timeout_s: float = TIMEOUT_S
     retry: bool = False
     """Whether a failed connection is retried until the timeout, for a node that is still starting."""
+    tls_target: TlsTarget | None = None
 
     @property
     def address(self) -> str:
@@ -75,7 +76,9 @@ class Endpoint:
 
     def _open(self, reply_timeout_s: float | None, *, require_login: bool) -> Connection:
         with ExitStack() as stack:
-            connection = stack.enter_context(Connection(self.host, self.port, timeout_s=self.timeout_s))
+            connection = stack.enter_context(
+                Connection(self.host, self.port, timeout_s=self.timeout_s, tls_target=self.tls_target)
+            )
             self._handshake(connection, require_login=require_login)
             connection.stream.settimeout(reply_timeout_s)
             stack.pop_all()
