@@ -27,7 +27,7 @@ SCALE ?= 1
 .NOTPARALLEL:
 # Without bytecode caches, every test worker and subprocess compiles its imports again.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run test test-extended test-docker check lint types unit docs dist image bench soak sanitize frameworks fuzz \
+.PHONY: help run test test-extended test-docker test-kubernetes check lint types unit docs dist image bench soak sanitize frameworks fuzz \
   lock newest lowest pythons clean quick-tests extended-tests collect setup system-packages docker-dependencies
 
 help: ## list these targets
@@ -72,6 +72,11 @@ test-docker: $(TOOLS) docker-dependencies ## test the image and docker/compose.y
 	else \
 	  $(TEST_BASE) $(BIN)/python -m pytest tests/docker/compose.py; \
 	fi
+
+test-kubernetes: $(TOOLS) ## test the chart and the operator in the kubectl context CONTEXT, which can run IMAGE and OLD_IMAGE (of 61f1494d)
+	$(if $(and $(filter command line,$(origin CONTEXT)),$(CONTEXT),$(IMAGE)),,$(error name a cluster for tests and an image: make test-kubernetes CONTEXT=kind-kind IMAGE=raftkv:TAG))
+	@KUBERNETES_TEST_CONTEXT="$(CONTEXT)" KUBERNETES_TEST_IMAGE="$(IMAGE)" KUBERNETES_TEST_OLD_IMAGE="$(OLD_IMAGE)" \
+	  $(BIN)/python -m pytest --timeout 1800 $(or $(ARGS),tests/kubernetes)
 
 check: $(TOOLS) lint types unit ## run lint, type checks and unit tests
 
