@@ -41,6 +41,7 @@ from raftkv.replicator import (
     Report,
 )
 from raftkv.util.clock import Clock
+from raftkv.util.secret_files import RotatingSecret
 from raftkv.versions import V10
 
 TICKS_PER_HEARTBEAT: Final = 5
@@ -83,7 +84,7 @@ class RaftNode:
         known: dict[str, str],
         waits_to_join: bool,
         listen: tuple[str, int],
-        secret: bytes,
+        secret: RotatingSecret,
         log: CommittedLog,
         store: Store,
         writer: Writer,

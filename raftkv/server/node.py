@@ -115,7 +115,7 @@ class ServerNode:
         # This is the order of settings changes, of steps and of shutdown.
         self._components = ComponentSet(
             access,
-            TelemetrySettings(self.slowlog, self.account.sampler),
+            TelemetrySettings(self.slowlog, self.account.sampler, access.secrets),
             Periodic(lambda: metrics.sample(self.now)),
             Periodic(self.history.step),
             Periodic(lambda: self.account.sampler.step(self.now)),

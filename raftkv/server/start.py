@@ -33,6 +33,7 @@ from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, exit_if_
 from raftkv.server.memory import GC_GENERATIONS, use_one_arena
 from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
+from raftkv.server.process import configure_logs
 from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, report_progress
 from raftkv.server.tls import NodeTls
 from raftkv.util.clock import Clock, SystemClock
@@ -56,7 +57,7 @@ def run(settings: Settings) -> int:
     use_one_arena()
     use_slabs(True)
     _open_logfile(settings)
-    logs.configure(settings.loglevel, settings.logformat, secrets=(settings.requirepass, settings.peer_secret))
+    logs.configure(settings.loglevel, settings.logformat)
     gc.set_threshold(*GC_GENERATIONS)
     sys.setswitchinterval(0.0001)  # the log thread must not wait 5 ms for the GIL after its fsync
     try:
@@ -103,6 +104,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     clock = SystemClock()
     progress, metrics, clients = Progress(clock.monotonic), Metrics(), ClientRegistry()
     access, bootstrap_users = AccessControl(settings, clock, clients, metrics), load_bootstrap_users(settings)
+    configure_logs(settings, access.secrets)
     access.replace_users(bootstrap_users.cached.users | bootstrap_users.initial_users)
     tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
     listener = ClientListener(settings, clients, metrics, progress, access, tls.port("clients"))
@@ -113,7 +115,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         settings.api_listen, tls.port("clients"), name="api", connections_max=settings.api_max_connections
     )
     grpc = _make_grpc(settings, tls, metrics)
-    watcher = asyncio.create_task(tls.watch())
+    watchers = [asyncio.create_task(files.watch()) for files in (tls, access.secrets)]
     terminal = sys.stderr if sys.stderr.isatty() else None
     reporter = asyncio.create_task(report_progress(progress, logs.get_logger("raftkv.server"), terminal))
     try:
@@ -137,7 +139,8 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         )
     finally:
         reporter.cancel()
-        watcher.cancel()
+        for watcher in watchers:
+            watcher.cancel()
         listener.close()
         proxy_listener.close()
         await http.stop()

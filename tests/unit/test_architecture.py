@@ -94,7 +94,7 @@ SERVER_MAY_IMPORT: Final = {
     "process": "runtime telemetry tls analytics client_state access",
     "group": "vectors tier catalog runtime telemetry analytics faults writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual process shards handover branch_clients database_claims",
     "node": "plugins runtime telemetry tls client_state disk pubsub access memory eventual context commands connections monitoring proxy process group shards",
-    "start": "telemetry tls client_state disk access memory eventual context connections monitoring http_api grpc node",
+    "start": "telemetry tls client_state disk access memory eventual context connections monitoring http_api grpc process node",
 }
 """The same for the packages inside ``raftkv.server``, which import each other only through ``__init__``."""
 IMPORTED_BY_MODULE: Final = frozenset({"commands"})

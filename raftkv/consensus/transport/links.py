@@ -2,10 +2,10 @@ r"""Peer links on asyncio: one TCP connection in each direction between each pai
 
 A node sends on the connections that it opened and receives on those that it accepted, so simultaneous dials need no
 tie-breaking. Before any consensus frame is read, both sides identify themselves and prove that they know the peer
-secret (HMAC-SHA256 over both nonces):
+secret (:mod:`raftkv.consensus.transport.proofs`):
 
     dialler   "RAFTKV1\n" | u32 length | JSON {version, cluster, to, purpose, nonce} and its :class:`NodeIdentity`
-    acceptor  u32 length | JSON {nonce, proof} and its identity, or {error}
+    acceptor  u32 length | JSON {nonce, proof, other_proofs} and its identity, or {error}
     dialler   u32 length | JSON {proof}, and {error, refusal} if it does not admit the acceptor
     acceptor  u32 length | JSON {ok} or {error, refusal}
 
@@ -19,7 +19,6 @@ Nothing is pickled and every length is bounded. A full link drops messages, and 
 from __future__ import annotations
 
 import asyncio
-import hmac
 import math
 import re
 from collections.abc import Callable
@@ -42,11 +41,13 @@ from raftkv.consensus.transport.lanes import Outbound
 from raftkv.consensus.transport.latency import RoundTrips
 from raftkv.consensus.transport.messages import Application, FrameReader, Message, Ping, Pong
 from raftkv.consensus.transport.peer_clocks import PeerClocks
+from raftkv.consensus.transport.proofs import Proofs, Transcript
 from raftkv.consensus.transport.tunnels import TUNNEL_MAGIC, Tunnels, TunnelTarget
 from raftkv.errors import ProtocolError
 from raftkv.replicator import Report
 from raftkv.tls.errors import explain, is_tls_failure
 from raftkv.tls.port import HANDSHAKE_BYTE
+from raftkv.util.secret_files import RotatingSecret
 from raftkv.util.setting_types import listening_hosts, split_address
 from raftkv.versions import LATEST, V1, V10
 
@@ -158,7 +159,7 @@ class Links:
         self,
         me: NodeIdentity,
         known: dict[str, str],
-        secret: bytes,
+        secret: RotatingSecret,
         rng: Random,
         report: Report,
         monotonic: Callable[[], float],
@@ -171,7 +172,8 @@ class Links:
         """Local overrides of the addresses to dial, not shown in any status. Set before :meth:`start`."""
         self.connector = Connector()
         """Opens plain or TLS connections. Set before :meth:`start`."""
-        self.tunnels = Tunnels(me.cluster_id, me.node_id, secret, lambda: self.connector)
+        self._proofs = Proofs(secret)
+        self.tunnels = Tunnels(me.cluster_id, me.node_id, self._proofs, lambda: self.connector)
         self.cluster_version: Callable[[], int] = lambda: V1
         """Returns the current cluster version. Peers that do not support it are refused."""
         self.from_version_1 = False
@@ -180,7 +182,6 @@ class Links:
         """
         self._known = known
         self._members: dict[str, str] = {}
-        self._secret = secret
         self._rng = rng
         self.report = report
         self.info: dict[str, PeerInfo] = {}
@@ -470,9 +471,7 @@ class Links:
         if reply.get("node") != peer:
             msg = f"{address} is node {reply.get('node')!r}, not {peer!r}"
             raise HandshakeError(msg)
-        peer_nonce = str(reply.get("nonce", ""))
-        self._check_proof(reply, "acceptor", nonce, peer_nonce)
-        proof = {"proof": self._proof("dialler", nonce, peer_nonce)}
+        proof = {"proof": self._proofs.answer(peer, reply, self._transcript(nonce, str(reply.get("nonce", ""))))}
         try:
             self._admit(peer, reply)
         except HandshakeError as error:
@@ -557,11 +556,9 @@ class Links:
         peer, boot = str(hello.get("node")), str(hello.get("boot"))
         self._check_hello(hello, peer, boot)
         self._check_certificate(writer, peer)
-        peer_nonce, nonce = str(hello.get("nonce", "")), self._nonce()
-        proof = self._proof("acceptor", peer_nonce, nonce)
-        writer.write(pack_message(self._hello() | {"nonce": nonce, "proof": proof}))
-        reply = await read_message(reader, with_proof=True)
-        self._check_proof(reply, "dialler", peer_nonce, nonce)
+        nonce = self._nonce()
+        transcript = self._transcript(str(hello.get("nonce", "")), nonce)
+        reply = await self._proofs.challenge(peer, self._hello() | {"nonce": nonce}, transcript, reader, writer)
         if "error" in reply:
             refusal = str(reply.get("refusal", ""))
             self.admission.on_refused(peer, refusal)
@@ -633,15 +630,9 @@ class Links:
     def _nonce(self) -> str:
         return f"{self._rng.getrandbits(256):064x}"
 
-    def _proof(self, side: str, dialler_nonce: str, acceptor_nonce: str) -> str:
-        text = f"{side}\0{self.me.cluster_id}\0{dialler_nonce}\0{acceptor_nonce}".encode()
-        return hmac.new(self._secret, text, "sha256").hexdigest()
-
-    def _check_proof(self, reply: dict[str, Any], side: str, dialler_nonce: str, acceptor_nonce: str) -> None:
-        expected = self._proof(side, dialler_nonce, acceptor_nonce)
-        if not hmac.compare_digest(str(reply.get("proof", "")).encode(), expected.encode()):
-            msg = "the peer secret differs: set the same peer_secret on every node"
-            raise HandshakeError(msg)
+    def _transcript(self, dialler_nonce: str, acceptor_nonce: str) -> Transcript:
+        text = f"{self.me.cluster_id}\0{dialler_nonce}\0{acceptor_nonce}"
+        return Transcript(f"acceptor\0{text}", f"dialler\0{text}")
 
     def _admit(self, peer: str, hello: dict[str, Any]) -> None:
         """Record the details in an authenticated peer's handshake. Raises HandshakeError if the peer was removed from

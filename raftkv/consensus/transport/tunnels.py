@@ -5,7 +5,7 @@ clients, and the node does not have the client's password or certificate. The pe
 prove that they know the peer secret, as for a peer link (:mod:`raftkv.consensus.transport.links`):
 
     dialler   "RAFTKVT\n" | u32 length | JSON {cluster, to, node, nonce}
-    acceptor  u32 length | JSON {nonce, proof} or {error}
+    acceptor  u32 length | JSON {nonce, proof, other_proofs} or {error}
     dialler   u32 length | JSON {proof, request}
     acceptor  u32 length | JSON {ok} or {error}
 
@@ -16,13 +16,13 @@ off can still be inspected and healed.
 from __future__ import annotations
 
 import asyncio
-import hmac
 import secrets
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, cast
 
 from raftkv.consensus.transport.connectors import Connector, set_socket_options
 from raftkv.consensus.transport.handshake import HANDSHAKE_S, HandshakeError, pack_message, read_message
+from raftkv.consensus.transport.proofs import Proofs, Transcript
 from raftkv.errors import RaftKVError
 from raftkv.tls.errors import explain, is_tls_failure
 from raftkv.util.setting_types import split_address
@@ -53,10 +53,10 @@ def _refuse(_request: dict[str, Any], _writer: asyncio.StreamWriter) -> asyncio.
 class Tunnels:
     """Opens and accepts the tunnels of one node."""
 
-    def __init__(self, cluster_id: str, node_id: str, secret: bytes, connector: Callable[[], Connector]) -> None:
+    def __init__(self, cluster_id: str, node_id: str, proofs: Proofs, connector: Callable[[], Connector]) -> None:
         self._cluster_id = cluster_id
         self._node_id = node_id
-        self._secret = secret
+        self._proofs = proofs
         self._connector = connector
         self.serve: Callable[[dict[str, Any], asyncio.StreamWriter], asyncio.Protocol] = _refuse
         """Returns the protocol for an authenticated request, or raises RaftKVError to refuse it. The protocol must
@@ -88,9 +88,9 @@ class Tunnels:
         hello = {"cluster": target.cluster_id, "to": target.node_id, "node": self._node_id, "nonce": nonce}
         writer.write(TUNNEL_MAGIC + pack_message(hello))
         reply = await read_message(reader)
-        transcript = (target.cluster_id, target.node_id, nonce, str(reply.get("nonce", "")))
-        self._check_proof(reply, "acceptor", transcript)
-        writer.write(pack_message({"proof": self._proof("dialler", transcript), "request": request}))
+        transcript = _transcript(target.cluster_id, target.node_id, nonce, str(reply.get("nonce", "")))
+        proof = self._proofs.answer(target.node_id, reply, transcript)
+        writer.write(pack_message({"proof": proof, "request": request}))
         await read_message(reader)
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -100,12 +100,10 @@ class Tunnels:
         hello = await read_message(reader)
         if (hello.get("cluster"), hello.get("to")) != (self._cluster_id, self._node_id):
             raise HandshakeError(f"that address belongs to node {self._node_id!r} of cluster {self._cluster_id!r}")
-        self._check_certificate(writer, str(hello.get("node")))
-        nonce = secrets.token_hex(32)
-        transcript = (self._cluster_id, self._node_id, str(hello.get("nonce", "")), nonce)
-        writer.write(pack_message({"nonce": nonce, "proof": self._proof("acceptor", transcript)}))
-        reply = await read_message(reader)
-        self._check_proof(reply, "dialler", transcript)
+        peer, nonce = str(hello.get("node")), secrets.token_hex(32)
+        self._check_certificate(writer, peer)
+        transcript = _transcript(self._cluster_id, self._node_id, str(hello.get("nonce", "")), nonce)
+        reply = await self._proofs.challenge(peer, {"nonce": nonce}, transcript, reader, writer)
         if not isinstance(request := reply.get("request"), dict):
             raise HandshakeError("the tunnel's request is not an object")
         try:
@@ -126,14 +124,10 @@ class Tunnels:
         if doubt := self._connector().certificate_error(writer, peer):
             raise HandshakeError(doubt)
 
-    def _proof(self, side: str, transcript: tuple[str, ...]) -> str:
-        text = "\0".join((f"tunnel {side}", *transcript)).encode(errors="backslashreplace")
-        return hmac.new(self._secret, text, "sha256").hexdigest()
 
-    def _check_proof(self, reply: dict[str, Any], side: str, transcript: tuple[str, ...]) -> None:
-        given = str(reply.get("proof", "")).encode(errors="backslashreplace")
-        if not hmac.compare_digest(given, self._proof(side, transcript).encode()):
-            raise HandshakeError("the peer secret differs: set the same peer_secret on every node")
+def _transcript(*parts: str) -> Transcript:
+    text = "\0".join(parts)
+    return Transcript(f"tunnel acceptor\0{text}", f"tunnel dialler\0{text}")
 
 
 def _reason(error: Exception) -> str:

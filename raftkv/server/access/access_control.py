@@ -20,10 +20,11 @@ from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
 from raftkv.errors import AuthError, RaftKVError
 from raftkv.server.access.audit_log import AclLogEntry, AuditLog
+from raftkv.server.access.node_secrets import NodeSecrets
 from raftkv.server.access.verifier import PasswordVerifier
 from raftkv.server.client_state import Client, ClientRegistry, SubscriptionType, describe_client
 from raftkv.server.runtime import Component
-from raftkv.server.telemetry import Metrics, contain
+from raftkv.server.telemetry import Metrics, contain, logs
 from raftkv.util.clock import Clock
 
 
@@ -52,6 +53,7 @@ class AccessControl(Component):
         self._clock = clock
         self._clients = clients
         self._metrics = metrics
+        self.secrets = NodeSecrets(settings, logs.get_logger("raftkv.server"), clock.monotonic)
         self._verifier = PasswordVerifier()
         self._process_token = secrets.token_hex(8).encode()
         """A random token that distinguishes this process's script callers from those of other processes."""
@@ -68,13 +70,14 @@ class AccessControl(Component):
 
     def apply_settings(self, settings: Settings) -> None:
         self.settings = settings
+        self.secrets.apply_settings(settings)
 
     def effective_user(self, name: str) -> User:
         """Return the ACL user ``name`` as this node enforces it. If this node's settings include ``requirepass`` or
         ``admin_password``, the default user needs a password even if its ACL says ``nopass``.
         """
         user = self.users.get(name, User())
-        if name == DEFAULT_NAME and (self.settings.requirepass or self.settings.admin_password):
+        if name == DEFAULT_NAME and (self.secrets.password.values or self.settings.admin_password):
             return replace(user, nopass=False)
         return user
 
@@ -124,10 +127,10 @@ class AccessControl(Component):
         self._set_user(client, name)
 
     def _password_matches(self, name: str, password: bytes) -> bool:
-        user, required = self.effective_user(name), self.settings.requirepass
+        user, required = self.effective_user(name), self.secrets.password.values
         if not user.enabled:
             return False
-        if name == DEFAULT_NAME and required and same_secret(password, required.encode()):
+        if name == DEFAULT_NAME and any(same_secret(password, value.encode()) for value in required):
             return True
         return user.nopass or self._verifier.matches_fast(password, user.passwords)
 
@@ -170,7 +173,7 @@ class AccessControl(Component):
             return True
         if user is None or client.provisional or (user.secret != before.secret and client.user != DEFAULT_NAME):
             return False
-        had_no_password = before.nopass and not (client.user == DEFAULT_NAME and self.settings.requirepass)
+        had_no_password = before.nopass and not (client.user == DEFAULT_NAME and self.secrets.password.values)
         locked_out = (before.enabled and not user.enabled) or (had_no_password and not user.nopass)
         own_change = self.proposed.get(client.id, {}).get(client.user) == user
         return _apply_user(client, user) and (own_change or not locked_out)

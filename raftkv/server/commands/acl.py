@@ -1,10 +1,11 @@
-"""ACL and RAFT.AUDIT: manage the cluster's users and read this node's audit log.
+"""ACL, RAFT.AUDIT and RAFT.SECRETS: manage the cluster's users, and read this node's audit log and secret files.
 
 Formats: https://redis.io/docs/latest/commands/acl-getuser/, acl-list, acl-cat, acl-log, acl-dryrun (7.0).
 """
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import Mapping
 from pathlib import Path
@@ -20,6 +21,7 @@ from raftkv.server.access import Edit, read_acl_file, write_acl_file
 from raftkv.server.commands.common import check_max_one_argument, declare_help, flat_text
 from raftkv.server.commands.introspection import is_container, with_subcommands
 from raftkv.server.context import ServerContext
+from raftkv.util.secret_files import fingerprint
 
 _OPEN = "noscript loading stale"
 _ADMIN = "admin noscript loading stale"
@@ -322,6 +324,24 @@ async def audit(context: ServerContext, argv: Argv) -> Reply:
     except OSError as error:
         raise CommandError(f"the audit log cannot be read: {error}") from None
     return [flat_text(item) for item in found]
+
+
+@command(
+    "RAFT.SECRETS",
+    arity=1,
+    flags=_ADMIN,
+    group="raft",
+    since="raftkv 0.2.0",
+    scope="server",
+    summary="Reload this node's secret files, and return fingerprints of the accepted passwords and peer secrets, the primary first.",
+)
+async def reload_secrets(context: ServerContext, _argv: Argv) -> Reply:
+    accepted = context.node.access.secrets
+    await accepted.reload()
+    found = {b"password": accepted.password.values, b"peer_secret": accepted.peer_secret.values}
+    return await asyncio.to_thread(
+        lambda: {name: [fingerprint(value).encode() for value in values] for name, values in found.items()}
+    )
 
 
 declare_help("ACL", "server", "6.0.0")

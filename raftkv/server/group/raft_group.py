@@ -95,7 +95,13 @@ class RaftGroup(Component):
         self.machine = machine = disk.machine
         self._time = LeaderTime(clock, partial(getattr, machine, "stamp_ms"))
         self.raft = raft = make_replica(
-            settings, directory, self._time, disk, process.run_id, process.tls.peer_connector()
+            settings,
+            directory,
+            self._time,
+            disk,
+            process.run_id,
+            process.tls.peer_connector(),
+            process.access.secrets.peer_secret,
         )
         raft.links.wall_ms = clock.wall_ms
         self._time.peer_clocks_ms = lambda: raft.links.clocks.estimates_ms(raft.replica.core.peers)

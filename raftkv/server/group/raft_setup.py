@@ -22,12 +22,19 @@ from raftkv.replicator import Report
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.telemetry import logs
 from raftkv.util.clock import Clock
+from raftkv.util.secret_files import RotatingSecret
 from raftkv.util.setting_types import split_address
 from raftkv.versions import V4, V8, V10
 
 
 def make_replica(
-    settings: Settings, directory: DataDirectory, clock: Clock, disk: RecoveredDisk, boot_id: str, connector: Connector
+    settings: Settings,
+    directory: DataDirectory,
+    clock: Clock,
+    disk: RecoveredDisk,
+    boot_id: str,
+    connector: Connector,
+    peer_secret: RotatingSecret,
 ) -> RaftNode:
     """Create the replica without starting it. ``boot_id`` is unique to each start of the process."""
     store, report = disk.store, logs.get_logger("raftkv.consensus")
@@ -65,7 +72,7 @@ def make_replica(
         known=known,
         waits_to_join=waits,
         listen=split_address(settings.peer_listen),
-        secret=settings.peer_secret.encode(),
+        secret=peer_secret,
         log=disk.log,
         store=store,
         writer=writer,

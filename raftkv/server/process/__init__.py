@@ -4,6 +4,6 @@ package refers to a Raft group.
 
 from raftkv.server.process.client_supervisor import ClientSupervisor
 from raftkv.server.process.services import ProcessServices
-from raftkv.server.process.telemetry_settings import TelemetrySettings
+from raftkv.server.process.telemetry_settings import TelemetrySettings, configure_logs
 
-__all__ = ["ClientSupervisor", "ProcessServices", "TelemetrySettings"]
+__all__ = ["ClientSupervisor", "ProcessServices", "TelemetrySettings", "configure_logs"]

@@ -16,6 +16,7 @@ import uvloop
 from raftkv.consensus.membership.incarnation import NO_ANCESTRY
 from raftkv.consensus.transport.links import MAGIC, PROTOCOL_VERSION, Links, NodeIdentity
 from raftkv.consensus.transport.messages import encode
+from raftkv.util.secret_files import RotatingSecret
 
 LOOPBACK = "127.0.0.1"
 UNREACHABLE = f"{LOOPBACK}:1"
@@ -82,8 +83,8 @@ class Member:
         me = NodeIdentity(
             cluster, node_id, boot or f"boot-{node_id}", f"client-{node_id}", f"http-{node_id}", disk=f"disk-{node_id}"
         )
-        self.gate = FakeAdmission()
-        self.links = Links(me, {}, secret, Random(node_id), self, time.monotonic)
+        self.gate, self.secret = FakeAdmission(), RotatingSecret(tuple(secret.decode().split()))
+        self.links = Links(me, {}, self.secret, Random(node_id), self, time.monotonic)
         self.links.admission = self.gate
         self.links.set_members(addresses)
         self.links.on_message = lambda *item: self._noted(self.messages, item)

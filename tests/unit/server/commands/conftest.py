@@ -273,7 +273,8 @@ class FakeNode:
         self.pauses.append((until, writes_only))
 
     def change_settings(self, settings: Settings) -> None:
-        self.settings = self.access.settings = settings
+        self.settings = settings
+        self.access.apply_settings(settings)
 
     def statistics(self) -> Statistics:
         return self.stats
