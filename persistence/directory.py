@@ -88,7 +88,7 @@ class Identity(NamedTuple):
     next_cluster_id: str = ""
     """The target cluster of an unfinished :meth:`DataDirectory.begin_move`. No node may start while it is set."""
     repairs: tuple[str, ...] = ()
-    """The former disk ids, newest last, whose data was corrupt and moved aside. This disk replaces them."""
+    """The former disk ids, newest last, whose data was lost, or corrupt and moved aside. This disk replaces them."""
     aside: str = ""
     """The directory that the log and snapshots are being moved to. Empty unless that move is in progress."""
     log_id: str = ""
@@ -272,6 +272,14 @@ class DataDirectory:
         """Durably record the first member that knows this node with another disk. Raises OSError."""
         if not self.refused_by:
             write_file(self.path, REFUSED, peer.encode(), self._files)
+
+    def record_former_disk(self, disk_id: str) -> tuple[str, ...]:
+        """Durably record that this empty directory replaces the lost ``disk_id``. Return all former disk ids.
+
+        Raises OSError.
+        """
+        self._set_identity(self.identity._replace(repairs=(*self.repairs, disk_id)[-REPAIRS_MAX:]))
+        return self.repairs
 
     def set_aside(self, new_disk_id: str, notes: bytes) -> str:
         """Move the log and snapshots to a ``damaged-N`` directory, and return that directory's path. The data directory

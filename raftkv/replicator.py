@@ -48,7 +48,28 @@ class Promote:
     node_id: str
 
 
-MembershipChange: TypeAlias = Add | Remove | Promote
+@dataclass(frozen=True, slots=True)
+class SetDesired:
+    """Sets the voters that autopilot maintains, as (node id, peer address) pairs. No members turn autopilot off."""
+
+    members: tuple[tuple[str, str], ...]
+
+
+MembershipChange: TypeAlias = Add | Remove | Promote | SetDesired
+
+
+@dataclass(frozen=True, slots=True)
+class AutopilotStatus:
+    """The state of autopilot in this node's latest configuration."""
+
+    desired: tuple[tuple[str, str], ...]
+    """(node id, peer address) pairs; empty if autopilot is off."""
+    is_settled: bool
+    """Whether the voters are the desired members, and no change is in progress."""
+    waiting: str
+    """On the leader, what the next change waits for."""
+    restarting: str
+    """The member that holds the restart permit, if any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +139,8 @@ class ReplicationStatus:
     saving_s: float = -1.0
     """Seconds since the running snapshot write began, or -1 if none is running."""
     leader_changes: int = 0
+    last_term: int = 0
+    """The term of the entry at ``last_index``."""
     voter: bool = True
     """False for a learner, and for a node that was removed or not added yet."""
     is_member: bool = True
@@ -275,6 +298,14 @@ class Replicator(Protocol):
 
     def change_membership(self, change: MembershipChange, done: Applied) -> None:
         """Add, remove or promote a member. ``done`` gets the new configuration once it is committed, or an error."""
+        ...
+
+    def autopilot_status(self) -> AutopilotStatus:
+        """Return the state of autopilot."""
+        ...
+
+    def request_restart(self, node_id: str, done: Applied) -> None:
+        """Grant a member the restart permit. ``done`` gets BusyError while a restart would endanger the quorum."""
         ...
 
     def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:

@@ -684,6 +684,16 @@ _ALL: Final = (
         think_s=0.03,
     ),
     Profile(
+        "autopilot",
+        "desired members, lost disks and restart permits, without manual membership changes",
+        {"desire": 5, "lose_disk": 6, "restart_all": 2, "kill_leader": 1, "power": 1, "partition": 1},
+        0.6,
+        reserve=3,
+        drain_s=25.0,
+        snapshot_entries=60,
+        think_s=0.03,
+    ),
+    Profile(
         "learners",
         "learners added and removed during leader changes",
         {"learner": 4, "join": 2, "remove": 3, "isolate_leader": 2, "kill_leader": 1, "transfer": 2},

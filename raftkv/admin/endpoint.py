@@ -5,14 +5,14 @@ from __future__ import annotations
 import socket
 import time
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftkv.admin.connection import Connection, ReplyError, TlsTarget
 from raftkv.errors import AuthError, ProtocolError
 from raftkv.protocol.typed import ErrorText
 from raftkv.tls.errors import PLAIN_CODE, is_tls_failure
-from raftkv.util.setting_types import join_address
+from raftkv.util.setting_types import join_address, split_address
 
 TIMEOUT_S: Final = 10.0
 START_S: Final = 15.0
@@ -51,6 +51,11 @@ class Endpoint:
     @property
     def address(self) -> str:
         return join_address(self.host, self.port)
+
+    def at(self, address: str) -> Endpoint:
+        """Return the endpoint with these credentials at another ``host:port``."""
+        host, port = split_address(address)
+        return replace(self, host=host, port=port)
 
     def connect(self, reply_timeout_s: float | None = None, *, require_login: bool = True) -> Connection:
         """Return an authenticated connection to a responsive node. Raises ConnectError or AuthError.

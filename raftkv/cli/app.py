@@ -20,6 +20,7 @@ from chaos.toxiproxy.command import toxiproxy
 from raftkv import __version__
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.cluster.audit import audit
+from raftkv.cli.cluster.autopilot import add_autopilot_commands
 from raftkv.cli.cluster.commands import app as cluster_app
 from raftkv.cli.cluster.users import app as users_app
 from raftkv.cli.help import RootGroup
@@ -225,6 +226,7 @@ def _dev(
 
 
 # ----------------------------------------------------------------------- cluster
+add_autopilot_commands(cluster_app)
 app.add_typer(cluster_app, name="cluster", rich_help_panel=USE_PANEL)
 app.add_typer(shards_app, name="shards", rich_help_panel=USE_PANEL)
 app.add_typer(users_app, name="user", rich_help_panel=USE_PANEL)

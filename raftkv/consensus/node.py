@@ -8,6 +8,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from random import Random, SystemRandom
 from threading import Lock, Thread
 from typing import Final, Protocol
@@ -31,6 +32,7 @@ from raftkv.consensus.zones import zone_warning
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.replicator import (
     Applied,
+    AutopilotStatus,
     Compacted,
     DiskStatus,
     MembershipChange,
@@ -161,6 +163,7 @@ class RaftNode:
         membership.on_change = self._on_configuration
         membership.on_peer_rejected = self.links.drop
         membership.on_readmission_blocked = self._on_readmission_blocked
+        self.replica.autopilot.boot_of = self._boot_of
         self.replica.replication.on_left = self._set_members
         self._set_members()
         self.replica.on_leader_change = self._on_leader_change
@@ -332,8 +335,20 @@ class RaftNode:
         self._report.warning("a damaged member cannot be readmitted", reason=reason)
 
     def _on_configuration(self, configuration: Configuration) -> None:
-        self._report.info("members", members=configuration.describe_members(), index=configuration.index)
+        former = self.replica.core.former_disks
+        if former != self.me.former:
+            self._report.warning("this member's data directory is empty; autopilot will readmit it", disk=former[-1])
+            self.me = self.links.me = replace(self.me, former=former)
+        fields: dict[str, object] = {"members": configuration.describe_members(), "index": configuration.index}
+        if configuration.desired:
+            fields["desired"] = ", ".join(dict(configuration.desired))
+        if configuration.permit is not None:
+            fields["restart_permit"] = configuration.permit.node_id
+        self._report.info("members", **fields)
         self._set_members()
+
+    def _boot_of(self, member: str) -> str:
+        return self.me.boot_id if member == self.me.node_id else self.links.info.get(member, UNKNOWN_PEER).boot_id
 
     def _set_members(self) -> None:
         """Maintain links to all other members, and to removed members that have not yet learned of their removal."""
@@ -515,6 +530,7 @@ class RaftNode:
             failed_index=replica.apply_recovery.paused_at,
             waiting_for=tuple(replica.apply_recovery.waiting_for),
             leader_changes=replica.leader_changes,
+            last_term=log.last_term,
             voter=core.is_voter,
             is_member=own is not None and core.is_own_disk(own.disk),
             disk=self.me.disk,
@@ -613,6 +629,13 @@ class RaftNode:
     def change_membership(self, change: MembershipChange, done: Applied) -> None:
         """Propose a membership change. ``done`` gets the :class:`Configuration` once it is committed, or an error."""
         self.replica.membership.change(change, done)
+        self._schedule_tick()
+
+    def autopilot_status(self) -> AutopilotStatus:
+        return self.replica.autopilot.status()
+
+    def request_restart(self, node_id: str, done: Applied) -> None:
+        self.replica.autopilot.request_restart(node_id, done)
         self._schedule_tick()
 
     def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:

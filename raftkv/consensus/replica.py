@@ -33,6 +33,7 @@ from raftkv.consensus.idle import IdleDetector
 from raftkv.consensus.isolation import IsolationDetector
 from raftkv.consensus.journal import REGULAR, JournalAdapter, WriteAheadLog
 from raftkv.consensus.leadership import LeadershipTransfer
+from raftkv.consensus.membership.autopilot import Autopilot
 from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration, unwrap
 from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.outcomes import Cause
@@ -159,6 +160,7 @@ class Replica:
         self.replication = Replication(core, self.durability)
         self.membership = Membership(core, self.replication, disk, address, waits_to_join=waits_to_join, former=former)
         self.membership.start((newest and unwrap(newest.meta.extra)[0]) or first, log, covered)
+        self.autopilot = Autopilot(core, self.replication, self.membership)
         self.appends = AppendGuard(core, self.election, self.durability)
         self.reads = ReadIndex(core)
         self.syncing = SyncWaiters(core, self.reads)
@@ -415,6 +417,7 @@ class Replica:
             core.journal.view_first = core.log.first_index
         self._track_leader()
         self.membership.tick()
+        self.autopilot.tick()
         self.stall.tick()
         if self.placement.is_active:
             self.placement.tick()

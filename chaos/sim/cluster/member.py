@@ -127,6 +127,10 @@ class SimMember:
         self.joins = False
         self.wiped = False
         """Whether the node came back with an empty disk under its old id, in which case it must halt."""
+        self.is_lost = False
+        """Whether the node's machine is gone for good, so that it never restarts with this disk."""
+        self.permitted = ""
+        """The :attr:`boot_id` of the last process that was granted a restart permit."""
         self.rng = Random(f"{world.label}/{node_id}")  # noqa: S311 -- seeded on purpose
         self.disk = self._new_disk(f"{world.label}/{node_id}/disk")
         self.progress = ProgressFile()
@@ -155,6 +159,8 @@ class SimMember:
         self.unwitnessed: list[bytes] = []
         self.waiting: dict[int, Done] = {}
         self._linked_for: tuple[str, ...] = ()
+        self._boots: dict[str, str] = {}
+        """The process of each node, as of its last handshake with this one."""
         self._request_count = 0
         self._tick_pending = False
         self._frames = FrameReader()
@@ -172,6 +178,10 @@ class SimMember:
         """The ids of the data directories that this node used earlier and abandoned because they were corrupt."""
         return self.replica.core.former_disks
 
+    @property
+    def boot_id(self) -> str:
+        return str(self.incarnation)
+
     def _set_generation(self, generation: int) -> None:
         self.generation, self.key = generation, f"{self.id}/{generation}"
 
@@ -182,7 +192,7 @@ class SimMember:
         """
         self._set_generation(self.generation + 1)
         self.joins = joins
-        self.wiped = self.corrupted = False
+        self.wiped = self.corrupted = self.is_lost = False
         self.progress = ProgressFile()
         self.disk = self._new_disk(f"{self.world.label}/{self.key}/disk")
 
@@ -207,6 +217,7 @@ class SimMember:
         if not self.registers:
             return ""
         theirs = other.replica.membership
+        self._boots[other.id] = self.others[other.id].boot_id
         return self.replica.membership.on_handshake(
             other.id, other.disk_id, other.address, theirs.voter_configuration_index, other.former, theirs.ancestry
         )
@@ -305,7 +316,10 @@ class SimMember:
         self.replica.membership.on_peer_rejected = self._on_peer_rejected
         if profile.bandwidth:
             self.replica.replication.since_backlog_s = lambda peer: world.network.since_backlog_s(self.id, peer)
-        self.replica.placement.stable_s = profile.stable_s
+        self.replica.membership.record_former_disk = directory.record_former_disk
+        self._boots = {self.id: self.boot_id}
+        self.replica.autopilot.boot_of = lambda member: self._boots.get(member, "")
+        self.replica.placement.stable_s = self.replica.autopilot.stable_s = profile.stable_s
         self.replica.placement.configure("", dict(zip(self.peers, profile.priorities, strict=False)).get(self.id, 0))
         if profile.round_trip_s:
             self.replica.core.round_trips = dict.fromkeys(world.members, profile.round_trip_s)

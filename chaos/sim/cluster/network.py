@@ -311,12 +311,13 @@ class Network:
 def not_admitted(source: Endpoint, target: Endpoint) -> bool:
     """Run the handshake between two nodes and return whether either refuses the other.
 
-    ``source`` dials ``target``. If ``target`` refuses, ``source`` is told why.
+    ``source`` dials ``target``. The node that is refused is told why.
     """
-    verdict = target.handshake(source)
-    if verdict:
+    if verdict := target.handshake(source):
         source.on_refused(target.id, verdict)
-    return bool(verdict or source.handshake(target))
+    elif verdict := source.handshake(target):
+        target.on_refused(source.id, verdict)
+    return bool(verdict)
 
 
 def payload_bytes(message: Message) -> int:

@@ -153,7 +153,7 @@ class SimCluster:
         self.scheduler.after(delay_s, self.restart, member, member.incarnation)
 
     def restart(self, member: SimMember, incarnation: int) -> None:
-        if not member.up and member.incarnation == incarnation:
+        if not member.up and member.incarnation == incarnation and not member.is_lost:
             self.note("start", member.id, "")
             member.start()
 

@@ -72,7 +72,7 @@ class Operator:
         """Start a new node under an unused id and add it to the cluster. Return the node, or None if no id is free."""
         if not self.reserve:
             return None
-        member = self._new()
+        member = self.start_new()
         add = Add(member.id, member.address, promote=promote)
         if promote:
             self.submit(Task(member.id, add, lambda now: _is_voter(now, member.id), _nothing))
@@ -85,7 +85,7 @@ class Operator:
         world = self._world
         world.ids.remove(victim)
         world.shut_down(world.members[victim])
-        member = self._new()
+        member = self.start_new()
         add = Add(member.id, member.address, replaces=victim)
 
         def done(now: Configuration) -> bool:
@@ -94,7 +94,8 @@ class Operator:
         self.submit(Task(member.id, add, done, lambda: self.reserve.append(victim)))
         return member
 
-    def _new(self) -> SimMember:
+    def start_new(self) -> SimMember:
+        """Start a node with an unused id, which waits to be added."""
         member = self._world.members[self.reserve.pop(0)]
         member.replace_disk(joins=True)
         self._begin(member)

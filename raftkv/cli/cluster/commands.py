@@ -53,7 +53,7 @@ class Output:
         print(json.dumps(group.fields | more) if self.as_json else text)
 
 
-def _fail(error: RaftKVError | OSError) -> NoReturn:
+def fail(error: RaftKVError | OSError) -> NoReturn:
     print(f"raftkv cluster: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
     raise typer.Exit(1) from None
 
@@ -81,7 +81,7 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
             except BrokenPipeError:  # stdout's reader has exited; the root command handles this
                 raise
             except (RaftKVError, OSError) as error:
-                _fail(error)
+                fail(error)
 
         parameters = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in (*own, *common)]
         call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
@@ -104,7 +104,7 @@ def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
     try:
         health = check_health(endpoint)
     except (RaftKVError, OSError) as error:
-        _fail(error)
+        fail(error)
     fields = {"health": health.verdict, "reasons": health.reasons, "warnings": health.warnings}
     links = {"round_trips_us": health.round_trips_us}
     print(json.dumps(fields | health.membership | links) if as_json else health_text(health))

@@ -14,7 +14,6 @@ from raftkv.cli.cluster.health import UNAVAILABLE, Health, Report, assess, best_
 from raftkv.client.conversion import info, report
 from raftkv.errors import RaftKVError
 from raftkv.protocol.typed import ErrorText
-from raftkv.util.setting_types import split_address
 
 PROBE_S: Final = 2.0
 """Timeout for probing one member. It exceeds ``health.SILENT_MS``, so the leader has noticed a frozen member
@@ -69,7 +68,7 @@ def _survey(node: Endpoint) -> list[Report]:
         reports = list(({first.node: first} | found.copy()).values())
     view = best_view(reports)
     # ``view`` was read before the probes finished. Read it again to see which members have been silent since.
-    with suppress(*_FAILURES), _at(probe, view.address).connect(probe.timeout_s) as connection:
+    with suppress(*_FAILURES), probe.at(view.address).connect(probe.timeout_s) as connection:
         fresh = replace(_read(connection, view.address), node=view.node, confirmed=view.confirmed)
         return [fresh if report is view else report for report in reports]
     return reports
@@ -81,13 +80,8 @@ def _addresses(reports: list[Report]) -> dict[str, str]:
     return advertised | {report.node: report.address for report in reports}
 
 
-def _at(node: Endpoint, address: str) -> Endpoint:
-    host, port = split_address(address)
-    return replace(node, host=host, port=port)
-
-
 def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[str, Report]) -> None:
-    with suppress(*_FAILURES), _at(node, address).connect(node.timeout_s) as connection:
+    with suppress(*_FAILURES), node.at(address).connect(node.timeout_s) as connection:
         own = _read(connection, address)
         # Behind NAT or a port forward, an advertised address may lead to a different node.
         if own.node not in {name, ""} or own.membership["cluster"] != first.membership["cluster"]:

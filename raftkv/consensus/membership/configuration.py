@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from raftkv.errors import InvariantError, RaftKVError
-from raftkv.replicator import Add, MembershipChange, Promote, Remove
+from raftkv.replicator import Add, MembershipChange, Promote, Remove, SetDesired
 
 CONFIGURATION: Final = 2
 """First byte of a log entry that holds a configuration."""
@@ -70,7 +70,16 @@ class Readmit:
     address: str = ""
 
 
-Change = MembershipChange | Register | Readmit
+@dataclass(frozen=True, slots=True)
+class Permit:
+    """A member's permit to restart. As a change, it replaces the current permit, or without a member ends it."""
+
+    node_id: str = ""
+    boot: str = ""
+    """The id of the member's process when the permit was granted."""
+
+
+Change = MembershipChange | Register | Readmit | Permit
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +92,12 @@ class Configuration:
     """The disk ids of removed members, newest last."""
     incarnation: str = ""
     """The cluster's random ID, from cluster version 10 (:mod:`raftkv.consensus.membership.incarnation`)."""
+    desired: tuple[tuple[str, str], ...] = ()
+    """The sorted (node id, address) pairs of the voters that :mod:`raftkv.consensus.membership.autopilot` maintains;
+    empty if it is off. Manual changes edit this list too, so that autopilot does not undo them.
+    """
+    permit: Permit | None = None
+    """The restart permit. Like ``desired``, it needs cluster version 10."""
 
     @classmethod
     def of(cls, members: Iterable[Member | str]) -> Configuration:
@@ -102,11 +117,17 @@ class Configuration:
     def ids(self) -> tuple[str, ...]:
         return tuple(member.node_id for member in self.members)
 
+    @property
+    def has_desired_members(self) -> bool:
+        """Whether the voters are exactly the desired members, and no learner waits for its promotion."""
+        desired = tuple(node_id for node_id, _ in self.desired)
+        return bool(desired) and self.voters == desired and not any(member.promote for member in self.members)
+
     def with_sole_member(self, node_id: str, disk: str) -> Configuration:
         """Return a configuration whose only member is ``node_id``, for recovery from permanent quorum loss.
 
         The data directory ids of all other members are recorded as removed, so those nodes cannot rejoin with their old
-        data. The incarnation ID is dropped, so the node commits a new one.
+        data. The incarnation ID is dropped, so the node commits a new one, and autopilot is off.
         """
         own = self.get(node_id)
         if own is None or own.disk not in ("", disk):
@@ -129,6 +150,41 @@ class Configuration:
                 return self._registered(change)
             case Readmit():
                 return self._readmitted(change)
+            case SetDesired():
+                return self._with_desired(change.members)
+            case Permit():
+                if change.node_id:
+                    self._member(change.node_id)
+                return replace(self, permit=change if change.node_id else None)
+
+    def _member(self, node_id: str) -> Member:
+        member = self.get(node_id)
+        if member is None:
+            raise RaftKVError(f"{node_id} is not a member; the members are: {self.describe_members()}")
+        return member
+
+    def _with_desired(self, members: Iterable[tuple[str, str]]) -> Configuration:
+        desired = dict(members)
+        # A replacement is promoted before the member that it replaces is removed.
+        _refuse_if(len(desired) >= VOTERS_MAX, f"autopilot maintains at most {VOTERS_MAX - 1} voters")
+        users = {member.address: member.node_id for member in self.members if member.node_id not in desired}
+        for node_id, address in desired.items():
+            user = users.setdefault(address, node_id)
+            _refuse_if(user != node_id, f"{address} is the address of {user}; each member needs its own")
+        # A member reports its own address once it has connected. Until then, a wrong one can be corrected.
+        return replace(self, desired=tuple(sorted(desired.items())))._with(
+            member if member.disk else replace(member, address=desired.get(member.node_id, member.address))
+            for member in self.members
+        )
+
+    def _desiring(self, member: Member | None, *, instead_of: str = "") -> Configuration:
+        """Return this configuration with ``member`` as a desired one, if autopilot is on."""
+        if not self.desired:
+            return self
+        desired = {node_id: address for node_id, address in self.desired if node_id != instead_of}
+        if member is not None:
+            desired.setdefault(member.node_id, member.address)
+        return replace(self, desired=tuple(sorted(desired.items())))
 
     def _with(self, members: Iterable[Member]) -> Configuration:
         return replace(self, members=tuple(sorted(members, key=lambda member: member.node_id)))
@@ -150,12 +206,10 @@ class Configuration:
             )
             _refuse_if(not change.promote, "a replacement member must become a voter")
         new = Member(change.node_id, change.address, "", False, change.promote, change.replaces)
-        return self._with((*self.members, new))
+        return self._with((*self.members, new))._desiring(new if new.promote else None, instead_of=new.replaces)
 
     def _removed(self, change: Remove) -> Configuration:
-        old = self.get(change.node_id)
-        if old is None:
-            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
+        old = self._member(change.node_id)
         _refuse_if(
             self.voters == (change.node_id,),
             f"{change.node_id} is the last voter and cannot be removed; add another voter first",
@@ -164,19 +218,19 @@ class Configuration:
             replace(member, replaces="") if member.replaces == old.node_id else member
             for member in self.members
             if member.node_id != old.node_id
-        )
+        )._desiring(None, instead_of=old.node_id)
+        if self.permit is not None and self.permit.node_id == old.node_id:
+            left = replace(left, permit=None)
         if not old.disk:
             return left
         return replace(left, removed=(*self.removed, old.disk)[-REMOVED_MAX:])
 
     def _promoted(self, change: Promote) -> Configuration:
-        old = self.get(change.node_id)
-        if old is None:
-            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
+        old = self._member(change.node_id)
         _refuse_if(old.voter, f"{change.node_id} is already a voter")
         _refuse_if(len(self.voters) >= VOTERS_MAX, f"at most {VOTERS_MAX} voters are allowed; remove one first")
         new = replace(old, voter=True, promote=False, replaces="")
-        return self._with(new if member is old else member for member in self.members)
+        return self._with(new if member is old else member for member in self.members)._desiring(new)
 
     def _registered(self, change: Register) -> Configuration:
         reported = {node_id: (disk, address) for node_id, disk, address in change.members}
@@ -196,9 +250,7 @@ class Configuration:
 
         The member is a learner until it catches up, because it has lost its acknowledged entries and its vote.
         """
-        old = self.get(change.node_id)
-        if old is None:
-            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
+        old = self._member(change.node_id)
         _refuse_if(self.voters == (change.node_id,), f"{change.node_id} is the last voter; no other voter has its data")
         new = replace(
             old,
@@ -228,6 +280,10 @@ class Configuration:
         body: dict[str, object] = {"members": [asdict(member) for member in self.members], "removed": self.removed}
         if self.incarnation:
             body["incarnation"] = self.incarnation
+        if self.desired:
+            body["desired"] = dict(self.desired)
+        if self.permit is not None:
+            body["permit"] = asdict(self.permit)
         return bytes([CONFIGURATION]) + json.dumps(body, separators=(",", ":"), sort_keys=True).encode()
 
     @classmethod
@@ -243,7 +299,9 @@ class Configuration:
                 raise TypeError("a removed disk id is not a string")
             if not isinstance(incarnation := body.get("incarnation", ""), str):
                 raise TypeError("the incarnation ID is not a string")
-            return cls(members, index, removed, incarnation)
+            desired = tuple(sorted(_decode_texts(body.get("desired", {})).items()))
+            permit = Permit(**_decode_texts(body["permit"])) if "permit" in body else None
+            return cls(members, index, removed, incarnation, desired, permit)
         except (ValueError, TypeError, KeyError, IndexError, RecursionError) as error:
             msg = f"entry {index} is not a configuration: {error!r}"
             raise InvariantError(msg) from error
@@ -258,6 +316,13 @@ def _decode_member(fields: dict[str, object]) -> Member:
     if any(type(value) is not type(getattr(_DEFAULT_MEMBER, name)) for name, value in asdict(member).items()):
         raise TypeError(f"a member has a field of the wrong type: {fields}")
     return member
+
+
+def _decode_texts(fields: object) -> dict[str, str]:
+    """Return ``fields``. Raises TypeError unless it is an object whose values are strings."""
+    if not isinstance(fields, dict) or {*map(type, fields.values())} - {str}:
+        raise TypeError(f"not an object of strings: {fields}")
+    return fields
 
 
 def _role(member: Member | None) -> str:

@@ -26,7 +26,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, NoReturn
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.membership.configuration import CONFIGURATION, Change, Configuration, Member, Readmit, Register
@@ -39,7 +39,7 @@ from raftkv.consensus.membership.incarnation import (
 )
 from raftkv.consensus.membership.readmission import Readmission, is_former
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
-from raftkv.replicator import Promote, Remove
+from raftkv.replicator import Promote, Remove, SetDesired
 
 if TYPE_CHECKING:
     from persistence.directory import DataDirectory
@@ -54,6 +54,9 @@ Each attempt blocks writes for at most one election timeout.
 
 Refusal = Literal["", "removed", "foreign disk", "foreign incarnation", "repairing"]
 """The reason why a peer is not admitted; empty if it is."""
+
+IN_PLACE_OF: Final = " in place of "
+"""Follows the refusal ``foreign disk`` of a member that autopilot maintains, and precedes the member's disk id."""
 
 CONFLICT_S: Final = 5.0
 """How long a node reports that a peer is of another incarnation, or knows this node with another data directory.
@@ -147,6 +150,8 @@ class Membership:
         self.on_readmission_blocked: Callable[[str], None] = _ignore_peer
         """Called with the reason why a member cannot be readmitted."""
         self._record_refusal: Callable[[str], None] = _ignore_peer
+        self.record_former_disk: Callable[[str], tuple[str, ...]] = _unset
+        """Durably adds a disk id to this node's former ones, and returns them all. Raises OSError."""
         self.new_incarnation: Callable[[], str] = lambda: ""
         """Returns a random incarnation ID, or an empty string while the cluster version is too low for one."""
 
@@ -249,8 +254,8 @@ class Membership:
                 "repairing: this node is recovering its damaged data from the leader, and will then vote again" * waits
             )
         return (
-            f"repairing: the data of disk {core.former_disks[-1]} was damaged; waiting for a leader to readmit this "
-            f"node with disk {self.disk}, which requires a majority of the other voters to be up"
+            f"repairing: the data of disk {core.former_disks[-1]} was damaged or lost; waiting for a leader to readmit "
+            f"this node with disk {self.disk}, which requires a majority of the other voters to be up"
         )
 
     def start(self, base: Configuration, log: WriteAheadLog, covered: int) -> None:
@@ -324,7 +329,7 @@ class Membership:
     # ------------------------------------------------------------ peer admission
     def on_handshake(
         self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...], ancestry: Ancestry = NO_ANCESTRY
-    ) -> Refusal:
+    ) -> str:
         """Record the handshake of an authenticated peer. Return why :meth:`admit` refuses the peer, or an empty string
         to admit it.
         """
@@ -335,6 +340,8 @@ class Membership:
             self._on_foreign(peer)
         elif not verdict:
             self.record_peer(peer, disk, address, index, former, ancestry)
+        elif verdict == "foreign disk" and peer in dict(self.latest.desired) and (known := self.latest.get(peer)):
+            return verdict + IN_PLACE_OF + known.disk
         return verdict
 
     def admit(
@@ -392,6 +399,9 @@ class Membership:
 
     def on_refused(self, peer: str, reason: str) -> None:
         """Handle a member's refusal to admit this node."""
+        reason, _, lost_disk = reason.partition(IN_PLACE_OF)
+        if lost_disk and self._await_readmission(lost_disk):
+            return
         if reason == "removed":
             self.removed = True
             self._core.halt(
@@ -410,6 +420,25 @@ class Membership:
             self._record_refusal(peer)
         elif reason == "foreign disk":
             self.revoke_handshake(peer)
+
+    def _await_readmission(self, lost_disk: str) -> bool:
+        """Continue like a node that has set the damaged ``lost_disk`` aside, which never founds a cluster.
+
+        Return False if this node may have begun to found one with other empty nodes, whose log would not match.
+        """
+        core = self._core
+        is_founding = core.engine.role() != "follower" or core.engine.is_about_to_campaign
+        if self.index or core.log.last_index > 1 or is_founding:
+            return False
+        if lost_disk not in core.former_disks:
+            try:
+                core.former_disks = self.record_former_disk(lost_disk)
+            except OSError:
+                return False
+            core.count("wiped_disks")
+            self._waits_to_join = True
+            self.reset(Configuration())
+        return True
 
     def persist_refusal(self, directory: DataDirectory) -> None:
         """Halt if a member has ever refused the empty ``directory``, and record any such refusal there from now on.
@@ -452,15 +481,24 @@ class Membership:
     def change(self, change: Change, done: Done) -> None:
         """Propose a change. ``done`` gets the configuration once it is committed, or an error."""
         try:
-            self._check_ready()
+            self.check_ready()
             changed = self.latest.changed(change)  # first, so that an invalid change is reported before other problems
             self._check(change)
         except RaftKVError as error:
             done(None, error)
             return
-        self.propose(changed.encode(), done)
+        if isinstance(change, SetDesired) and changed == self.latest:
+            done(changed, None)  # controllers repeat it periodically
+        else:
+            self.propose(changed.encode(), done)
 
-    def _check_ready(self) -> None:
+    @property
+    def can_change(self) -> bool:
+        """Whether :meth:`check_ready` would pass."""
+        return self._core.is_leader and not self.busy and self._has_committed_in_term
+
+    def check_ready(self) -> None:
+        """Raise RaftKVError unless this node may propose a change now."""
         core = self._core
         if not core.is_leader:
             raise NoLeaderError("this node is not the leader; send the request to the leader")
@@ -485,7 +523,7 @@ class Membership:
             self._check_quorum(tuple(voter for voter in self.latest.voters if voter != change.node_id), change.node_id)
         if isinstance(change, Promote):
             self._check_quorum((*self.latest.voters, change.node_id), change.node_id)
-            if not self._caught_up(change.node_id):
+            if not self.has_caught_up(change.node_id):
                 progress = self._replication.progress.get(change.node_id)
                 behind = core.log.last_index - (progress.match_index if progress is not None else 0)
                 raise BusyError(f"{change.node_id} has not caught up ({behind} entries behind)")
@@ -527,14 +565,16 @@ class Membership:
             return
         for item in core.learners:
             self._track_catch_up(item)
-        if self.busy or not self._has_committed_in_term:
+        if not self.can_change:
             return
         self._register()
         readmit = self._readmission.next(self.latest)
         if readmit is not None:
             self.change(readmit, self._on_readmit_done)
+        if self.latest.desired:
+            return  # autopilot promotes, after a stable period
         for learner in self.latest.members:
-            if not learner.voter and learner.promote and self._caught_up(learner.node_id):
+            if not learner.voter and learner.promote and self.has_caught_up(learner.node_id):
                 if learner.replaces and not self.may_remove(learner.replaces):
                     return
                 self._promote(learner.node_id, learner.replaces)
@@ -588,7 +628,7 @@ class Membership:
     def _is_quick(self, catch_up: _CatchUp) -> bool:
         return self._core.monotonic() - catch_up.began <= self._core.timing.election_min_s
 
-    def _caught_up(self, learner: str) -> bool:
+    def has_caught_up(self, learner: str) -> bool:
         """Return whether the learner is close enough to the leader's log to be promoted (Raft thesis 4.2.1).
 
         A catch-up round replicates the entries that the leader had when the round began. The learner is close enough if
@@ -599,13 +639,17 @@ class Membership:
         catch_up = self._catch_up.get(learner)
         return catch_up is not None and catch_up.after_quick and self._is_quick(catch_up)
 
-    def _promote(self, learner: str, replaces: str) -> None:
+    def hand_over(self) -> None:
+        """Start the removal of this leader, which transfers leadership, unless the last attempt was recent."""
         core = self._core
-        if replaces == core.node_id:
-            if core.monotonic() < self._transfer_due:
-                return
+        if core.monotonic() >= self._transfer_due:
             self._transfer_due = core.monotonic() + TRANSFER_RETRY_TIMEOUTS * core.timing.election_max_s
-        if replaces and self.latest.get(replaces) is not None:
+            self.change(Remove(core.node_id), _ignored)
+
+    def _promote(self, learner: str, replaces: str) -> None:
+        if replaces == self._core.node_id:
+            self.hand_over()
+        elif replaces and self.latest.get(replaces) is not None:
             self.change(Remove(replaces), _ignored)
         else:
             self.change(Promote(learner), _ignored)
@@ -628,7 +672,7 @@ def _ignore_peer(_peer: str) -> None:
     return None
 
 
-def _unset(*_: object) -> None:
+def _unset(*_: object) -> NoReturn:
     raise AssertionError
 
 

@@ -8,6 +8,9 @@ node reports these ids to the leader. The leader makes **one** configuration cha
 the new disk id, and the former ids count as removed. That removes one voter and adds one learner, so any two majorities
 still overlap. The node then catches up and is promoted like any other learner.
 
+A node with an empty directory does not know its former id. If autopilot maintains the member, a peer that refuses the
+node tells it that id, and the node continues in the same way.
+
 Until the node is readmitted:
 
 * A peer refuses the returning node while the peer's configuration lists a different disk id for that node. Otherwise

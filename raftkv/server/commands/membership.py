@@ -160,7 +160,7 @@ def require_leader(node: Node) -> None:
     )
 
 
-async def _commit_change(context: ServerContext, change: MembershipChange) -> Reply:
+async def commit_change(context: ServerContext, change: MembershipChange) -> Reply:
     """Commit a membership change. This node must be the leader."""
     node = context.node
     require_leader(node)
@@ -176,6 +176,20 @@ def _text(raw: bytes) -> str:
     return raw.decode("utf-8", "backslashreplace")[:128]
 
 
+def read_members(given: str | dict[str, str]) -> dict[str, str]:
+    """Validate node ids and peer addresses, given as for the setting ``peers``."""
+    try:
+        found = Members().read(given)
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+    for node_id, address in found.items():
+        if is_wildcard(split_address(address)[0]):
+            raise CommandError(
+                f"no node can connect to {address}; use an address at which the other nodes can reach {node_id}"
+            )
+    return found
+
+
 @command(
     "RAFT.ADD",
     arity=-3,
@@ -188,14 +202,7 @@ def _text(raw: bytes) -> str:
     "caught up, replacing member if given. With LEARNER it remains a learner until RAFT.PROMOTE.",
 )
 async def raft_add(context: ServerContext, argv: Argv) -> Reply:
-    try:
-        ((node_id, address),) = Members().read({_text(argv[1]): _text(argv[2])}).items()
-    except ValueError as error:
-        raise CommandError(str(error)) from None
-    if is_wildcard(split_address(address)[0]):
-        raise CommandError(
-            f"no node can connect to {address}; use an address at which the other nodes can reach {node_id}"
-        )
+    ((node_id, address),) = read_members({_text(argv[1]): _text(argv[2])}).items()
     promote, replaces = True, ""
     rest = argv[3:]
     while rest:
@@ -208,7 +215,7 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
                 raise CommandError("syntax error")
     if replaces and not promote:
         raise CommandError("LEARNER and REPLACES cannot be combined: a replacement must become a voter")
-    return await _commit_change(context, Add(node_id, address, promote, replaces))
+    return await commit_change(context, Add(node_id, address, promote, replaces))
 
 
 @command(
@@ -228,7 +235,7 @@ async def raft_remove(context: ServerContext, argv: Argv) -> Reply:
         if node.replicator.status().role != "leader" or node.member_drain.is_drained(_text(argv[1])):
             break
         await asyncio.sleep(DRAIN_POLL_S)
-    return await _commit_change(context, Remove(_text(argv[1])))
+    return await commit_change(context, Remove(_text(argv[1])))
 
 
 @command(
@@ -242,7 +249,7 @@ async def raft_remove(context: ServerContext, argv: Argv) -> Reply:
     summary="Promote a learner that has caught up to voter.",
 )
 async def raft_promote(context: ServerContext, argv: Argv) -> Reply:
-    return await _commit_change(context, Promote(_text(argv[1])))
+    return await commit_change(context, Promote(_text(argv[1])))
 
 
 @command(

@@ -70,6 +70,7 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"commit_index": status.commit_index,
         b"applied_index": status.applied_index,
         b"last_index": status.last_index,
+        b"last_term": status.last_term,
         b"first_index": status.first_index,
         b"durable_index": status.durable_index,
         b"synced_index": status.synced_index,

@@ -32,6 +32,9 @@ _CLUSTER_WIDE_COMMANDS: Final = frozenset(
         "RAFT.ADD",
         "RAFT.REMOVE",
         "RAFT.PROMOTE",
+        "RAFT.AUTOPILOT MEMBERS",
+        "RAFT.AUTOPILOT OFF",
+        "RAFT.AUTOPILOT RESTART",
         "RAFT.TRANSFER",
         "RAFT.ALARM CLEAR",
     }

@@ -107,6 +107,7 @@ def make_replica(
     membership.needs_all_founders = settings.bootstrap == "all" or is_restored_id(raft.me.cluster_id)
     if directory.repairs:
         membership.former_ancestry = former_ancestry(directory)
+    membership.record_former_disk = directory.record_former_disk
     membership.persist_refusal(directory)
     membership.new_incarnation = lambda: secrets.token_hex(16) if disk.machine.cluster_version >= V10 else ""
     return raft

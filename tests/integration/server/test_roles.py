@@ -43,7 +43,8 @@ LEAST_ROLE = {
         memory|help memory|malloc-stats memory|purge memory|stats memory|usage mget module|help multi object|encoding
         object|freq object|help object|idletime object|refcount pexpiretime pfcount ping psubscribe pttl pubsub|channels
         pubsub|help pubsub|numpat pubsub|numsub pubsub|shardchannels pubsub|shardnumsub punsubscribe raft.alarm|help
-        raft.alarm|list raft.backup|help raft.members raft.nodes raft.session|help raft.session|open raft.session|run
+        raft.alarm|list raft.autopilot|help raft.autopilot|status
+        raft.backup|help raft.members raft.nodes raft.session|help raft.session|open raft.session|run
         raft.status raft.token raft.unwatch raft.watch randomkey read readonly readwrite role scan scard script|debug
         script|exists script|help script|kill sdiff select sentinel|ckquorum sentinel|get-master-addr-by-name
         sentinel|help sentinel|master sentinel|masters sentinel|myid sentinel|replicas sentinel|sentinels
@@ -85,7 +86,7 @@ LEAST_ROLE = {
         raft.promote raft.remove raft.snapshot raft.transfer replconf restore save script|flush slowlog|get slowlog|len
         slowlog|reset swapdb sync
         plugin.delete plugin.load raft.abort raft.past raft.quarantine|clear raft.repair raft.verify
-        raft.backup|pause
+        raft.autopilot|members raft.autopilot|off raft.autopilot|restart raft.backup|pause
         raft.backup|hold raft.shards|add raft.shards|cancel raft.shards|move raft.shards|rebalance raft.shards|remove
     """,
 }

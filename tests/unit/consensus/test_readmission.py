@@ -210,7 +210,7 @@ def test_it_votes_only_by_a_configuration_that_has_its_new_disk(own, votes):
 
 def test_a_repairing_node_reports_what_it_is_waiting_for():
     waiting = damaged()
-    assert "disk disk-3 was damaged; waiting for a leader" in waiting.repairing
+    assert "disk disk-3 was damaged or lost; waiting for a leader" in waiting.repairing
     assert (
         "recovering its damaged data from the leader"
         in damaged(Member("n3", disk="disk-3b", voter=False, promote=True)).repairing

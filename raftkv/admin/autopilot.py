@@ -1,0 +1,230 @@
+"""Observes one Raft group and sends requests to its autopilot, for ``raftkv cluster`` and the Kubernetes operator.
+
+Every function takes the client ports of some of the group's nodes, of which any may be down, and finds the leader.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from raftkv.admin.endpoint import Endpoint
+from raftkv.client.conversion import report
+from raftkv.errors import AuthError, BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.util.quorum import restart_refusal
+from raftkv.versions import V10
+
+PROBE_S: Final = 3.0
+"""How long a node may take to report its state."""
+LEADERLESS_S: Final = 3.0
+"""How long a node must have no leader before it counts as outside any quorum."""
+POLL_S: Final = 0.2
+SILENT_MS: Final = 1500
+LAG_MAX: Final = 1000
+"""Below cluster version 10, a healthy member has been silent for less long, and lacks at most this many entries."""
+
+Fields = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """What a node reports about itself."""
+
+    has_data: bool
+    last_term: int
+    last_index: int
+    halted: str
+    cluster_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class ShardState:
+    """A Raft group as its leader sees it or, without one, the node with the newest configuration."""
+
+    leader: str = ""
+    cluster_version: int = 0
+    voters: tuple[str, ...] = ()
+    learners: tuple[str, ...] = ()
+    desired: tuple[str, ...] = ()
+    """Empty if autopilot is off."""
+    settled: bool = False
+    """Whether there is a leader, the voters are the desired members, and no change is in progress."""
+    waiting: str = ""
+    """What autopilot's next change waits for."""
+    restarting: str = ""
+    """The holder of the restart permit."""
+    client_addresses: tuple[str, ...] = ()
+    nodes: dict[str, NodeState] = field(default_factory=dict)
+    """The nodes that answered, by id."""
+    errors: dict[str, str] = field(default_factory=dict)
+    """Why the other nodes did not, by address."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Report:
+    endpoint: Endpoint
+    status: Fields
+    membership: Fields
+    autopilot: Fields
+
+    @property
+    def members(self) -> list[Fields]:
+        return [item for item in map(report, self.membership["members"]) if item["role"] != "none"]
+
+    @property
+    def is_leader(self) -> bool:
+        return bool(self.membership["leader_id"] == self.status["node"])
+
+
+@dataclass(frozen=True, slots=True)
+class _Survey:
+    reports: list[_Report]
+    errors: dict[str, Exception]
+
+    @property
+    def leader(self) -> _Report | None:
+        leaders = [item for item in self.reports if item.is_leader]
+        return max(leaders, key=lambda item: item.status["term"], default=None)
+
+    def require_leader(self) -> _Report:
+        if (leader := self.leader) is not None:
+            return leader
+        causes = "".join(f"; {error}" for error in self.errors.values())
+        raise NoLeaderError(f"no leader was found{causes}")
+
+
+def _read(node: Endpoint) -> _Report | Exception:
+    try:
+        with replace(node, timeout_s=min(node.timeout_s, PROBE_S), retry=False).connect(PROBE_S) as connection:
+            status = report(connection.request("RAFT.STATUS"))
+            membership = report(connection.request("RAFT.MEMBERS"))
+            has_autopilot = status.get("cluster_version", 0) >= V10
+            autopilot = report(connection.request("RAFT.AUTOPILOT", "STATUS")) if has_autopilot else {}
+    except (OSError, RaftKVError, ValueError) as error:
+        return error
+    return _Report(node, status, membership, autopilot)
+
+
+def _survey(nodes: Sequence[Endpoint]) -> _Survey:
+    with ThreadPoolExecutor(max(1, len(nodes))) as threads:
+        found = dict(zip(nodes, threads.map(_read, nodes), strict=True))
+    reports = [item for item in found.values() if isinstance(item, _Report)]
+    answered = {item.status["node"] for item in reports}
+    for item in list(reports):
+        leader = item.membership["leader_id"]
+        address = next((member["client_address"] for member in item.members if member["node"] == leader), "")
+        if address and leader not in answered:
+            answered.add(leader)
+            endpoint = item.endpoint.at(address)
+            found[endpoint] = other = _read(endpoint)
+            # Behind NAT or a port forward, an advertised address may lead to another cluster.
+            if isinstance(other, _Report) and other.status["cluster"] == item.status["cluster"]:
+                reports.append(other)
+    return _Survey(reports, {node.address: item for node, item in found.items() if isinstance(item, Exception)})
+
+
+def observe(nodes: Sequence[Endpoint]) -> ShardState:
+    """Return the state of the group. Nodes that fail to answer are listed in its ``errors``."""
+    survey = _survey(nodes)
+    errors = {address: str(error) for address, error in survey.errors.items()}
+    if not survey.reports:
+        return ShardState(errors=errors)
+    leader = survey.leader
+    view = leader or max(survey.reports, key=lambda item: item.status["configuration_index"])
+    return ShardState(
+        leader=leader.status["node"] if leader else "",
+        cluster_version=view.status.get("cluster_version", 0),
+        voters=tuple(item["node"] for item in view.members if item["voter"]),
+        learners=tuple(item["node"] for item in view.members if not item["voter"]),
+        desired=tuple(item.partition("=")[0] for item in view.autopilot.get("desired", ())),
+        settled=bool(leader and view.autopilot.get("settled")),
+        waiting=view.autopilot.get("waiting", "") if leader else "there is no leader",
+        restarting=view.autopilot.get("restarting", ""),
+        client_addresses=tuple(filter(None, (item["client_address"] for item in view.members))),
+        nodes={item.status["node"]: _node_state(item.status) for item in survey.reports},
+        errors=errors,
+    )
+
+
+def _node_state(status: Fields) -> NodeState:
+    return NodeState(
+        has_data=status["configuration_index"] > 0,
+        last_term=status.get("last_term", status["term"]),  # older releases report only the current term
+        last_index=status["last_index"],
+        halted=status["halted"],
+        cluster_id=status["cluster"],
+    )
+
+
+def _send(leader: _Report, *words: str) -> None:
+    """Send a request that is safe to repeat."""
+    if (version := leader.status.get("supported_version", 0)) < V10:
+        raise RaftKVError(f"autopilot needs cluster version {V10}, and the leader supports {version}: upgrade it")
+    try:
+        with leader.endpoint.connect(leader.endpoint.timeout_s) as connection:
+            connection.request("RAFT.AUTOPILOT", *words)
+    except OSError as error:
+        raise UnknownOutcomeError(f"the leader at {leader.endpoint.address} did not answer: {error}") from error
+
+
+def set_members(nodes: Sequence[Endpoint], members: Mapping[str, str]) -> None:
+    """Set the desired members, as peer addresses by node id. Without any, autopilot is off. Raises RaftKVError."""
+    _send_members(_survey(nodes).require_leader(), members)
+
+
+def keep_members(nodes: Sequence[Endpoint]) -> None:
+    """Turn autopilot on with the current and future voters, unless it is on. Raises RaftKVError."""
+    leader = _survey(nodes).require_leader()
+    if not leader.autopilot.get("desired"):
+        replaced = {item["replaces"] for item in leader.members}
+        kept = [item for item in leader.members if (item["voter"] or item["promote"]) and item["node"] not in replaced]
+        _send_members(leader, {item["node"]: item["peer_address"] for item in kept})
+
+
+def _send_members(leader: _Report, members: Mapping[str, str]) -> None:
+    listed = [f"{node_id}={address}" for node_id, address in members.items()]
+    _send(leader, *(["MEMBERS", *listed] if listed else ["OFF"]))
+
+
+def request_restart(nodes: Sequence[Endpoint], node_id: str) -> None:
+    """Return if the member may restart now. Otherwise raise RaftKVError with the reason.
+
+    ``nodes`` should include the member. It may also restart if some nodes answer and none of them knows a leader,
+    because there is then no quorum to protect.
+    """
+    deadline = time.monotonic() + LEADERLESS_S
+    while _is_leaderless(survey := _survey(nodes), node_id):
+        if time.monotonic() >= deadline:
+            return
+        time.sleep(POLL_S)
+    leader = survey.require_leader()
+    if leader.status.get("cluster_version", 0) >= V10:
+        _send(leader, "RESTART", node_id)
+    else:
+        _check_restart(leader, node_id)
+
+
+def _is_leaderless(survey: _Survey, node_id: str) -> bool:
+    """Return whether ``node_id`` seems to have no leader. A node that refuses the caller may well have one."""
+    if not survey.reports or any(item.membership["leader_id"] for item in survey.reports):
+        return False
+    if any(item.status["node"] == node_id for item in survey.reports):
+        return True
+    return bool(survey.errors) and not any(isinstance(error, AuthError) for error in survey.errors.values())
+
+
+def _check_restart(leader: _Report, node_id: str) -> None:
+    """Apply the leader's rule for a cluster that cannot record permits, so the caller must be the only one to ask."""
+    members = {item["node"]: item for item in leader.members}
+    if node_id not in members:
+        raise RaftKVError(f"{node_id} is not a member; the members are: {', '.join(members)}")
+    running = {name for name, item in members.items() if item["connected"] and 0 <= item["last_contact_ms"] < SILENT_MS}
+    running.add(leader.status["node"])
+    healthy = [name for name in running if members[name]["match_index"] and members[name]["lag"] <= LAG_MAX]
+    voters = [name for name, item in members.items() if item["voter"]]
+    is_growing = any(item["promote"] for item in members.values())
+    if node_id in running and (refusal := restart_refusal(node_id, voters, healthy, is_growing=is_growing)):
+        raise BusyError(f"{node_id} must not restart now: {refusal}")

@@ -1,0 +1,185 @@
+"""Autopilot: the leader changes the members until they match the desired ones, and grants restart permits. No I/O.
+
+The desired members and the permit are part of the configuration, so a new leader continues where the last one stopped.
+Every step is an ordinary single-server change (:mod:`raftkv.consensus.membership.manager`), so Raft's safety does not
+depend on this module. Its rules protect availability:
+
+* A desired member joins as a learner, and is promoted once it has been *healthy* for a stable period: it responds, and
+  holds the entries that were committed a second ago.
+* A voter that is not desired stays until its replacement is a voter, so the cluster never has fewer voters than
+  desired because of autopilot. If it is healthy, it also stays while any desired member is not.
+* A desired member is never removed, however long it is down. If it returns with an empty data directory, it is
+  readmitted like a damaged one (:mod:`raftkv.consensus.membership.readmission`).
+* One running member at a time may restart, if the other voters form a healthy majority. Meanwhile autopilot changes no
+  voter.
+
+Only a leader acts, so nothing here happens without a quorum.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.membership.configuration import Change, Configuration, Permit
+from raftkv.consensus.membership.manager import Done, Membership
+from raftkv.consensus.replication import Replication
+from raftkv.errors import BusyError, RaftKVError
+from raftkv.replicator import Add, AutopilotStatus, Promote, Remove
+from raftkv.util.quorum import restart_refusal
+
+STABLE_S: Final = 5.0
+"""How long a learner must have been healthy before its promotion, unless two maximum election timeouts are longer."""
+LAG_S: Final = 1.0
+"""How long a healthy member may take to store a committed entry."""
+PERMIT_S: Final = 120.0
+"""A permit ends after this long under one leader, so that a member that never restarts blocks no other for good."""
+
+
+class Autopilot:
+    """Tracks the health of the members on the leader, and proposes the changes that follow from it."""
+
+    def __init__(self, core: Core, replication: Replication, membership: Membership) -> None:
+        self._core = core
+        self._replication = replication
+        self._membership = membership
+        self.stable_s = max(STABLE_S, 2 * core.timing.election_max_s)
+        self.boot_of: Callable[[str], str] = lambda _member: ""
+        """Returns the id of a member's current process, or an empty string if it is unknown."""
+        self._term = -1
+        self._due_index = self._next_due_index = 0
+        """The commit index at the last two samples. A healthy member holds the older one."""
+        self._sampled_at = -math.inf
+        self._healthy_since: dict[str, float] = {}
+        self._permit: Permit | None = None
+        self._permit_until = 0.0
+        self._waiting = ""
+
+    # ------------------------------------------------------------ health
+    def _sample(self, now: float) -> None:
+        core = self._core
+        if self._term != core.term:
+            self._term, self._permit, self._waiting = core.term, None, ""
+            self._healthy_since = {}
+            self._due_index = self._next_due_index = core.committed
+            self._sampled_at = now
+        elif now - self._sampled_at >= LAG_S:
+            self._due_index, self._next_due_index, self._sampled_at = self._next_due_index, core.committed, now
+
+    def _is_running(self, member: str) -> bool:
+        return member == self._core.node_id or self._replication.is_alive(member)
+
+    def _is_healthy(self, member: str) -> bool:
+        if member == self._core.node_id:
+            return True
+        progress = self._replication.progress.get(member)
+        holds_log = progress is not None and not progress.needs_snapshot and progress.match_index >= self._due_index
+        return holds_log and self._replication.is_alive(member)
+
+    def _problem(self, member: str) -> str:
+        """Return why a member is not stable, or an empty string."""
+        if not self._is_running(member):
+            return f"{member} does not respond"
+        if member not in self._healthy_since:
+            return f"{member} is catching up"
+        if self._core.monotonic() - self._healthy_since[member] < self.stable_s:
+            return f"{member} must stay healthy for {self.stable_s:g} s"
+        return ""
+
+    # ------------------------------------------------------------ desired members
+    def tick(self) -> None:
+        """On the leader, end the restart permit or take the next step towards the desired members."""
+        if not self._core.is_leader:
+            return
+        now, latest = self._core.monotonic(), self._membership.latest
+        self._sample(now)
+        if not (latest.desired or latest.permit):
+            return
+        since = self._healthy_since
+        self._healthy_since = {member: since.get(member, now) for member in filter(self._is_healthy, latest.ids)}
+        if not self._membership.can_change:
+            return
+        step = self._next_step(latest, now)
+        self._waiting = step if isinstance(step, str) else ""
+        if not isinstance(step, str):
+            self._membership.change(step, self._on_done)
+
+    def _on_done(self, _result: object, error: RaftKVError | None) -> None:
+        if error is not None:
+            self._waiting = error.message
+
+    def _next_step(self, latest: Configuration, now: float) -> Change | str:
+        """Return the next change, or else what it waits for, which is empty if nothing is left to do."""
+        if latest.permit is not None:
+            return Permit() if self._has_ended(latest.permit, now) else f"{latest.permit.node_id} is restarting"
+        desired = dict(latest.desired)
+        for member in latest.members:
+            if member.promote and member.node_id not in desired:
+                return self._removal(member.node_id)
+        problems = {name: self._problem(name) for name in desired if latest.get(name) is not None}
+        for name, problem in problems.items():
+            if name not in latest.voters and not problem and self._membership.has_caught_up(name):
+                return Promote(name)
+        surplus = [voter for voter in latest.voters if voter not in desired]
+        for voter in surplus:
+            if not self._is_running(voter) and len(latest.voters) > len(desired):
+                return self._removal(voter)
+        for name, address in desired.items():
+            if name not in problems:
+                return Add(name, address)
+        for name, problem in problems.items():
+            if name not in latest.voters:
+                return problem or f"{name} is catching up"
+        if not surplus:
+            return ""
+        # The leader goes last, so that it transfers leadership once, to a member that stays.
+        first = min(surplus, key=lambda voter: voter == self._core.node_id)
+        return next(filter(None, problems.values()), "") or self._removal(first)
+
+    def _removal(self, member: str) -> Change | str:
+        if not self._membership.may_remove(member):
+            return f"{member} is replicating its last writes to eventual databases"
+        if member == self._core.node_id:
+            self._membership.hand_over()
+            return f"{member} is transferring leadership"
+        return Remove(member)
+
+    # ------------------------------------------------------------ restart permits
+    def request_restart(self, member: str, done: Done) -> None:
+        """Grant ``member`` the restart permit. ``done`` is called once that is committed, or with an error."""
+        latest = self._membership.latest
+        try:
+            self._membership.check_ready()
+            permit = Permit(member, self.boot_of(member))
+            latest.changed(permit)  # refuses an unknown member
+            if is_running := self._is_running(member):
+                self._check_restart(member, latest)
+        except RaftKVError as error:
+            done(None, error)
+            return
+        # A member that is down takes nothing from the quorum. The entry still proves that this node is the leader.
+        self._permit = None if is_running else self._permit
+        self._membership.change(permit if is_running else latest.permit or Permit(), done)
+
+    def _check_restart(self, member: str, latest: Configuration) -> None:
+        if latest.permit is not None and latest.permit.node_id != member:
+            raise BusyError(f"{latest.permit.node_id} holds the restart permit; retry when it has restarted")
+        self._sample(self._core.monotonic())
+        is_growing = len(latest.desired) > len(latest.voters) or any(item.promote for item in latest.members)
+        healthy = list(filter(self._is_healthy, latest.voters))
+        if refusal := restart_refusal(member, latest.voters, healthy, is_growing=is_growing):
+            raise BusyError(f"{member} must not restart now: {refusal}")
+
+    def _has_ended(self, permit: Permit, now: float) -> bool:
+        if permit != self._permit:
+            self._permit, self._permit_until = permit, now + PERMIT_S
+        has_restarted = self.boot_of(permit.node_id) not in {"", permit.boot}
+        return now >= self._permit_until or (has_restarted and self._is_healthy(permit.node_id))
+
+    def status(self) -> AutopilotStatus:
+        latest = self._membership.latest
+        is_settled = latest.has_desired_members and not self._membership.busy
+        waiting = self._waiting if self._core.is_leader and latest.desired and not is_settled else ""
+        return AutopilotStatus(latest.desired, is_settled, waiting, latest.permit.node_id if latest.permit else "")

@@ -1,0 +1,100 @@
+"""RAFT.AUTOPILOT: set the desired members and request restart permits (:mod:`raftkv.consensus.membership.autopilot`)."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftkv.commands.registry import Argv, command
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import OK, Reply
+from raftkv.replicator import SetDesired
+from raftkv.server.client_state import completed
+from raftkv.server.commands.common import declare_help
+from raftkv.server.commands.membership import commit_change, read_members, require_leader
+from raftkv.server.context import Node, ServerContext
+from raftkv.versions import V10
+
+_SINCE = "raftkv 0.2.0"
+
+
+def _require_version(node: Node) -> None:
+    """Raise an error unless this node leads, and no member runs a release that would drop autopilot's state."""
+    require_leader(node)
+    if (version := node.machine.cluster_version) < V10:
+        raise CommandError(
+            f"autopilot needs cluster version {V10}, and this cluster is at {version}: upgrade and start every member"
+        )
+
+
+@command(
+    "RAFT.AUTOPILOT MEMBERS",
+    arity=-3,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="node=host:port [node=host:port ...]",
+    summary="Turn autopilot on with these desired voters and their peer addresses. The leader then adds, promotes, "
+    "readmits and removes members until they match.",
+)
+async def autopilot_members(context: ServerContext, argv: Argv) -> Reply:
+    members = read_members(b",".join(argv[2:]).decode("utf-8", "backslashreplace"))
+    if not members:
+        raise CommandError("no members are listed; to turn autopilot off, use RAFT.AUTOPILOT OFF")
+    _require_version(context.node)
+    return await commit_change(context, SetDesired(tuple(members.items())))
+
+
+@command(
+    "RAFT.AUTOPILOT OFF",
+    arity=2,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="Turn autopilot off, and keep the current members.",
+)
+async def autopilot_off(context: ServerContext, _argv: Argv) -> Reply:
+    return await commit_change(context, SetDesired(()))
+
+
+@command(
+    "RAFT.AUTOPILOT RESTART",
+    arity=3,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="member",
+    summary="Grant a member the permit to restart, also while autopilot is off. Replies TRYAGAIN while another member "
+    "holds it, or if the other voters would have no quorum.",
+)
+async def autopilot_restart(context: ServerContext, argv: Argv) -> Reply:
+    _require_version(context.node)
+    member = argv[2].decode("utf-8", "backslashreplace")[:128]
+    await completed(partial(context.node.replicator.request_restart, member))
+    return OK
+
+
+@command(
+    "RAFT.AUTOPILOT STATUS",
+    arity=2,
+    flags="loading stale",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="Return the desired members, whether the voters match them, and the holder of the restart permit. Only the "
+    "leader knows what the next change waits for.",
+    complexity="O(N) with N the number of members",
+)
+def autopilot_status(context: ServerContext, _argv: Argv) -> Reply:
+    status = context.node.replicator.autopilot_status()
+    return {
+        b"desired": [f"{node_id}={address}".encode() for node_id, address in status.desired],
+        b"settled": int(status.is_settled),
+        b"waiting": status.waiting.encode(),
+        b"restarting": status.restarting.encode(),
+    }
+
+
+declare_help("RAFT.AUTOPILOT", "raft", _SINCE)
