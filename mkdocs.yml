@@ -56,6 +56,7 @@ nav:
       - operations/security.md
       - operations/tls.md
       - operations/cluster.md
+      - operations/autopilot.md
       - operations/zones.md
       - operations/sharding.md
       - operations/upgrades.md
@@ -63,6 +64,7 @@ nav:
       - operations/monitoring.md
       - operations/docker.md
       - operations/kubernetes.md
+      - operations/operator.md
       - operations/inspect.md
   - Runbooks:
       - runbooks/quorum-loss.md

@@ -29,8 +29,8 @@ V8: Final = 8
 V9: Final = 9
 """History, branches, hooks, schemas, plugins and learned eviction."""
 V10: Final = 10
-"""Incarnation IDs, explicit rights in log entries, limits for background jobs, and JavaScript's schema patterns. Search
-as in Redis 8.4, the probabilistic types, and Redis's dumps of module values.
+"""Incarnation IDs, autopilot, explicit rights in log entries, limits for background jobs, and JavaScript's schema
+patterns. Search as in Redis 8.4, the probabilistic types, and Redis's dumps of module values.
 """
 LATEST: Final = V10
 """The highest version that this build supports."""

@@ -116,7 +116,7 @@ def _survey(nodes: Sequence[Endpoint]) -> _Survey:
     for item in list(reports):
         leader = item.membership["leader_id"]
         address = next((member["client_address"] for member in item.members if member["node"] == leader), "")
-        if address and leader not in answered:
+        if address and leader not in answered and item.endpoint.tls_target is None:  # that names only one node
             answered.add(leader)
             endpoint = item.endpoint.at(address)
             found[endpoint] = other = _read(endpoint)
@@ -152,7 +152,9 @@ def observe(nodes: Sequence[Endpoint]) -> ShardState:
 def _node_state(status: Fields) -> NodeState:
     return NodeState(
         has_data=status["configuration_index"] > 0,
-        last_term=status.get("last_term", status["term"]),  # older releases report only the current term
+        last_term=status[
+            "last_term" if "last_term" in status else "term"
+        ],  # older releases report only the current term
         last_index=status["last_index"],
         halted=status["halted"],
         cluster_id=status["cluster"],

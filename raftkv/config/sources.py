@@ -13,6 +13,7 @@ from raftkv.config.aliases import FLAGS, NAMES, TABLES, RawSetting, add_value, t
 from raftkv.config.schema import ENVIRONMENT_PREFIX, SETTINGS
 from raftkv.config.settings import ConflictError, Settings, invalid_value_error
 from raftkv.errors import ConfigError
+from raftkv.util.secret_files import without_line_end
 from raftkv.util.text_encoding import read_text
 
 _NOT_SETTINGS: Final = re.compile(
@@ -141,6 +142,7 @@ def _read_secret_files(given: dict[str, RawSetting]) -> None:
             msg = f"{name} and {name}_file are both given ({direct.source}; {reference.source}); keep one of them"
             raise ConfigError(msg)
         if direct is not None and direct.rank > reference.rank:
+            del given[f"{name}_file"]  # or the running node would reload the secret from it
             continue
         try:
             text = read_text(Path(str(reference.value)))
@@ -149,7 +151,7 @@ def _read_secret_files(given: dict[str, RawSetting]) -> None:
             msg = f"{name}_file: cannot read {reference.value} ({reference.source}): {why}"
             raise ConfigError(msg) from None
         source = f"file {reference.value}, named by {reference.source}"
-        given[name] = RawSetting(text.removesuffix("\n").removesuffix("\r"), source, reference.rank)
+        given[name] = RawSetting(without_line_end(text), source, reference.rank)
         if not given[name].value:
             msg = f"{name}_file: {reference.value} ({reference.source}) is empty"
             raise ConfigError(msg)

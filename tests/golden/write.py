@@ -42,7 +42,7 @@ from persistence.wal import Log, LogOptions
 from raftkv.access.rules import format_user
 from raftkv.access.users import Selector, User
 from raftkv.commands.registry import Context
-from raftkv.consensus.membership.configuration import Configuration, Member, wrap
+from raftkv.consensus.membership.configuration import Configuration, Member, Permit, wrap
 from raftkv.consensus.repair import aborts
 from raftkv.errors import Position
 from raftkv.eventual.chunks import CHUNK_MARK, Chunk
@@ -96,6 +96,7 @@ from raftkv.offline.eventual import store_from_snapshot
 from raftkv.offline.snapshot import as_json
 from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
+from raftkv.replicator import SetDesired
 from raftkv.server.access import files
 from raftkv.server.shards.transactions.replies import Merge, Merged, assemble, encode_layout
 from raftkv.store.cold import ColdStore
@@ -846,6 +847,11 @@ def write_manifest(path: Path) -> None:
     path.write_bytes(manifest.encode_manifest(manifest.Manifest(manifest.FORMAT_VERSION, (part,))))
 
 
+def read_configuration(path):
+    fields = msgspec.json.decode(msgspec.json.encode(Configuration.decode(path.read_bytes(), 9)))
+    return {name: value for name, value in fields.items() if value or name not in {"desired", "permit"}}
+
+
 READERS = {
     "eventual": read_eventual,
     "users": lambda path: _users(files.read_user_cache(path)),
@@ -856,7 +862,7 @@ READERS = {
     "entries": read_archived,
     "abort": lambda path: explain(path.read_bytes(), 9),
     "catalog": read_catalog_orders,
-    "configuration": lambda path: msgspec.json.decode(msgspec.json.encode(Configuration.decode(path.read_bytes(), 9))),
+    "configuration": read_configuration,
     "manifest": lambda path: msgspec.to_builtins(manifest.read_manifest(path)),
     "progress": read_progress,
     "orders": read_shard_orders,
@@ -968,6 +974,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"catalog-{V10}-search", lambda path: write_extended_copy(path, search_machine())
     founded = Configuration(MEMBERS.members, removed=("d0",), incarnation=INCARNATION)
     yield "configuration-10", lambda path: path.write_bytes(founded.encode())
+    piloted = founded.changed(SetDesired((("n1", "h1:1"), ("n4", "h4:4")))).changed(Permit("n2", "boot"))
+    yield "configuration-10-autopilot", lambda path: path.write_bytes(piloted.encode())
     yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest
     yield f"progress-{apply_progress.VERSION}", write_progress
     yield f"eventual-{raftkv.eventual.disk_format.VERSION}", write_eventual

@@ -34,7 +34,7 @@ from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Mess
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, Group, SessionRequest, encode_group, groups
 from raftkv.protocol.encoder import encode_command
-from raftkv.replicator import MembershipChange
+from raftkv.replicator import Add, Promote, Remove
 
 INSTANT_S: Final = 0.0005
 """Work due within this time of an event, such as a tick or a sync, runs as part of that event."""
@@ -431,7 +431,7 @@ class ScriptedCluster:
         self.members[node_id].start()
         self.settle()
 
-    def change(self, node_id: str, change: MembershipChange) -> None:
+    def change(self, node_id: str, change: Add | Promote | Remove) -> None:
         """Request a membership change on ``node_id``."""
         member = self.members[node_id]
         done = self._operator(node_id, f"{type(change).__name__.lower()} {change.node_id}")

@@ -15,7 +15,7 @@ from persistence.segment import DATA_START
 from raftkv.consensus import replication
 from raftkv.consensus.core import Timing
 from raftkv.consensus.snapshots import sender
-from raftkv.replicator import Add, MembershipChange, Promote, Remove
+from raftkv.replicator import Add, Promote, Remove
 
 QUIET_S: Final = 0.025
 """``settle`` ends after this long without a message, by which time every node has ticked."""
@@ -133,7 +133,7 @@ class Script:
                 raise ScriptError(f"{member.id} did not start an election: {member.state()}")
             self.elapse([member], STEP_S)
 
-    def change(self, arguments: Arguments, make: Callable[[str], MembershipChange]) -> None:
+    def change(self, arguments: Arguments, make: Callable[[str], Add | Promote | Remove]) -> None:
         """Ask the first named node for a membership change of the second."""
         self.stage.change(self.node(arguments).id, make(arguments.words[0]))
 

@@ -130,6 +130,7 @@ def test_what_is_written_today_is_the_same(name, tmp_path):
         "batch-10",
         "catalog-10",
         "configuration-10",
+        "configuration-10-autopilot",
         "eventual-2",
         "eventual-3",
         "eventual-4",

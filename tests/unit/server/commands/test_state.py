@@ -211,6 +211,7 @@ class TestRaft:
             b"commit_index": 100,
             b"applied_index": 99,
             b"last_index": 101,
+            b"last_term": 0,
             b"first_index": 5,
             b"durable_index": 100,
             b"synced_index": 0,
