@@ -182,7 +182,7 @@ unit: $(TOOLS)
 # The two installations each use one core and wait for downloads, so they run side by side.
 setup: system-packages ## install everything that the tests need
 	@$(MAKE) --no-print-directory docker-dependencies & docker=$$!; \
-	$(MAKE) --silent --no-print-directory $(TOOLS) && tests/setup/helm.sh && tests/setup/oracles.sh; \
+	$(MAKE) --silent --no-print-directory $(TOOLS) && tests/setup/programs.sh; \
 	python=$$?; wait $$docker && exit $$python
 
 # Unless BASE names a base image, this target builds one, which requires root.
