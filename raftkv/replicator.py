@@ -62,13 +62,13 @@ MembershipChange: TypeAlias = Add | Remove | Promote | SetDesired
 class AutopilotStatus:
     """The state of autopilot in this node's latest configuration."""
 
-    desired: tuple[tuple[str, str], ...]
+    desired: tuple[tuple[str, str], ...] = ()
     """(node id, peer address) pairs; empty if autopilot is off."""
-    is_settled: bool
+    is_settled: bool = False
     """Whether the voters are the desired members, and no change is in progress."""
-    waiting: str
+    waiting: str = ""
     """On the leader, what the next change waits for."""
-    restarting: str
+    restarting: str = ""
     """The member that holds the restart permit, if any."""
 
 
@@ -176,6 +176,7 @@ class ReplicationStatus:
     """Why losing one zone would or may lose the quorum; empty if it would not, or if no voter has a zone."""
     leader_preference: str = ""
     """On the leader, why a voter with a higher priority does not lead; empty if there is none."""
+    autopilot: AutopilotStatus = field(default_factory=AutopilotStatus)
     peers: dict[str, PeerStatus] = field(default_factory=dict)
     """The other members by id."""
 
@@ -298,10 +299,6 @@ class Replicator(Protocol):
 
     def change_membership(self, change: MembershipChange, done: Applied) -> None:
         """Add, remove or promote a member. ``done`` gets the new configuration once it is committed, or an error."""
-        ...
-
-    def autopilot_status(self) -> AutopilotStatus:
-        """Return the state of autopilot."""
         ...
 
     def request_restart(self, node_id: str, done: Applied) -> None:

@@ -32,7 +32,6 @@ from raftkv.consensus.zones import zone_warning
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.replicator import (
     Applied,
-    AutopilotStatus,
     Compacted,
     DiskStatus,
     MembershipChange,
@@ -550,6 +549,7 @@ class RaftNode:
             quorum_round_trip_s=core.quorum_round_trip_s,
             zone_warning=self._zone_warning(),
             leader_preference=replica.placement.explain() if replica.placement.is_active else "",
+            autopilot=replica.autopilot.status(),
             peers={member.node_id: self._peer_status(member) for member in configuration.members if member is not own},
         )
 
@@ -630,9 +630,6 @@ class RaftNode:
         """Propose a membership change. ``done`` gets the :class:`Configuration` once it is committed, or an error."""
         self.replica.membership.change(change, done)
         self._schedule_tick()
-
-    def autopilot_status(self) -> AutopilotStatus:
-        return self.replica.autopilot.status()
 
     def request_restart(self, node_id: str, done: Applied) -> None:
         self.replica.autopilot.request_restart(node_id, done)

@@ -52,7 +52,7 @@ class Health:
     recovering: bool
     """Whether an election may end the outage: a quorum of voters is up, or may still be starting."""
     warnings: list[str]
-    """What is wrong with the members' zones, their timeouts or the leader's place. It does not affect the verdict."""
+    """Problems that do not affect the verdict: zones, timeouts, the leader's place and autopilot's progress."""
     round_trips_us: dict[str, dict[str, int]]
     """The round-trip times that each responding member has measured to the others."""
 
@@ -95,6 +95,8 @@ def assess(reports: Sequence[Report]) -> Health:
     recovering = bool(outage) and not view.status.get("apply_paused") and _quorum_expected(members)
     warnings = [text for name in ("zone_warning", "leader_preference") if (text := view.status.get(name))]
     warnings += [f"{item.node}: {text}" for item in reports if (text := item.status.get("timeout_warning"))]
+    if waiting := view.status.get("autopilot_waiting"):
+        warnings.append(f"the voters are not yet the desired members of autopilot: {waiting}")
     round_trips = {report.node: times for report in reports if report.node and (times := _round_trips(report))}
     membership = view.membership | {"members": members}
     return Health(verdict, reasons, membership, eventual_at, recovering, warnings, round_trips)

@@ -88,7 +88,7 @@ async def autopilot_restart(context: ServerContext, argv: Argv) -> Reply:
     complexity="O(N) with N the number of members",
 )
 def autopilot_status(context: ServerContext, _argv: Argv) -> Reply:
-    status = context.node.replicator.autopilot_status()
+    status = context.node.replicator.status().autopilot
     return {
         b"desired": [f"{node_id}={address}".encode() for node_id, address in status.desired],
         b"settled": int(status.is_settled),

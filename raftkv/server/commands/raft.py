@@ -91,6 +91,7 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"quorum_round_trip_us": round(status.quorum_round_trip_s * 1e6),
         b"zone_warning": status.zone_warning.encode(),
         b"leader_preference": status.leader_preference.encode(),
+        b"autopilot_waiting": status.autopilot.waiting.encode(),
         b"alarms": [text.encode() for text in alarm_texts(node)],
         b"cut": [peer.encode() for peer in status.cut],
         b"halted": status.halted.encode(),

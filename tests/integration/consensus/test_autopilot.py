@@ -90,6 +90,7 @@ def test_a_dead_member_stays_until_its_replacement_has_caught_up(make_cluster):
     done = run(cluster, "autopilot", "members", *listed(cluster, 0, 1, 3), "--wait", "--wait-timeout", "2")
     assert (done.returncode, "n4 does not respond" in done.stderr) == (1, True)
     assert state(cluster).voters == ("n1", "n2", "n3")
+    assert "desired members of autopilot: n4 does not respond" in succeed(cluster, "status")
     cluster.join(3)
     cluster.wait_until(lambda: state(cluster).settled, "the replacement")
     assert state(cluster).voters == ("n1", "n2", "n4")
@@ -115,6 +116,18 @@ def test_a_wiped_leader_is_readmitted_although_it_crashes_meanwhile(make_cluster
     cluster.kill(next(place for place in range(3) if place != victim))
     load.wait_acknowledged(50)
     check_load(cluster, load)
+
+
+def test_a_wiped_member_that_has_halted_is_readmitted_once_autopilot_is_on(make_cluster):
+    cluster = make_cluster(3)
+    victim = cluster.follower()
+    wipe(cluster, victim)
+    cluster.wait_until(lambda: (cluster.status(victim) or {}).get("halted"), "the node halts")
+    succeed(cluster, "autopilot", "on", at=(victim + 1) % 3)
+    cluster.wait_until(lambda: state(cluster).learners, "the leader readmits it")
+    cluster.kill(victim)
+    cluster.start(victim)
+    wait_voter(cluster, victim)
 
 
 def test_two_wiped_members_neither_found_a_cluster_nor_force_a_recovery(make_cluster):

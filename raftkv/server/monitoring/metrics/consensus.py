@@ -27,6 +27,11 @@ def raft_metrics() -> tuple[Metric, ...]:
         ("pending", "This node's proposals that are not yet applied.", lambda s: s.status.pending),
         ("voter", "1 while this node is a voting member.", lambda s: s.status.voter),
         ("voters", "Voting members of the cluster.", lambda s: s.status.voters),
+        (
+            "desired_voters",
+            "Voters that autopilot maintains; 0 if it is off.",
+            lambda s: len(s.status.autopilot.desired),
+        ),
         ("learners", "Non-voting members of the cluster.", lambda s: s.status.learners),
         (
             "configuration_index",
@@ -40,7 +45,11 @@ def raft_metrics() -> tuple[Metric, ...]:
             lambda s: s.node.machine.cluster_version,
         ),
         ("supported_version", "The highest cluster version that this node supports.", lambda _: LATEST),
-        ("repairing", "1 while this node is recovering from a damaged disk.", lambda s: bool(s.status.repairing)),
+        (
+            "repairing",
+            "1 while this node is recovering from a damaged or lost disk.",
+            lambda s: bool(s.status.repairing),
+        ),
         (
             "apply_paused",
             "1 while this replica recovers from a failed apply or a diverged state.",

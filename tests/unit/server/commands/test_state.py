@@ -223,6 +223,7 @@ class TestRaft:
             b"leader_priority": 0,
             b"quorum_round_trip_us": 0,
             b"zone_warning": b"",
+            b"autopilot_waiting": b"",
             b"leader_preference": b"",
             b"alarms": [],
             b"cut": [],
