@@ -26,6 +26,7 @@ from raftkv.cli.cluster.users import app as users_app
 from raftkv.cli.help import RootGroup
 from raftkv.cli.migrate.export import export
 from raftkv.cli.migrate.import_file import import_file
+from raftkv.cli.operator import app as operator_app
 from raftkv.cli.options import Database, OutputFormat, connects
 from raftkv.cli.program import program
 from raftkv.cli.rollback.command import rollback
@@ -227,6 +228,7 @@ def _dev(
 
 # ----------------------------------------------------------------------- cluster
 add_autopilot_commands(cluster_app)
+app.add_typer(operator_app, name="operator", rich_help_panel=RUN_PANEL)
 app.add_typer(cluster_app, name="cluster", rich_help_panel=USE_PANEL)
 app.add_typer(shards_app, name="shards", rich_help_panel=USE_PANEL)
 app.add_typer(users_app, name="user", rich_help_panel=USE_PANEL)

@@ -49,10 +49,11 @@ MAY_IMPORT: Final = {
     "raftkv.eventual": "errors fast protocol store commands machine",
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",
+    "raftkv.operator": "errors util config tls client admin",
     "raftkv.migration": "errors util fast tls protocol store commands machine offline client admin",
     "raftkv.server": "errors revision grpc util config tls fast replicator protocol vectors indexes store commands access branches hooks machine eventual consensus offline",
     "raftkv.local": "errors util config client admin server",
-    "raftkv.cli": "errors revision util config tls protocol store commands access client admin offline migration server",
+    "raftkv.cli": "errors revision util config tls protocol store commands access client admin offline migration operator server",
     "persistence": "",
 }
 """The parts of raftkv that each package may import, from the lowest layer up."""
@@ -117,7 +118,8 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
     ),
     "uvloop": ("raftkv.server", "raftkv.client", "raftkv.cli", "chaos", "tests"),
     "aiohttp": ("raftkv.server", "raftkv.cli", "chaos", "tests"),
-    "prometheus_client": ("raftkv.server", "tests"),
+    "prometheus_client": ("raftkv.server", "raftkv.operator.controller", "tests"),
+    "lightkube": ("raftkv.operator", "tests"),
     "persistence": (
         "persistence",
         "raftkv.consensus",

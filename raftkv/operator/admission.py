@@ -1,0 +1,178 @@
+"""Checks a resource, and decides once whether its cluster is new, restored, adopted or resumed from retained volumes."""
+
+from __future__ import annotations
+
+from itertools import count, takewhile
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.operator import settings
+from raftkv.operator.names import ShardNames, claim_of, digest, mounted_secret
+from raftkv.operator.observation import Observation, Pod, is_deleted, secret_of_volume, secret_values, variables
+from raftkv.operator.record import FORMAT, Record, ShardRecord
+from raftkv.operator.spec import Json, RefusedError
+from raftkv.operator.steps import Progress
+from raftkv.operator.volumes import size_bytes
+
+NAME_LENGTH_MAX: Final = 30
+"""A pod's name is its node ID, which has at most 32 characters."""
+MAXMEMORY: Final = "40%"
+"""Of the memory limit, as in the chart."""
+SECRET_KEYS: Final = ("password", "peer-secret")
+TLS_KEYS: Final = ("tls.crt", "tls.key", "ca.crt")
+
+
+def check(seen: Observation) -> None:
+    """Raise RefusedError for what the schema cannot check."""
+    spec = seen.spec
+    if len(longest := seen.names(spec.shards - 1).name) > NAME_LENGTH_MAX:
+        raise RefusedError(f"the name {longest} has over {NAME_LENGTH_MAX} characters; use a shorter one")
+    settings.check(spec)
+    if seen.secret(mounted_secret(seen.name)) is None and (problem := secret_problem(seen)):
+        raise RefusedError(problem)
+    if spec.tls and (missing := _missing_keys(seen, spec.tls.secret_name, TLS_KEYS)):
+        raise RefusedError(missing)
+    if spec.restore and len(spec.restore.shard_numbers) not in {0, spec.shards} and seen.record is None:
+        raise RefusedError(f"spec.restore.shardNumbers must list {spec.shards} numbers, one for each shard")
+
+
+def secret_problem(seen: Observation) -> str:
+    """Return why the user's Secret cannot be used, or ""."""
+    name = seen.spec.secret_name
+    if missing := _missing_keys(seen, name, SECRET_KEYS):
+        return missing
+    values = secret_values(seen.secret(name))
+    for key in SECRET_KEYS:
+        if not values[key].isprintable() or "\ufffd" in values[key]:
+            return f"{key} in the Secret {name} must be one line of text"
+    return ""
+
+
+def _missing_keys(seen: Observation, name: str, keys: tuple[str, ...]) -> str:
+    if seen.secret(name) is None:
+        return f"the Secret {name} does not exist; create it with the keys {', '.join(keys)}"
+    missing = [key for key in keys if not secret_values(seen.secret(name)).get(key)]
+    return f"the Secret {name} lacks {', '.join(missing)}" if missing else ""
+
+
+def new_cluster_id(names: ShardNames, *unique: object) -> str:
+    """Return an ID that no earlier cluster of this name had, so that their nodes and archives cannot mix."""
+    return f"{names.name}.{digest(*unique)}"
+
+
+def new_shard(seen: Observation, index: int, *, shard_only: bool) -> ShardRecord:
+    names, replicas = seen.names(index), seen.spec.replicas
+    return ShardRecord(
+        "founding", new_cluster_id(names, seen.uid, seen.now), names.peers(replicas), replicas, shard_only
+    )
+
+
+def earlier_claims(seen: Observation, indexes: range) -> str:
+    """Return the names of the claims that exist for these shards."""
+    return ", ".join(claim_of(pod) for index in indexes for pod in sorted(seen.shard(index).claims))
+
+
+def admit(seen: Observation, progress: Progress) -> Record:
+    """Return the cluster's record, which is new if the resource is. Raises RefusedError."""
+    spec, record = seen.spec, seen.record
+    if record and record.owner == seen.uid:
+        return record
+    source = spec.restore.source if spec.restore else ""
+    claims = earlier_claims(seen, range(max(spec.shards, len(record.shards) if record else 0)))
+    release = seen.shard(0).stateful_set
+    if release and "ownerReferences" not in release["metadata"] and not is_deleted(release):
+        if not spec.adopt:
+            raise RefusedError(
+                f"the StatefulSet {seen.name} exists; set spec.adopt to take it over, or use another name"
+            )
+        progress.events.append(f"Adopting the release {seen.name}")
+        return _adopt(seen, release)
+    if record and claims and source in {"", record.restored_from}:
+        progress.events.append("Resuming the cluster on its retained volumes")
+        return replace(record, owner=seen.uid)
+    if claims:
+        raise RefusedError(
+            f"claims of an earlier cluster exist ({claims}), and a new cluster needs empty volumes; "
+            "delete them, or use another name. If they are a Helm release's, install it again and set spec.adopt"
+        )
+    if spec.adopt:
+        raise RefusedError(
+            f"spec.adopt is set, but there is no StatefulSet {seen.name}; name the resource like the release"
+        )
+    defaults = {"maxmemory": MAXMEMORY} if "memory" in spec.resources.get("limits", {}) else {}
+    if spec.restore:
+        shards = (
+            ShardRecord("restoring", "", seen.names(index).peers(1), 1, index > 0) for index in range(spec.shards)
+        )
+        return Record(FORMAT, seen.uid, tuple(shards), defaults, restored_from=source)
+    progress.events.append("Founding a new cluster")
+    return Record(FORMAT, seen.uid, (new_shard(seen, 0, shard_only=False),), defaults)
+
+
+def _adopt(seen: Observation, release: Json) -> Record:
+    sets = list(takewhile(bool, (seen.shard(index).stateful_set or {} for index in count())))
+    if differences := _differences(seen, release, len(sets)):
+        raise RefusedError(
+            f"the spec must describe the release as it runs, and can change later; set {'; '.join(differences)}"
+        )
+    shards = []
+    for stateful_set in sets:
+        found = _settings(seen, stateful_set)
+        if not (found.get("cluster_id") and found.get("peers")):
+            raise RefusedError(f"the StatefulSet {stateful_set['metadata']['name']} was not made by raftkv's chart")
+        size = stateful_set["spec"]["replicas"]
+        shards.append(ShardRecord("running", found["cluster_id"], found["peers"], size, "shard_only" in found))
+    kept = {name: value for name, value in _settings(seen, release).items() if name not in settings.MANAGED}
+    kept.pop("host", None)  # the CLI's variable
+    if seen.spec.backup:
+        kept.pop("archive_dir", None)
+    return Record(FORMAT, seen.uid, tuple(shards), kept)
+
+
+def _settings(seen: Observation, stateful_set: Json) -> dict[str, str]:
+    return {
+        name.removeprefix("RAFTKV_").lower(): value.replace("$(POD_NAMESPACE)", seen.namespace)
+        for name, value in variables(stateful_set["spec"]["template"]["spec"]).items()
+        if name.startswith("RAFTKV_")
+    }
+
+
+def _differences(seen: Observation, release: Json, shards: int) -> list[str]:
+    """Return the fields in which the spec would silently take something away from the release."""
+    spec, template, found = seen.spec, release["spec"]["template"], _settings(seen, release)
+    pod, claim = template["spec"], release["spec"]["volumeClaimTemplates"][0]["spec"]
+    service = seen.objects.get(("Service", seen.name), {}).get("spec", {})
+    size, limit = claim["resources"]["requests"]["storage"], _memory_limit(pod["containers"][0].get("resources", {}))
+    equal = {
+        "replicas": (release["spec"]["replicas"], spec.replicas),
+        "shards": (shards, spec.shards),
+        "storage.className": (claim.get("storageClassName", ""), spec.storage.class_name),
+        "tls.secretName": (secret_of_volume(pod, "tls"), spec.tls.secret_name if spec.tls else ""),
+        **{
+            f"tls.{port}": (Pod(template).tls_mode(port), getattr(spec.tls, port))
+            for port in ("clients", "peers", "http")
+            if spec.tls
+        },
+        "service.type": (service.get("type", spec.service.type), spec.service.type),
+        "nodeSelector": (pod.get("nodeSelector", {}), spec.node_selector),
+        "tolerations": (pod.get("tolerations", []), list(spec.tolerations)),
+        "imagePullSecrets": ([item["name"] for item in pod.get("imagePullSecrets", ())], list(spec.image_pull_secrets)),
+    }
+    different = {name: running for name, (running, wanted) in equal.items() if running != wanted}
+    lost = {
+        "storage.size": size_bytes(spec.storage.size) < size_bytes(size) and size,
+        "resources.limits.memory": _memory_limit(spec.resources) < limit and "the release's limit or more",
+        "proxy": "proxy_listen" in found and not spec.proxy and "true",
+        "api.enabled": "api_hosts" in found and not spec.api.enabled and "true",
+        "console": "console" in found and not spec.console and "true",
+        "zones.enabled": "topologySpreadConstraints" in pod and not spec.zones.enabled and "true",
+        "backup.to": spec.backup is None and found.get("backup_to"),
+    }
+    different |= {name: value for name, value in lost.items() if value}
+    return [f"spec.{name} to {settings.as_text(value) or 'nothing'}" for name, value in different.items()]
+
+
+def _memory_limit(resources: Json) -> float:
+    limit = resources.get("limits", {}).get("memory")
+    return size_bytes(str(limit)) if limit else float("inf")

@@ -1,0 +1,99 @@
+"""The Jobs that restore, recover and back up. Each can be run again, and leaves its result as its termination message."""
+
+from __future__ import annotations
+
+from shlex import join
+from typing import Final
+
+from raftkv.operator import pods
+from raftkv.operator.names import APP, CLIENT_PORT, DATA, OWNER, VOLUME, ShardNames, claim_of, mounted_secret
+from raftkv.operator.spec import ClusterSpec, Json, Restore
+
+JOB_APP: Final = "raftkv-job"
+"""Not the nodes' label, or the Services would send clients to a Job."""
+RESULT: Final = "/dev/termination-log"
+TMPDIR: Final = {"name": "TMPDIR", "value": "/tmp"}  # noqa: S108 -- the pod's own
+
+RECOVER: Final = f"""\
+set -e
+report=$(raftkv recover --data {DATA} --json) || true
+# A repeated run finds the new ID, unless the first one was interrupted.
+if echo "$report" | grep -qF "\\"cluster_id\\": \\"$NEW_ID\\"" && echo "$report" | grep -qF '"next_cluster_id": ""'; then
+  exit 0
+fi
+if [ ! -e "$COPY" ]; then
+  rm -rf "$COPY.partial"
+  cp -a {DATA} "$COPY.partial" || {{ rm -rf "$COPY.partial"; exit 1; }}
+  sync
+  mv "$COPY.partial" "$COPY"
+  sync
+fi
+raftkv recover --data {DATA} --force-new-cluster --cluster-id "$NEW_ID" --yes-i-accept-data-loss
+"""
+
+
+def copy_path(incident: str) -> str:
+    return f"{VOLUME}/before-recovery-{incident}"
+
+
+def recover(spec: ClusterSpec, names: ShardNames, survivor: str, incident: str, new_id: str) -> Json:
+    """Return the spec of the Job that copies the survivor's directory and forces a new cluster from it."""
+    env = [{"name": "NEW_ID", "value": new_id}, {"name": "COPY", "value": copy_path(incident)}]
+    return _job(spec, names, RECOVER, env, {}, "", volume_of=survivor)
+
+
+def restore(spec: ClusterSpec, request: Restore, shards: list[ShardNames], index: int, name: str) -> Json:
+    """Return the spec of the Job that restores a shard's first pod as its only member."""
+    names, secrets = shards[index], {}
+    words = ["raftkv", "restore", request.source, "--data", DATA, "--id", names.pod(0), "--cluster-id", name, "--json"]
+    if len(shards) == 1 and not request.shard_numbers:
+        words += ["--peers", names.peers(1)]
+    else:
+        for number, shard in zip(request.shard_numbers or range(len(shards)), shards, strict=True):
+            words += ["--shard", f"{number}:{shard.peers(1)}"]
+    if request.to_time:
+        words += ["--to-time", request.to_time]
+    if request.identity_secret:
+        secrets["identity"] = (request.identity_secret, "/etc/raftkv-identity")
+        words += ["--identity", "/etc/raftkv-identity/identity"]
+    # The claim was created for this restore and no node has used it, so it holds at most an interrupted attempt.
+    script = f"rm -rf {DATA} && {join(words)} >{RESULT}"
+    return _job(spec, names, script, [], secrets, request.credentials_secret, volume_of=names.pod(0))
+
+
+def backup(spec: ClusterSpec, names: ShardNames, address: str) -> Json:
+    """Return the spec of the Job that takes a backup."""
+    recipients = spec.backup.recipients if spec.backup else ()
+    words = ["raftkv", "backup", "--address", f"{names.name}.{names.namespace}.svc:{CLIENT_PORT}", "-o", address]
+    words += [word for key in recipients for word in ("--recipient", key)]
+    script = join(words) if recipients else f"{join(words)} && {join(['raftkv', 'backup', 'verify', address])}"
+    password = {"secretKeyRef": {"name": mounted_secret(names.cluster), "key": "password"}}
+    env: list[Json] = [{"name": "REDISCLI_AUTH", "valueFrom": password}]
+    secrets = {}
+    if spec.tls and spec.tls.clients != "no":
+        secrets["tls"] = (spec.tls.secret_name, pods.TLS_FOLDER)
+        env += pods.CLI_TLS
+    return _job(spec, names, script, env, secrets, spec.backup.credentials_secret if spec.backup else "")
+
+
+def _job(
+    spec: ClusterSpec,
+    names: ShardNames,
+    script: str,
+    env: list[Json],
+    secrets: dict[str, tuple[str, str]],
+    credentials: str,
+    *,
+    volume_of: str = "",
+) -> Json:
+    container: Json = {"name": "job", "command": ["sh", "-c", script], "env": [*env, TMPDIR]}
+    if volume_of:
+        container["volumeMounts"] = [{"name": "data", "mountPath": VOLUME}]
+    pod = pods.pod_spec(spec, container, secrets, credentials) | {"restartPolicy": "Never"}
+    if volume_of:
+        pod["volumes"].append({"name": "data", "persistentVolumeClaim": {"claimName": claim_of(volume_of)}})
+    return {
+        "backoffLimit": 2,
+        "podReplacementPolicy": "Failed",  # never two pods at once
+        "template": {"metadata": {"labels": {APP: JOB_APP, OWNER: names.cluster}}, "spec": pod},
+    }

@@ -1,0 +1,76 @@
+"""Founds a shard, gives autopilot its desired members, and keeps a pod for each of them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.admin.autopilot import ShardState
+from raftkv.operator import volumes
+from raftkv.operator.observation import Observation, Shard, is_deleted
+from raftkv.operator.record import ShardRecord
+from raftkv.operator.steps import Progress, SetMembers
+
+AUTOPILOT_VERSION: Final = 10
+"""The cluster version that has autopilot, and whose releases know the setting shard_only."""
+REMOVED: Final = "this node was removed"
+"""How the reason begins for which a removed member halts."""
+
+
+def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Progress) -> ShardRecord:
+    """Take the next step towards the spec's replicas, and return the shard's new record."""
+    name, replicas, state = shard.names.name, seen.spec.replicas, shard.led
+    if state is None:
+        problems = "".join(f"; {pod}: {error}" for pod, error in list(shard.nodes.errors.items())[:1])
+        progress.waiting.append(f"{name} has no leader{problems}")
+        return record
+    if record.phase == "founding":
+        progress.events.append(f"{name} is founded as {record.cluster_id}; from now on, empty pods only join")
+    record = replace(record, phase="running", voters=_voters(shard, state, record))
+    wanted = shard.names.members(replicas)
+    if state.cluster_version < AUTOPILOT_VERSION:
+        if set(state.voters) != set(wanted):
+            progress.waiting.append(
+                f"{name} needs cluster version {AUTOPILOT_VERSION} to change its members, and has "
+                f"{state.cluster_version}; upgrade spec.image"
+            )
+        return record
+    record = replace(record, shard_only=shard.names.index > 0)
+    spare = [pod for pod in shard.claims if pod not in shard.names.members(record.size)]
+    if replicas > record.size:
+        return _grow(shard, record, replicas, spare, progress)
+    if not seen.spec.storage.retain:
+        volumes.delete(shard, spare, "which is no longer a member's", progress)
+    # The number of replicas fell and rose again, and a member was removed in between.
+    removed = [pod for pod, node in state.nodes.items() if node.halted.startswith(REMOVED) and pod not in state.voters]
+    volumes.delete(
+        shard, [pod for pod in removed if pod in wanted and pod in shard.claims], "which cannot rejoin", progress
+    )
+    if set(state.desired) != set(wanted):
+        progress.steps.append(SetMembers(shard.names.index, wanted, f"The desired members are {', '.join(wanted)}"))
+        progress.waiting.append(f"{name} is changing its members")
+    elif not state.settled:
+        progress.waiting.append(f"{name} is changing its members: {state.waiting}")
+    elif replicas < record.size and not state.learners:
+        progress.events.append(f"Stopping the pods of {name} that are no longer members")
+        return replace(record, size=replicas)
+    return record
+
+
+def _grow(shard: Shard, record: ShardRecord, replicas: int, spare: list[str], progress: Progress) -> ShardRecord:
+    """Add pods, once the claims that earlier members left under their names are gone."""
+    progress.waiting.append(f"{shard.names.name} is growing to {replicas} members")
+    if reused := [pod for pod in spare if pod in shard.names.members(replicas)]:
+        volumes.delete(shard, reused, "whose member was removed and cannot rejoin", progress)
+        return record
+    return replace(record, size=replicas)
+
+
+def _voters(shard: Shard, state: ShardState, record: ShardRecord) -> dict[str, str]:
+    voters = {}
+    for pod in state.voters:
+        node, claim = state.nodes.get(pod), shard.claims.get(pod)
+        holds_data = node and node.has_data and claim and not is_deleted(claim)
+        voters[pod] = claim["metadata"]["uid"] if claim and holds_data else record.voters.get(pod, "")
+    return voters

@@ -1,0 +1,80 @@
+"""What the operator must remember about a cluster. It is stored in a ConfigMap that lives as long as the volumes.
+
+Pods read their cluster ID and whether they may found a cluster from that ConfigMap whenever they start. A change of
+those therefore restarts no pod, yet applies to every later start, also while the operator is down.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final, Literal
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftkv.operator.spec import Json, RefusedError
+
+FORMAT: Final = 1
+
+Phase = Literal["restoring", "founding", "running", "recovering"]
+
+
+class ShardRecord(Struct, frozen=True):
+    """One shard. Its pods can found an empty cluster only in the phase ``founding``."""
+
+    phase: Phase
+    cluster_id: str
+    peers: str
+    size: int
+    """The number of pods. While the shard shrinks, it exceeds the spec's replicas."""
+    shard_only: bool = False
+    voters: dict[str, str] = {}
+    """The voters when the shard last had a leader, each with the UID of the claim that held its data."""
+    incident: str = ""
+    """Identifies the present loss of the quorum."""
+    survivor: str = ""
+    """The pod from which the shard is recovering."""
+
+
+class Record(Struct, frozen=True):
+    """One cluster."""
+
+    format: int
+    owner: str
+    """The UID of the resource."""
+    shards: tuple[ShardRecord, ...]
+    settings: dict[str, str] = {}
+    """The defaults of a new cluster, or the settings of the adopted release, which the spec overrides."""
+    removed_shards: int = 0
+    """Claims of shards below this index that are not in ``shards`` are left from a removal, and hold no keys."""
+    restored_from: str = ""
+
+    def with_shard(self, index: int, shard: ShardRecord) -> Record:
+        return replace(self, shards=(*self.shards[:index], shard, *self.shards[index + 1 :]))
+
+
+def encode(record: Record) -> dict[str, str]:
+    """Return the data of the ConfigMap: the record, and the keys that pods read."""
+    data = {"record": json.dumps(msgspec.to_builtins(record), sort_keys=True)}
+    for index, shard in enumerate(record.shards):
+        data[f"{index}.cluster_id"] = shard.cluster_id
+        data[f"{index}.peers"] = shard.peers
+        data[f"{index}.join"] = "no" if shard.phase == "founding" else "yes"
+        if shard.shard_only:  # otherwise the key is absent, because older releases reject the setting
+            data[f"{index}.shard_only"] = "yes"
+    return data
+
+
+def decode(config_map: Json) -> Record:
+    """Return the record in a ConfigMap. Raises RefusedError."""
+    name = config_map["metadata"]["name"]
+    try:
+        fields = json.loads(config_map["data"]["record"])
+        if fields["format"] > FORMAT:
+            raise RefusedError(f"a newer operator wrote the ConfigMap {name}; upgrade this one")
+        return msgspec.convert(fields, Record)
+    except (KeyError, TypeError, ValueError) as error:
+        raise RefusedError(
+            f"the ConfigMap {name} is not a valid record ({error}); restore it, or choose another name for the cluster"
+        ) from None

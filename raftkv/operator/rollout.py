@@ -1,0 +1,101 @@
+"""Chooses the pods to restart: those whose claim was deleted, and those made from an earlier spec.
+
+Whether a running pod may stop is not decided here: it needs a permit from its leader. This module only adds an order, and
+stops a rollout at the first new pod that does not become ready.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.operator.names import REVISION
+from raftkv.operator.observation import Observation, Pod, Shard, annotation, is_deleted, secret_of_volume
+from raftkv.operator.spec import Tls, TlsMode
+from raftkv.operator.steps import Delete, Progress, Restart, Step
+
+REDUNDANT: Final = 3
+"""The smallest number of voters that can lose one."""
+
+
+def tls_stage(seen: Observation, pods: list[Pod]) -> Tls | None:
+    """Return the TLS settings for new pods: the spec's, but optional where an existing pod has the opposite."""
+    wanted = seen.spec.tls
+
+    def stage(port: str) -> TlsMode:
+        mode: TlsMode = getattr(wanted, port) if wanted else "no"
+        return "optional" if any({pod.tls_mode(port), mode} == {"yes", "no"} for pod in pods) else mode
+
+    clients, peers, http = stage("clients"), stage("peers"), stage("http")
+    if wanted:
+        return Tls(wanted.secret_name, clients, peers, http)
+    if {clients, peers, http} == {"no"}:
+        return None
+    return Tls(max(secret_of_volume(pod.raw["spec"], "tls") for pod in pods), clients, peers, http)
+
+
+def replace_volumes(shard: Shard, progress: Progress) -> None:
+    """Restart a pod whose claim was deleted. Kubernetes keeps the claim until then, and then creates a new one."""
+    for name, pod in sorted(shard.pods.items()):
+        claim = shard.claims.get(name)
+        if pod.terminating or (claim and not is_deleted(claim)):
+            continue
+        if pod.running and not (shard.led and len(shard.led.voters) >= REDUNDANT):
+            progress.waiting.append(
+                f"{name} keeps its deleted claim, because the others have no quorum without its data"
+            )
+            continue
+        progress.waiting.append(f"the volume of {name} is being replaced")
+        if claim is None or "nodeName" in pod.raw["spec"]:  # a pod without a machine does not hold its claim
+            progress.steps.append(_restart(shard, pod, "its claim was deleted"))
+
+
+def advance(shards: list[tuple[Shard, int, str]], progress: Progress, *, hold: bool) -> None:
+    """Restart at most one outdated pod. Each shard comes with its number of pods and its wanted revision.
+
+    With ``hold``, only a pod that is not running may be restarted.
+    """
+    outdated: list[tuple[Shard, Pod]] = []
+    blocked = False
+    for shard, size, revision in shards:
+        for name in shard.names.members(size):
+            pod = shard.pods.get(name)
+            if pod is None or not pod.ready:
+                progress.waiting.append(f"{name} is {pod.problem if pod else 'missing'}")
+            if pod is None or pod.terminating:
+                blocked = True
+            elif pod.revision == revision:
+                blocked |= not pod.ready
+            else:
+                outdated.append((shard, pod))
+    if not outdated:
+        return
+    progress.waiting.append(f"pods to update: {len(outdated)}")
+    shard, pod = min(outdated, key=lambda item: _order(*item))
+    revision = next(revision for candidate, _, revision in shards if candidate is shard)
+    # If all pods run and yet none leads, the new spec may be the remedy, and no pod is ready before a majority has it.
+    stuck = not (shard.led or pod.ready) and all(one.running and not one.terminating for one in shard.pods.values())
+    if _creates(shard, revision) and (not pod.running or stuck or not (blocked or hold)):
+        progress.steps.append(_restart(shard, pod, "the spec has changed"))
+
+
+def _order(shard: Shard, pod: Pod) -> tuple[bool, bool, int, bool, str]:
+    """Sort stopped pods first, then unready ones, then the others shard by shard with the leader last."""
+    leads = shard.led is not None and shard.led.leader == pod.name
+    return pod.running, pod.ready, shard.names.index, leads, pod.name
+
+
+def _creates(shard: Shard, revision: str) -> bool:
+    """Return whether the StatefulSet would replace a pod with one of this revision."""
+    found = shard.stateful_set
+    return (
+        found is not None
+        and not is_deleted(found)
+        and annotation(found["spec"]["template"], REVISION) == revision
+        and found.get("status", {}).get("observedGeneration") == found["metadata"]["generation"]
+    )
+
+
+def _restart(shard: Shard, pod: Pod, why: str) -> Step:
+    event = f"Restarting {pod.name}, because {why}"
+    # Deleting a stopped pod takes nothing from the quorum, and must work when no leader can grant a permit.
+    return Restart(shard.names.index, pod.name, event) if pod.running else Delete("Pod", pod.name, event)
