@@ -69,10 +69,13 @@ class Kubernetes:
         self.namespace: str = self._client.namespace
 
     def get(self, kind: str, namespace: str, name: str) -> Json | None:
-        found = None
-        with _request(f"read the {kind} {name}", missing_ok=True):
-            found = dict(self._client.get(_resource(kind), name, namespace=namespace))
-        return found
+        try:
+            with _request(f"read the {kind} {name}"):
+                return dict(self._client.get(_resource(kind), name, namespace=namespace))
+        except KubernetesError as error:
+            if error.code != HTTPStatus.NOT_FOUND:
+                raise
+            return None
 
     def list(self, kind: str, namespace: str, labels: dict[str, str] | None = None) -> list[Json]:
         about = {"apiVersion": API_VERSIONS.get(kind, API_VERSION), "kind": kind}  # which the items of a list lack
