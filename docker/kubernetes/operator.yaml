@@ -243,7 +243,7 @@ spec:
                 type: object
                 properties:
                   to:
-                    description: An s3:// prefix that no other cluster uses.
+                    description: An s3:// prefix that no other running cluster uses.
                     type: string
                     maxLength: 1024
                     pattern: ^s3://[^/\s]+(/\S*)?$
@@ -327,8 +327,6 @@ spec:
               message: restore applies only to a new cluster; create one
             - rule: '!(has(self.restore) && self.adopt)'
               message: adopt and restore exclude each other
-            - rule: '!has(self.restore) || !has(self.backup) || self.restore.source != self.backup.to'
-              message: a restored cluster needs a new backup.to
             - rule: '!quantity(self.storage.size).isLessThan(quantity(oldSelf.storage.size))'
               message: storage.size cannot shrink
           status:

@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.operator import settings
-from raftkv.operator.names import ShardNames, claim_of, digest, mounted_secret
+from raftkv.operator.names import OWNER, ShardNames, claim_of, digest, mounted_secret
 from raftkv.operator.observation import Observation, Pod, is_deleted, secret_of_volume, secret_values, variables
 from raftkv.operator.record import FORMAT, Record, ShardRecord
 from raftkv.operator.spec import Json, RefusedError
@@ -78,10 +78,13 @@ def admit(seen: Observation, progress: Progress) -> Record:
     spec, record = seen.spec, seen.record
     if record and record.owner == seen.uid:
         return record
+    if record is None and (rebuilt := _from_status(seen)):
+        progress.events.append("The record was deleted; writing it again from the status")
+        return rebuilt
     source = spec.restore.source if spec.restore else ""
     claims = earlier_claims(seen, range(max(spec.shards, len(record.shards) if record else 0)))
     release = seen.shard(0).stateful_set
-    if release and "ownerReferences" not in release["metadata"] and not is_deleted(release):
+    if release and OWNER not in release["metadata"].get("labels", {}) and not is_deleted(release):
         if not spec.adopt:
             raise RefusedError(
                 f"the StatefulSet {seen.name} exists; set spec.adopt to take it over, or use another name"
@@ -108,6 +111,17 @@ def admit(seen: Observation, progress: Progress) -> Record:
         return Record(FORMAT, seen.uid, tuple(shards), defaults, restored_from=source)
     progress.events.append("Founding a new cluster")
     return Record(FORMAT, seen.uid, (new_shard(seen, 0, shard_only=False),), defaults)
+
+
+def _from_status(seen: Observation) -> Record | None:
+    """Return the record of a cluster that has run, so that deleting its ConfigMap does not found another."""
+    status, shards = seen.resource.get("status", {}), []
+    for index, shard in enumerate(takewhile(lambda shard: shard["voters"], status.get("shards", ()))):
+        names = seen.names(index)
+        size = 1 + max(names.ordinal(pod) or 0 for pod in (*shard["voters"], *seen.shard(index).pods))
+        voters = dict.fromkeys(shard["voters"], "")
+        shards.append(ShardRecord("running", shard["clusterId"], names.peers(size), size, voters=voters))
+    return Record(FORMAT, seen.uid, tuple(shards), status.get("baseSettings", {})) if shards else None
 
 
 def _adopt(seen: Observation, release: Json) -> Record:

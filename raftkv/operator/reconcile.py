@@ -45,7 +45,8 @@ class Reconciler:
         except RefusedError as error:
             if seen:
                 return status.of_unchanged(seen, "Refused", str(error))
-            return status.with_conditions(resource, {}, [status.Condition("Ready", False, "Refused", str(error))], now)
+            refused = status.Condition("Ready", False, "Refused", str(error))
+            return status.with_conditions(resource, status.identity(resource), [refused], now)
         problems = []
         if not seen.spec.paused:
             if planned.save and (problem := self._take(seen, planned.save)):

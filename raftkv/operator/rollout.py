@@ -71,9 +71,10 @@ def advance(shards: list[tuple[Shard, int, str]], progress: Progress, *, hold: b
         return
     progress.waiting.append(f"pods to update: {len(outdated)}")
     shard, pod = min(outdated, key=lambda item: _order(*item))
-    revision = next(revision for candidate, _, revision in shards if candidate is shard)
+    _, size, revision = next(item for item in shards if item[0] is shard)
+    running = sum(one.running and not one.terminating for one in shard.pods.values())
     # If all pods run and yet none leads, the new spec may be the remedy, and no pod is ready before a majority has it.
-    stuck = not (shard.led or pod.ready) and all(one.running and not one.terminating for one in shard.pods.values())
+    stuck = not (shard.led or pod.ready) and running == size
     if _creates(shard, revision) and (not pod.running or stuck or not (blocked or hold)):
         progress.steps.append(_restart(shard, pod, "the spec has changed"))
 

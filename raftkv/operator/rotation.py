@@ -75,11 +75,12 @@ def advance(seen: Observation, shards: list[Shard], progress: Progress) -> Rotat
         progress.steps.append(
             Apply(body, "; ".join(_event(key, values[key], new[key]) for key in new if new[key] != values[key]))
         )
-    if all(values[key] == [wanted[key]] for key in SECRET_KEYS):
-        return Rotation(True, "Applied", "the nodes' Secret has only the present values")
-    if behind or any(values[key][0] != wanted[key] for key in SECRET_KEYS):
+    if any(values[key][0] != wanted[key] for key in SECRET_KEYS):
         return Rotation(False, "Rotating", "; ".join(["the new values are being distributed", *behind[:3]]))
-    return Rotation(True, "OldPasswordAccepted", "the new values work everywhere, and the old password still does")
+    replies = [reply for shard in shards for reply in shard.nodes.fingerprints.values()]
+    if any(len(listed) > 1 for found in (values, *replies) for listed in found.values()):
+        return Rotation(True, "OldValuesAccepted", "the new values work everywhere, and old ones still do")
+    return Rotation(True, "Applied", "the nodes accept only the present values")
 
 
 def _unconfirmed(shards: list[Shard], values: Values, version: str, progress: Progress) -> list[str]:

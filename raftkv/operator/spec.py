@@ -86,7 +86,7 @@ class Service(Section, frozen=True):
 class Backup(Section, frozen=True):
     """Scheduled backups and the log archive."""
 
-    to: Annotated[Address, _about("An s3:// prefix that no other cluster uses.")]
+    to: Annotated[Address, _about("An s3:// prefix that no other running cluster uses.")]
     credentials_secret: Annotated[str, _about("A Secret with AWS_ACCESS_KEY_ID and the other AWS_ variables.")] = ""
     interval_seconds: Annotated[int, Meta(ge=1)] = 86_400
     keep: Annotated[int, _about("The number of scheduled backups to keep.", ge=1)] = 7
@@ -163,10 +163,6 @@ CHECKED_SPECS: Final = {
         rules(
             ("!has(self.restore) || has(oldSelf.restore)", "restore applies only to a new cluster; create one"),
             ("!(has(self.restore) && self.adopt)", "adopt and restore exclude each other"),
-            (
-                "!has(self.restore) || !has(self.backup) || self.restore.source != self.backup.to",
-                "a restored cluster needs a new backup.to",
-            ),
             (
                 "!quantity(self.storage.size).isLessThan(quantity(oldSelf.storage.size))",
                 "storage.size cannot shrink",

@@ -45,6 +45,11 @@ def with_conditions(resource: Json, fields: Json, conditions: list[Condition], n
     return fields | {"observedGeneration": generation, "conditions": listed}
 
 
+def identity(resource: Json) -> Json:
+    """Return the fields of the present status from which a deleted record is written again."""
+    return {key: value for key, value in resource.get("status", {}).items() if key in {"shards", "baseSettings"}}
+
+
 def of_unchanged(seen: Observation, reason: str, message: str) -> Json:
     """Return the status after a pass that could take no step."""
     record = seen.record if seen.record and seen.record.owner == seen.uid else None
@@ -63,7 +68,7 @@ def of_planned(seen: Observation, plan: Plan, problems: list[str]) -> Json:
         ready = Condition("Ready", False, "QuorumLost" if lost else "Progressing", "; ".join(waiting))
     else:
         ready = Condition("Ready", True, "Ready", "the cluster matches its spec")
-    fields: Json = {"baseSettings": plan.record.settings} if plan.record.settings else {}
+    fields: Json = {}
     if secrets.applied and (own := seen.secret(seen.spec.secret_name)):
         fields["secretVersion"] = own["metadata"]["resourceVersion"]
     applied = Condition("SecretsApplied", secrets.applied, secrets.reason, secrets.message)
@@ -86,9 +91,13 @@ def _status(seen: Observation, record: Record | None, fields: Json, conditions: 
             fields["incident"] = recorded.incident
     ready_pods = sum(pod.ready for shard, _ in shards for pod in shard.pods.values())
     fields["members"] = f"{ready_pods}/{seen.spec.replicas * seen.spec.shards}"
-    fields["shards"] = [
-        {"name": shard.names.name, "clusterId": recorded.cluster_id, "voters": sorted(recorded.voters)}
-        | ({"leader": shard.led.leader, "clusterVersion": shard.led.cluster_version} if shard.led else {})
-        for shard, recorded in shards
-    ]
+    if record:
+        fields["shards"] = [
+            {"name": shard.names.name, "clusterId": recorded.cluster_id, "voters": sorted(recorded.voters)}
+            | ({"leader": shard.led.leader, "clusterVersion": shard.led.cluster_version} if shard.led else {})
+            for shard, recorded in shards
+        ]
+        fields |= {"baseSettings": record.settings} if record.settings else {}
+    else:
+        fields |= identity(seen.resource)
     return with_conditions(seen.resource, fields, [*conditions, available, lost], seen.now)

@@ -278,7 +278,7 @@ def test_a_deleted_namespace_is_restored_to_a_point_in_time(
     cluster.set_secret("s3", store.env)
     restore = {"source": store.url("wrong"), "credentialsSecret": "s3"}
     restore["toTime"] = datetime.fromtimestamp(moment, UTC).isoformat()
-    cluster.create(**size, restore=restore, backup=backup | {"to": store.url("second")})
+    cluster.create(**size, restore=restore, backup=backup)
     cluster.wait_for("Ready", "Progressing", "the restore failed")
     with operator.scenario(f"restore {shards} shards"):
         cluster.edit(restore={"source": store.url("first")})

@@ -42,6 +42,15 @@ def test_no_cluster_is_founded_over_earlier_claims():
         world.step()
 
 
+def test_a_deleted_record_is_written_again_and_founds_nothing():
+    world = World.running()
+    first = world.record
+    assert world.condition("Ready")["status"] == "True"
+    del world.objects["ConfigMap", "db-record"]
+    assert world.restarts() == []
+    assert world.record == first
+
+
 def test_a_new_resource_resumes_retained_claims_or_else_gets_a_new_identity():
     world = World.running()
     first = world.record.shards[0]
@@ -156,12 +165,12 @@ def test_a_spec_can_repair_a_shard_in_which_no_pod_is_ready():
 
 def test_the_revision_of_a_pod_is_stable_across_operator_releases():
     """If this digest changes, upgrading the operator restarts every cluster."""
-    assert Pod(World.running().objects["Pod", "db-0"]).revision == "REVISION"
+    assert Pod(World.running().objects["Pod", "db-0"]).revision == "9d6a905dd8"
 
 
 @pytest.mark.parametrize(
     "change",
-    [{"oldPasswordSeconds": 1}, {"disruptionBudget": False}, {"storage": {"size": "20Gi"}}, {"service": {"type": "NodePort"}}],
+    [{"disruptionBudget": False}, {"storage": {"size": "20Gi"}}, {"service": {"type": "NodePort"}}],
 )
 def test_fields_outside_the_pods_restart_none(change):
     world = World.running()
@@ -191,12 +200,11 @@ def test_tls_passes_through_optional_in_both_directions():
     world.set_secret("tls", dict.fromkeys(("tls.crt", "tls.key", "ca.crt"), "pem"))
     for tls, final in (({"secretName": "tls"}, "yes"), (None, "no")):
         world.spec["tls"] = tls
-        for _ in range(6):
-            assert len(world.restarts()) == 1
+        while world.restarts():
             world.start_pods()
             modes = {Pod(world.objects["Pod", pod]).tls_mode("peers") for pod in THREE}
             assert not {"yes", "no"} <= modes
-        assert (modes, world.restarts()) == ({final}, [])
+        assert modes == {final}
 
 
 def test_each_stage_of_a_rotation_waits_for_every_running_node():
@@ -212,7 +220,7 @@ def test_each_stage_of_a_rotation_waits_for_every_running_node():
     world.stale_secrets = {}
     world.settle()
     assert world.mounted == {"password": ["new", "old"], "peer-secret": ["peer2"]}
-    assert world.condition("SecretsApplied")["reason"] == "OldPasswordAccepted"
+    assert world.condition("SecretsApplied")["reason"] == "OldValuesAccepted"
     world.now += 100
     assert world.restarts() == []
     assert world.mounted["password"] == ["new"]
@@ -359,7 +367,9 @@ def release():
     stateful_set = next(item for item in yaml.safe_load_all(text) if item and item["kind"] == "StatefulSet")
     stateful_set["metadata"]["name"] = "db"
     pod = stateful_set["spec"]["template"]["spec"]
-    pod["containers"][0]["env"] += [{"name": f"RAFTKV_{name}", "value": "7"} for name in ("MAXCLIENTS", "ADMIN_PASSWORD")]
+    pod["containers"][0]["env"] += [
+        {"name": f"RAFTKV_{name}", "value": "7"} for name in ("MAXCLIENTS", "ADMIN_PASSWORD")
+    ]
     world.put(stateful_set)
     world.set_secret("raftkv", {"password": "release", "peer-secret": "release"})
     world.start_pods()

@@ -31,7 +31,7 @@ class World:
         self.spec = {"image": "raftkv:1", "secretName": "own"} | spec
         self.objects, self.states, self.jobs = {}, {}, {}
         self.uid, self.now, self.serial, self.directory = "first", 1000.0, 0, None
-        self.stale_secrets = {}
+        self.stale_secrets, self.status = {}, {}
         self.set_secret("own", {"password": "old", "peer-secret": "peer"})
 
     @classmethod
@@ -57,7 +57,14 @@ class World:
 
     def add_claim(self, pod):
         spec = {"resources": {"requests": {"storage": "10Gi"}}}
-        self.put({"kind": CLAIM, "metadata": {"name": f"data-{pod}"}, "spec": spec, "status": {"capacity": {"storage": "10Gi"}}})
+        self.put(
+            {
+                "kind": CLAIM,
+                "metadata": {"name": f"data-{pod}"},
+                "spec": spec,
+                "status": {"capacity": {"storage": "10Gi"}},
+            }
+        )
 
     def start_pods(self):
         """Create the missing pods and claims of all StatefulSets, and delete the pods above their replicas."""
@@ -114,6 +121,7 @@ class World:
     def seen(self):
         metadata = {"name": "db", "namespace": "ns", "uid": self.uid, "generation": 1}
         resource = {"apiVersion": API_VERSION, "kind": CLUSTER, "metadata": metadata, "spec": self.spec}
+        resource["status"] = self.status
         fingerprints = {
             name: {
                 key.replace("-", "_"): list(map(fingerprint, values))
@@ -122,7 +130,9 @@ class World:
             for kind, name in self.objects
             if kind == "Pod"
         }
-        jobs = {name: Job(item, self.jobs.get(name, "")) for (kind, name), item in self.objects.items() if kind == "Job"}
+        jobs = {
+            name: Job(item, self.jobs.get(name, "")) for (kind, name), item in self.objects.items() if kind == "Job"
+        }
         nodes = {index: Nodes(state, fingerprints) for index, state in self.states.items()}
         spec = msgspec.convert(self.spec, ClusterSpec)
         return Observation(resource, spec, self.now, self.record, deepcopy(self.objects), jobs, nodes, self.directory)
@@ -154,7 +164,8 @@ class World:
 
     def condition(self, kind):
         seen = self.seen()
-        return next(item for item in status.of_planned(seen, plan(seen), [])["conditions"] if item["type"] == kind)
+        self.status = status.of_planned(seen, plan(seen), [])
+        return next(item for item in self.status["conditions"] if item["type"] == kind)
 
     def replicas(self, name="db"):
         return self.objects["StatefulSet", name]["spec"]["replicas"]
