@@ -430,10 +430,10 @@ def split_address(text: str) -> tuple[str, int]:
     host, colon, port_text = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
-        valid = ":" in host and _is_ip(host)
+        valid = ":" in host and is_ip_address(host)
     else:
         numeric = not host.replace(".", "").strip("0123456789")
-        valid = _is_ip(host) if numeric else _HOST_NAME.match(host) is not None
+        valid = is_ip_address(host) if numeric else _HOST_NAME.match(host) is not None
     if not colon or not valid:
         msg = f"'{text}' is not host:port or [IPv6 address]:port"
         raise ValueError(msg)
@@ -448,7 +448,7 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _is_ip(host: str) -> bool:
+def is_ip_address(host: str) -> bool:
     try:
         ip_address(host)
     except ValueError:
@@ -458,7 +458,7 @@ def _is_ip(host: str) -> bool:
 
 def is_loopback(host: str) -> bool:
     """Return whether ``host`` is reachable only from this machine. Any name but ``localhost`` counts as remote."""
-    return ip_address(host).is_loopback if _is_ip(host) else host.lower() == "localhost"
+    return ip_address(host).is_loopback if is_ip_address(host) else host.lower() == "localhost"
 
 
 def listening_hosts(host: str) -> list[str]:
@@ -468,4 +468,4 @@ def listening_hosts(host: str) -> list[str]:
 
 def is_wildcard(host: str) -> bool:
     """Return whether ``host`` means "all interfaces" (``0.0.0.0``, ``::``), and so cannot be connected to."""
-    return _is_ip(host) and ip_address(host).is_unspecified
+    return is_ip_address(host) and ip_address(host).is_unspecified

@@ -13,7 +13,8 @@ Any node that knows the secret may connect, even a non-member, because a lagging
 (consensus.md, fault 7e). :class:`PeerAdmission` checks that the peer still has the disk that it joined with.
 
 Nothing is pickled and every length is bounded. A full link drops messages, and Raft retransmits what is still needed.
-:mod:`raftkv.consensus.transport.lanes` schedules outgoing frames.
+:mod:`raftkv.consensus.transport.lanes` schedules outgoing frames, and :mod:`raftkv.consensus.transport.addresses` finds
+a peer whose IP address has changed.
 """
 
 from __future__ import annotations
@@ -23,11 +24,13 @@ import math
 import re
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 from random import Random
 from typing import Any, Final, Protocol, cast
 
 from raftkv.consensus.membership.incarnation import Ancestry
-from raftkv.consensus.transport.connectors import Connector, out_of_order_packets, set_socket_options
+from raftkv.consensus.transport.addresses import DIAL_ERRORS, AddressBook, Greeted, TunnelTarget
+from raftkv.consensus.transport.connectors import out_of_order_packets, set_socket_options
 from raftkv.consensus.transport.handshake import (
     HANDSHAKE_S,
     V3_FLAGS,
@@ -42,13 +45,13 @@ from raftkv.consensus.transport.latency import RoundTrips
 from raftkv.consensus.transport.messages import Application, FrameReader, Message, Ping, Pong
 from raftkv.consensus.transport.peer_clocks import PeerClocks
 from raftkv.consensus.transport.proofs import Proofs, Transcript
-from raftkv.consensus.transport.tunnels import TUNNEL_MAGIC, Tunnels, TunnelTarget
+from raftkv.consensus.transport.tunnels import TUNNEL_MAGIC, Tunnels
 from raftkv.errors import ProtocolError
 from raftkv.replicator import Report
 from raftkv.tls.errors import explain, is_tls_failure
 from raftkv.tls.port import HANDSHAKE_BYTE
 from raftkv.util.secret_files import RotatingSecret
-from raftkv.util.setting_types import listening_hosts, split_address
+from raftkv.util.setting_types import listening_hosts
 from raftkv.versions import LATEST, V1, V10
 
 MAGIC: Final = b"RAFTKV1\n"
@@ -168,12 +171,10 @@ class Links:
         self.me = me
         self.admission: PeerAdmission
         """Must be set before :meth:`start`."""
-        self.routes: dict[str, str] = {}
-        """Local overrides of the addresses to dial, not shown in any status. Set before :meth:`start`."""
-        self.connector = Connector()
-        """Opens plain or TLS connections. Set before :meth:`start`."""
+        self.address_book = AddressBook()
+        """Its connector and routes must be set before :meth:`start`."""
         self._proofs = Proofs(secret)
-        self.tunnels = Tunnels(me.cluster_id, me.node_id, self._proofs, lambda: self.connector)
+        self.tunnels = Tunnels(me.cluster_id, me.node_id, self._proofs, self.address_book)
         self.cluster_version: Callable[[], int] = lambda: V1
         """Returns the current cluster version. Peers that do not support it are refused."""
         self.from_version_1 = False
@@ -267,6 +268,7 @@ class Links:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self.tunnels.stop()
         if self._server is not None:
             self._server.close()
         for link in list(self._out.values()):
@@ -346,7 +348,7 @@ class Links:
 
     def tunnel_target(self, peer: str) -> TunnelTarget | None:
         """Return where to open a tunnel to the member ``peer``, or None if no address is known."""
-        address = self.routes.get(peer) or next(iter(self.addresses(peer)), "")
+        address = self.address_book.routes.get(peer) or next(iter(self.addresses(peer)), "")
         return TunnelTarget(self.me.cluster_id, peer, address) if address else None
 
     def connected(self, peer: str) -> bool:
@@ -376,7 +378,7 @@ class Links:
         while True:
             try:
                 link = await self._dial(peer, purpose, attempt)
-            except (TimeoutError, OSError, asyncio.IncompleteReadError, HandshakeError, ValueError) as error:
+            except DIAL_ERRORS as error:
                 attempt += 1
                 last = self._on_dial_failed(peer, error, last)
                 called = await self._wait_to_redial(peer, delay * (0.5 + self._rng.random()))
@@ -440,28 +442,26 @@ class Links:
         if peer in self._severed:
             msg = f"this node is cut off from {peer} (FAULT CUT)"
             raise HandshakeError(msg)
-        route = self.routes.get(peer, "")
+        route = self.address_book.routes.get(peer, "")
         addresses = [route] if route else self.addresses(peer)
         if not addresses:
             msg = f"no address of {peer} is known"
             raise HandshakeError(msg)
-        address = addresses[attempt % len(addresses)]
-        host, port = split_address(address)
-        # TCP with TLS takes two round trips, and so does the handshake. Each gets the full timeout.
-        async with asyncio.timeout(HANDSHAKE_S):
-            reader, writer = await self.connector.dial(host, port)
-        async with asyncio.timeout(HANDSHAKE_S):
-            try:
-                await self._handshake_outbound(peer, purpose, address, reader, writer)
-                set_socket_options(writer)
-                return Outbound(reader, writer)
-            except BaseException:
-                writer.close()
-                raise
+        target = TunnelTarget(self.me.cluster_id, peer, addresses[attempt % len(addresses)])
+        greeted = await self.address_book.connect(target, partial(self._greet, target, purpose))
+        try:
+            async with asyncio.timeout(HANDSHAKE_S):
+                await self._finish_handshake(peer, greeted)
+            set_socket_options(greeted.writer)
+            return Outbound(greeted.reader, greeted.writer)
+        except BaseException:
+            greeted.writer.close()
+            raise
 
-    async def _handshake_outbound(
-        self, peer: str, purpose: str, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _greet(
+        self, target: TunnelTarget, purpose: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> Greeted:
+        peer, address = target.node_id, target.address
         self._check_certificate(writer, peer)
         nonce = self._nonce()
         hello = self._hello() | {"version": PROTOCOL_VERSION, "cluster": self.me.cluster_id, "to": peer, "nonce": nonce}
@@ -471,7 +471,11 @@ class Links:
         if reply.get("node") != peer:
             msg = f"{address} is node {reply.get('node')!r}, not {peer!r}"
             raise HandshakeError(msg)
-        proof = {"proof": self._proofs.answer(peer, reply, self._transcript(nonce, str(reply.get("nonce", ""))))}
+        proof = self._proofs.answer(peer, reply, self._transcript(nonce, str(reply.get("nonce", ""))))
+        return Greeted(reader, writer, reply, proof)
+
+    async def _finish_handshake(self, peer: str, greeted: Greeted) -> None:
+        reader, writer, reply, proof = greeted.reader, greeted.writer, greeted.reply, {"proof": greeted.proof}
         try:
             self._admit(peer, reply)
         except HandshakeError as error:
@@ -483,7 +487,7 @@ class Links:
 
     # ------------------------------------------------------------ in
     def _protocol_factory(self) -> asyncio.Protocol:
-        return self.connector.accept(
+        return self.address_book.connector.accept(
             lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(READ_BYTES), self._accept),
             pack_message({"error": "it requires TLS between members (tls_peers), and this node connected without TLS"}),
         )
@@ -564,6 +568,7 @@ class Links:
             self.admission.on_refused(peer, refusal)
             raise HandshakeError(str(reply["error"]), refusal)
         self._admit(peer, hello)
+        self.address_book.on_authenticated(peer, writer)
         writer.write(pack_message({"ok": True}))
         return peer, boot, hello.get("purpose") == "back"
 
@@ -624,7 +629,7 @@ class Links:
         }
 
     def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
-        if doubt := self.connector.certificate_error(writer, peer):
+        if doubt := self.address_book.connector.certificate_error(writer, peer):
             raise HandshakeError(doubt)
 
     def _nonce(self) -> str:

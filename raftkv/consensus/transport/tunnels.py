@@ -5,12 +5,16 @@ clients, and the node does not have the client's password or certificate. The pe
 prove that they know the peer secret, as for a peer link (:mod:`raftkv.consensus.transport.links`):
 
     dialler   "RAFTKVT\n" | u32 length | JSON {cluster, to, node, nonce}
-    acceptor  u32 length | JSON {nonce, proof, other_proofs} or {error}
+    acceptor  u32 length | JSON {nonce, proof, other_proofs, locates} or {error}
     dialler   u32 length | JSON {proof, request}
     acceptor  u32 length | JSON {ok} or {error}
 
 The dialler need not be a member of the acceptor's Raft group. FAULT CUT does not affect tunnels, so a node that was cut
 off can still be inspected and healed.
+
+A node that cannot reach another by name asks a few others where they last saw it, because a restarted node dials only
+some nodes. It sends {proof, locate} in place of the request, and gets {host}. Only an acceptor that sent ``locates``
+understands this.
 """
 
 from __future__ import annotations
@@ -18,16 +22,24 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, cast
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, cast
 
-from raftkv.consensus.transport.connectors import Connector, set_socket_options
+from raftkv.consensus.transport.addresses import DIAL_ERRORS, AddressBook, Greeted, TunnelTarget
+from raftkv.consensus.transport.connectors import set_socket_options
 from raftkv.consensus.transport.handshake import HANDSHAKE_S, HandshakeError, pack_message, read_message
 from raftkv.consensus.transport.proofs import Proofs, Transcript
 from raftkv.errors import RaftKVError
 from raftkv.tls.errors import explain, is_tls_failure
-from raftkv.util.setting_types import split_address
+from raftkv.util.setting_types import is_ip_address
+
+__all__ = ["TUNNEL_MAGIC", "TunnelError", "TunnelTarget", "Tunnels"]
 
 TUNNEL_MAGIC: Final = b"RAFTKVT\n"
+ASKED_MAX: Final = 3
+"""How many nodes are asked at a time where another one is."""
+ASK_INTERVAL_S: Final = 1.0
 _WRONG_MAGIC: Final = "wrong magic"
 """Part of the refusal from a release without tunnels."""
 
@@ -38,14 +50,6 @@ class TunnelError(RaftKVError):
     code = "UNREACHABLE"
 
 
-class TunnelTarget(NamedTuple):
-    """The node at the far end of a tunnel. ``address`` is its peer address."""
-
-    cluster_id: str
-    node_id: str
-    address: str
-
-
 def _refuse(_request: dict[str, Any], _writer: asyncio.StreamWriter) -> asyncio.Protocol:
     raise HandshakeError("it is starting or stopping")
 
@@ -53,11 +57,13 @@ def _refuse(_request: dict[str, Any], _writer: asyncio.StreamWriter) -> asyncio.
 class Tunnels:
     """Opens and accepts the tunnels of one node."""
 
-    def __init__(self, cluster_id: str, node_id: str, proofs: Proofs, connector: Callable[[], Connector]) -> None:
+    def __init__(self, cluster_id: str, node_id: str, proofs: Proofs, address_book: AddressBook) -> None:
         self._cluster_id = cluster_id
         self._node_id = node_id
         self._proofs = proofs
-        self._connector = connector
+        self._address_book = address_book
+        address_book.on_trouble = self._start_search
+        self._searches: dict[str, asyncio.Task[None]] = {}
         self.serve: Callable[[dict[str, Any], asyncio.StreamWriter], asyncio.Protocol] = _refuse
         """Returns the protocol for an authenticated request, or raises RaftKVError to refuse it. The protocol must
         keep a reference to the writer, which closes the connection when it is freed.
@@ -69,19 +75,18 @@ class Tunnels:
         """Open a tunnel, whose ``request`` goes to the target's :attr:`serve`. Raises TunnelError."""
         try:
             async with asyncio.timeout(HANDSHAKE_S):
-                reader, writer = await self._connector().dial(*split_address(target.address))
+                reader, writer, _, proof = await self._address_book.connect(target, partial(self._greet, target))
                 try:
-                    await self._handshake_outbound(target, request, reader, writer)
+                    writer.write(pack_message({"proof": proof, "request": request}))
+                    await read_message(reader)
                 except BaseException:
                     writer.close()
                     raise
-        except (OSError, asyncio.IncompleteReadError, HandshakeError, ValueError) as error:
+        except DIAL_ERRORS as error:
             raise TunnelError(f"cannot reach {target.node_id} at {target.address}: {_reason(error)}") from None
         return reader, writer
 
-    async def _handshake_outbound(
-        self, target: TunnelTarget, request: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def _greet(self, target: TunnelTarget, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Greeted:
         self._check_certificate(writer, target.node_id)
         set_socket_options(writer)
         nonce = secrets.token_hex(32)
@@ -89,9 +94,7 @@ class Tunnels:
         writer.write(TUNNEL_MAGIC + pack_message(hello))
         reply = await read_message(reader)
         transcript = _transcript(target.cluster_id, target.node_id, nonce, str(reply.get("nonce", "")))
-        proof = self._proofs.answer(target.node_id, reply, transcript)
-        writer.write(pack_message({"proof": proof, "request": request}))
-        await read_message(reader)
+        return Greeted(reader, writer, reply, self._proofs.answer(target.node_id, reply, transcript))
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Run the handshake that follows TUNNEL_MAGIC, and hand the connection to :attr:`serve`. Raises
@@ -103,7 +106,12 @@ class Tunnels:
         peer, nonce = str(hello.get("node")), secrets.token_hex(32)
         self._check_certificate(writer, peer)
         transcript = _transcript(self._cluster_id, self._node_id, str(hello.get("nonce", "")), nonce)
-        reply = await self._proofs.challenge(peer, {"nonce": nonce}, transcript, reader, writer)
+        reply = await self._proofs.challenge(peer, {"nonce": nonce, "locates": True}, transcript, reader, writer)
+        self._address_book.on_authenticated(peer, writer)
+        if "locate" in reply:
+            writer.write(pack_message({"host": self._address_book.host_of(str(reply["locate"]))}))
+            writer.close()
+            return
         if not isinstance(request := reply.get("request"), dict):
             raise HandshakeError("the tunnel's request is not an object")
         try:
@@ -121,8 +129,46 @@ class Tunnels:
         self.serve = _refuse
 
     def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
-        if doubt := self._connector().certificate_error(writer, peer):
+        if doubt := self._address_book.connector.certificate_error(writer, peer):
             raise HandshakeError(doubt)
+
+    # ------------------------------------------------------------ finding a node that has moved
+    def _start_search(self, target: TunnelTarget) -> None:
+        if target.node_id not in self._searches:
+            self._searches[target.node_id] = task = asyncio.create_task(self._search(target))
+            task.add_done_callback(lambda _: self._searches.pop(target.node_id))
+
+    async def _search(self, target: TunnelTarget) -> None:
+        """Ask other nodes, preferably of the same Raft group. No dial waits for this, so a dead node still fails fast."""
+        others = [item for item in self._address_book.reached() if item[0].node_id != target.node_id]
+        secrets.SystemRandom().shuffle(others)
+        others.sort(key=lambda item: item[0].cluster_id != target.cluster_id)
+        await asyncio.gather(asyncio.sleep(ASK_INTERVAL_S), *(self._ask(*item, target) for item in others[:ASKED_MAX]))
+
+    async def _ask(self, asked: TunnelTarget, at: str, target: TunnelTarget) -> None:
+        with suppress(*DIAL_ERRORS):
+            host = await self._exchange(asked, at, target.node_id)
+            if is_ip_address(host) and host != self._address_book.host_of(target.node_id):
+                await self._exchange(target, host, "")  # the address book keeps an address that works
+
+    async def _exchange(self, target: TunnelTarget, host: str, wanted: str) -> str:
+        """Ask ``target``, at the IP address ``host``, where the node ``wanted`` is."""
+        reader, writer, reply, proof = await self._address_book.connect_at(host, target, partial(self._greet, target))
+        try:
+            if not reply.get("locates"):
+                return ""
+            writer.write(pack_message({"proof": proof, "locate": wanted}))
+            async with asyncio.timeout(HANDSHAKE_S):
+                return str((await read_message(reader)).get("host"))
+        finally:
+            writer.close()
+
+    async def stop(self) -> None:
+        """End the searches in progress."""
+        searches = list(self._searches.values())
+        for task in searches:
+            task.cancel()
+        await asyncio.gather(*searches, return_exceptions=True)
 
 
 def _transcript(*parts: str) -> Transcript:

@@ -99,7 +99,7 @@ def make_replica(
         report=report,
         progress=_open_progress(directory, report),
     )
-    raft.links.routes, raft.links.connector = settings.peer_routes, connector
+    raft.links.address_book.routes, raft.links.address_book.connector = settings.peer_routes, connector
     raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
     raft.replica.placement.is_disk_full = lambda: disk.machine.alarms.nospace_alarm(settings.node_id) is not None
     membership = raft.replica.membership

@@ -166,7 +166,7 @@ async def test_an_unknown_node_is_admitted_and_dialled_back_at_its_address():
 @on_loop
 async def test_a_route_overrides_every_other_address():
     async with pair() as (one, other, to_second):
-        one.links.routes, to_second["n2"] = {"n2": other.address}, UNREACHABLE
+        one.links.address_book.routes, to_second["n2"] = {"n2": other.address}, UNREACHABLE
         await one.linked("n2")
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.access.users import User
-from raftkv.consensus.transport.connectors import Connector
+from raftkv.consensus.transport.addresses import AddressBook
 from raftkv.consensus.transport.handshake import HandshakeError, pack_message
 from raftkv.consensus.transport.proofs import Proofs
 from raftkv.consensus.transport.tunnels import TUNNEL_MAGIC, TunnelError, Tunnels, TunnelTarget
@@ -22,7 +22,7 @@ from raftkv.util.secret_files import RotatingSecret
     [("other", "n2", "peer secret differs"), ("s", "n3", "belongs to node 'n2'"), ("s", "n2", "know this user")],
 )
 def test_refusals(secret, node, says):
-    acceptor = Tunnels("c", "n2", Proofs(RotatingSecret(("s",))), Connector)
+    acceptor = Tunnels("c", "n2", Proofs(RotatingSecret(("s",))), AddressBook())
     acceptor.serve = partial(
         RelayedConnection, SimpleNamespace(access=SimpleNamespace(effective_user=lambda _: User()))
     )
@@ -42,6 +42,8 @@ def test_refusals(secret, node, says):
         async with await asyncio.start_server(accept, "127.0.0.1", 0) as server:
             target = TunnelTarget("c", node, f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
             with pytest.raises(TunnelError, match=says):
-                await Tunnels("c", "n1", Proofs(RotatingSecret((secret,))), Connector).open(target, {"user": "nobody"})
+                await Tunnels("c", "n1", Proofs(RotatingSecret((secret,))), AddressBook()).open(
+                    target, {"user": "nobody"}
+                )
 
     asyncio.run(play())

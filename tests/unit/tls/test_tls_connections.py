@@ -209,11 +209,11 @@ async def test_stalled_handshakes_are_evicted_for_new_ones(tls, authority, monke
 async def dialled(accepting, dialling):
     """Yield n1 and n2, where n2 dials n1, each using the given transport."""
     first = acceptor()
-    first.links.connector = accepting
+    first.links.address_book.connector = accepting
     first.links.set_members({})
     async with members(first):
         second = Member("n2", {"n1": first.address})
-        second.links.connector = dialling
+        second.links.address_book.connector = dialling
         async with members(second):
             yield first, second
 
