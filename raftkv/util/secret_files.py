@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftkv.errors import ConfigError
-from raftkv.util.setting_types import Password, Secret
+from raftkv.util.setting_types import SECRET_LENGTH_MAX, Password, Secret
 from raftkv.util.text_encoding import read_text
 
 EXTRA_SUFFIX: Final = ".extra"
@@ -31,10 +31,10 @@ class RotatingSecret:
 
 
 class SecretFiles(NamedTuple):
-    """The content of a secret's files. ``extra`` is None if there is no ``.extra`` file."""
+    """The content of a secret's files."""
 
     primary: Secret
-    extra: tuple[Secret, ...] | None = None
+    extra: tuple[Secret, ...] = ()
 
 
 @lru_cache(maxsize=64)
@@ -58,9 +58,7 @@ def read_secret_files(file: Path) -> SecretFiles:
     if text is None or not (primary := _parse(file, text)):
         raise ConfigError(f"{file} is {'missing' if text is None else 'empty'}")
     sibling = file.with_name(file.name + EXTRA_SUFFIX)
-    if (text := _read(sibling)) is None:
-        return SecretFiles(primary)
-    extra = tuple(_parse(sibling, line) for line in text.split("\n") if line.strip())
+    extra = tuple(_parse(sibling, line) for line in (_read(sibling) or "").split("\n") if line.strip())
     if len(extra) > EXTRA_VALUES_MAX:
         raise ConfigError(f"{sibling} has {len(extra)} values; keep at most {EXTRA_VALUES_MAX}")
     return SecretFiles(primary, extra)
@@ -82,4 +80,6 @@ def _parse(file: Path, text: str) -> Secret:
     try:
         return Password().read(without_line_end(text))
     except ValueError:
-        raise ConfigError(f"{file} has an invalid value; allowed: {Password().allowed.partition(';')[0]}") from None
+        raise ConfigError(
+            f"{file} has a value with a line break, a NUL or over {SECRET_LENGTH_MAX} characters"
+        ) from None

@@ -279,7 +279,14 @@ def reasons(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{number}: a lint exception names its code and its reason: noqa: S311 -- why, type: ignore[misc]  # why"
 
 
-RULES: Final[tuple[Rule, ...]] = (layers, server_layers, owners, purity, paths, reasons)
+def stale_secrets(source: Source) -> Iterator[str]:
+    if within(source.module, "raftkv.server") and source.module != "raftkv.server.access.node_secrets":
+        for number, line in enumerate(source.text.splitlines(), 1):
+            if re.search(r"(?<!secrets)\.(requirepass|peer_secret)\b", line):
+                yield f"{source.path}:{number}: the settings hold a secret's value from startup; use access.secrets"
+
+
+RULES: Final[tuple[Rule, ...]] = (layers, server_layers, owners, purity, paths, reasons, stale_secrets)
 
 
 @cache
@@ -380,6 +387,7 @@ INJECTED: Final[list[tuple[Rule, str, str, str]]] = [
     (purity, "raftkv/commands/x.py", "import time", "imports time"),
     (purity, "raftkv/machine/x.py", "from random import randrange", "imports random.randrange"),
     (paths, "raftkv/x.py", "x = '/ro" + "ot/data'", "x.py:1: a path of one machine"),
+    (stale_secrets, "raftkv/server/x.py", "key = node.settings.peer_secret", "use access.secrets"),
     (reasons, "raftkv/x.py", "x = 1  # no" + "qa", "x.py:1: a lint exception"),
     (reasons, "raftkv/x.py", "x = 1  # no" + "qa: S311", "x.py:1: a lint exception"),
     (reasons, "raftkv/x.py", "x = 1  # type: " + "ignore[misc]", "x.py:1: a lint exception"),

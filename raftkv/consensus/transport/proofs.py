@@ -5,7 +5,7 @@ sends a proof for each: one as ``proof``, and the rest as ``other_proofs``. The 
 among them. Two nodes therefore connect if they have any value in common.
 
 Releases before cluster version 10 have one value and read only ``proof``. For that field the acceptor uses the value
-that the peer last proved, and tries the next one if the peer hangs up.
+that the peer last proved, or else its own from startup, and tries the next one if the peer hangs up.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ class Proofs:
         self._secret = secret
         self._expected: dict[str, bytes] = {}
         """The value that each peer is thought to have."""
+        self._at_startup = self._keys()[0]
 
     def answer(self, peer: str, reply: dict[str, Any], transcript: Transcript) -> str:
         """Check the proofs in the acceptor's ``reply``, and return the dialler's proof. Raises HandshakeError."""
@@ -54,7 +55,7 @@ class Proofs:
         Raises HandshakeError unless it has a valid proof.
         """
         keys = self._keys()
-        if (expected := self._expected.get(peer)) in keys:
+        if (expected := self._expected.get(peer, self._at_startup)) in keys:
             first = keys.index(expected)
             keys = keys[first:] + keys[:first]
         proof, *others = (_sign(key, transcript.acceptor) for key in keys)

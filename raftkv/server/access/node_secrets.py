@@ -22,7 +22,7 @@ POLL_INTERVAL_S: Final = 1.0
 SETTLE_S: Final = 0.5
 """A change counts once a second read, this much later, finds the same. The first may have met a half-finished update."""
 GRACE_S: Final = 300.0
-"""How long an overwritten value stays valid if there is no ``.extra`` file, so that other nodes and clients can follow."""
+"""How long an overwritten value stays valid if there are no extra values, so that other nodes and clients can follow."""
 
 
 class _Source:
@@ -54,20 +54,20 @@ class _Source:
             self._log.warning("a secret's files are refused, the old values stay in use", name=self._name, error=found)
             return
         before, self._in_use = self._in_use, found
-        self._log.info("secret reloaded", name=self._name, extra_values=len(found.extra or ()))
+        self._log.info("secret reloaded", name=self._name, extra_values=len(found.extra))
         if found == before:  # after an error, which must not undo CONFIG SET
             return
-        if found.extra is not None or before.extra is not None:
+        if found.extra or before.extra:  # a staged rotation lists exactly the values to accept
             self._overwritten.clear()
         elif self.secret.values and (previous := self.secret.values[0]) != found.primary:
             self._overwritten = dict([(previous, now + GRACE_S), *self._overwritten.items()][:EXTRA_VALUES_MAX])
             self._log.warning(
-                "a secret was overwritten; its old value stays valid for a while, unless you create an empty .extra file",
+                "a secret was overwritten, and its old value stays valid for a while; to end that, copy its file to .extra",
                 name=self._name,
                 seconds=int(GRACE_S),
             )
         self._overwritten.pop(found.primary, None)
-        self.secret.values = tuple(dict.fromkeys((found.primary, *(found.extra or ()), *self._overwritten)))
+        self.secret.values = tuple(dict.fromkeys((found.primary, *found.extra, *self._overwritten)))
 
     def expire(self, now: float) -> None:
         for value in [value for value, end in self._overwritten.items() if end <= now]:

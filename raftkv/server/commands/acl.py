@@ -336,9 +336,9 @@ async def audit(context: ServerContext, argv: Argv) -> Reply:
     summary="Reload this node's secret files, and return fingerprints of the accepted passwords and peer secrets, the primary first.",
 )
 async def reload_secrets(context: ServerContext, _argv: Argv) -> Reply:
-    accepted = context.node.access.secrets
-    await accepted.reload()
-    found = {b"password": accepted.password.values, b"peer_secret": accepted.peer_secret.values}
+    node_secrets = context.node.access.secrets
+    await node_secrets.reload()
+    found = {b"password": node_secrets.password.values, b"peer_secret": node_secrets.peer_secret.values}
     return await asyncio.to_thread(
         lambda: {name: [fingerprint(value).encode() for value in values] for name, values in found.items()}
     )
