@@ -14,8 +14,8 @@ HANGS = "hangs"
 """In place of an address, this makes every lookup of the name wait forever."""
 
 
-def use_dns(table, own_address):
-    """Resolve ``*.test`` from the JSON file ``table``, and open connections from ``own_address``."""
+def use_dns(table, address):
+    """Resolve ``*.test`` from the JSON file ``table``, and open connections from ``address``."""
     resolve, connect = socket.getaddrinfo, asyncio.open_connection
 
     def getaddrinfo(host, *args, **kwargs):
@@ -30,7 +30,7 @@ def use_dns(table, own_address):
     async def open_connection(host, port, *args, **kwargs):
         if host.endswith(".test"):  # the event loop's resolver does not go through the socket module
             host = (await asyncio.to_thread(getaddrinfo, host, port))[0][4][0]
-        return await connect(host, port, *args, local_addr=(own_address, 0), **kwargs)
+        return await connect(host, port, *args, local_addr=(address, 0), **kwargs)
 
     inject(socket, "getaddrinfo", getaddrinfo)
     inject(asyncio, "open_connection", open_connection)

@@ -20,6 +20,7 @@ from raftkv.admin.children import PYTHON
 
 INJECTED = Path(__file__).parents[2] / "injected"
 ARGUMENTS = {
+    "address": "127.0.0.2",
     "ahead_ms": 1,
     "divisor": 2,
     "fails": True,
@@ -28,6 +29,7 @@ ARGUMENTS = {
     "minute_ms": 1,
     "name": "LCS",
     "seconds": 1,
+    "table": "table",
 }
 """A value for each parameter of the functions in ``tests/injected``."""
 NEEDS_PRELOADED_LIBRARY = {"activate_power_shim"}
