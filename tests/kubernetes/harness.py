@@ -132,8 +132,9 @@ class Namespace:
         self.kubectl("delete", "namespace", self.name, "--ignore-not-found", f"--wait={str(wait).lower()}")
 
     def describe(self) -> str:
-        """Return the pods, events and last log lines, for the report of a failed test."""
-        parts = [self.kubectl("get", "pods,pvc,jobs,events", check=False)]
+        """Return the pods, warnings and last log lines, for the report of a failed test."""
+        parts = [self.kubectl("get", "pods,pvc,jobs", check=False)]
+        parts.append(self.kubectl("get", "events", "--field-selector=reason!=Unhealthy,type=Warning", check=False))
         for pod in self.kubectl("get", "pods", "-o", "name").split():
             parts += [f"--- {pod}", self.kubectl("logs", pod, "--all-containers", "--tail=40", check=False)]
         return "\n".join(parts)

@@ -97,7 +97,7 @@ class Load:
         problems = [str(item)[:500] for result in results for item in (*result.violations[:3], result.note) if item]
         assert overall_validity(results) == "ok", "the history is not valid:\n" + "\n".join(problems)
         report = _report(history)
-        print(report)
+        print(report, *report.failed[:3], *report.failed_plain[:3], sep="\n  ")
         return report
 
     def check_restored(self, moment: float, margin_s: float = 0.25) -> int:
@@ -154,9 +154,11 @@ def _attempted(writes: list[Operation], start: float, end: float) -> bool:
 def new_load() -> Iterator[Load]:
     """Start the load pod in a namespace of its own, so that it outlives the namespace under test."""
     with new_namespace("raftkv-load") as namespace:
-        pod = ["--image", IMAGE, "--image-pull-policy=IfNotPresent", "--restart=Never"]
-        overrides = json.dumps({"spec": {"terminationGracePeriodSeconds": 1}})
-        namespace.kubectl("run", "load", *pod, "--overrides", overrides, "--command", "--", "sleep", "infinity")
+        # Without a request, a busy machine starves the clients, which looks like an outage.
+        container = {"name": "load", "image": IMAGE, "imagePullPolicy": "IfNotPresent"}
+        container |= {"command": ["sleep", "infinity"], "resources": {"requests": {"cpu": "100m"}}}
+        spec = {"containers": [container], "terminationGracePeriodSeconds": 1}
+        namespace.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "load"}, "spec": spec})
         namespace.kubectl("wait", "--for=condition=Ready", "pod/load", f"--timeout={WITHIN_S}s")
         program = Path(__file__).with_name("load_clients.py").read_text(encoding="utf-8")
         words = namespace.kubectl_words("exec", "-i", "load", "--", "python", "-c", program)
