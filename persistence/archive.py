@@ -18,6 +18,14 @@ file therefore follows another if its previous term equals the term of the prece
 detects replaced files, and the cluster id detects files from another cluster. A cluster that was founded again has the
 same id and may repeat the same terms, so a writer must also compare its incarnation ID.
 
+The members of a Raft group can also write a **shared archive** in turn (:mod:`persistence.shared_archive`)::
+
+    DIR/<index>-<term>-<timestamp>-<time taken>.backup
+    DIR/<first>-<last>-<last term>-<last timestamp>.entries
+
+It holds one incarnation, so every file is a part of the same committed history, whoever wrote it and however late. Files
+may therefore overlap, their chain of digests is not checked, and the runs follow from the names.
+
 Every file is written under a temporary name, synced and renamed. A crash loses at most the entries that were not
 flushed, and the node's log still has those. After any failure the writer must be reopened.
 """
@@ -43,6 +51,7 @@ INCARNATION: Final = "incarnation"
 _RUN = re.compile(r"\d{8}", re.ASCII)
 _BASE = re.compile(r"(\d{20})-(\d{20})" + re.escape(BASE_SUFFIX), re.ASCII)
 _ENTRIES = re.compile(r"(\d{20})-(\d{20})" + re.escape(ENTRIES_SUFFIX), re.ASCII)
+_SHARED = re.compile(rf"(\d{{20}})-(\d{{1,20}})-(\d{{1,20}})-(\d{{1,20}})(\{BASE_SUFFIX}|\{ENTRIES_SUFFIX})", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +70,9 @@ class BaseFile:
     path: str
     index: int
     term: int
+    stamp_ms: int | None = None
+    """Only a shared archive has this and the next field in its names."""
+    taken_ms: int = 0
 
 
 class EntriesFile(NamedTuple):
@@ -69,6 +81,9 @@ class EntriesFile(NamedTuple):
     path: str
     first: int
     last: int
+    last_term: int = 0
+    """Only a shared archive has this and the next field in its names."""
+    last_stamp_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +97,8 @@ class Run:
     path: str
     bases: tuple[BaseFile, ...]
     entries: tuple[EntriesFile, ...]
+    redundant: tuple[EntriesFile, ...] = ()
+    """The files of a shared archive whose entries are all in other files."""
 
     @property
     def first(self) -> int:
@@ -103,7 +120,34 @@ def runs(path: str, files: Files) -> list[Run]:
     """
     if not files.exists(path):
         raise ArchiveError(f"there is no archive {path}")
-    return [_run(path, name, files) for name in files.listdir(path) if _RUN.fullmatch(name)]
+    names = files.listdir(path)
+    return [_run(path, name, files) for name in names if _RUN.fullmatch(name)] or shared_runs(path, names)
+
+
+def shared_runs(path: str, names: Iterable[str]) -> list[Run]:
+    """Return the runs of the shared archive whose files are ``names``, oldest first."""
+    found: list[tuple[int, int, BaseFile | EntriesFile]] = []
+    for match in filter(None, map(_SHARED.fullmatch, names)):
+        first, second, third, fourth = map(int, match.groups()[:4])
+        if match[5] == BASE_SUFFIX:
+            found.append((first, first, BaseFile(join(path, match[0]), first, second, third, fourth)))
+        else:  # it continues from the state before its first entry
+            found.append((first - 1, second, EntriesFile(join(path, match[0]), first, second, third, fourth)))
+    groups: list[tuple[list[BaseFile], list[EntriesFile], list[EntriesFile]]] = []
+    reached = -1
+    for start, end, file in sorted(found, key=lambda item: (item[0], -item[1], item[2].path)):
+        if start > reached:
+            groups.append(([], [], []))
+        bases, entries, redundant = groups[-1]
+        if isinstance(file, BaseFile):
+            bases.append(file)
+        else:
+            (entries if end > reached else redundant).append(file)
+        reached = max(reached, end)
+    return [
+        Run(number, path, tuple(bases), tuple(entries), tuple(redundant))
+        for number, (bases, entries, redundant) in enumerate(groups, 1)
+    ]
 
 
 def _run(path: str, name: str, files: Files) -> Run:
@@ -156,7 +200,7 @@ def entries_after(files: Files, run: Run, start: LogPosition, cluster_id: str) -
                 f"{entries_file.path} expects entry {at.index} to have term {header.previous_term}, but it has term {at.term}: "
                 "the histories diverge"
             )
-        if before is not None and header.chain != before.digest:
+        if before is not None and header.chain != before.digest and not entries_file.last_term:
             raise ArchiveError(
                 f"{entries_file.path} does not continue the file with entries {before.first} to {before.last}: a file "
                 "was replaced"
@@ -177,10 +221,28 @@ def entries_after(files: Files, run: Run, start: LogPosition, cluster_id: str) -
 
 
 # ------------------------------------------------------------------ writing
+START_POSITION: Final = LogPosition(0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class WriterState:
+    """A copy of an :class:`ArchiveWriter`'s attributes, for another thread or process."""
+
+    run: int = 0
+    archived: LogPosition = START_POSITION
+    added: LogPosition = START_POSITION
+    stamp_ms: int = 0
+    buffered_bytes: int = 0
+    base_index: int = 0
+    base_taken_ms: int = 0
+    unusable: str = ""
+    incarnation: str = ""
+
+
 class ArchiveWriter:
     """An archive open for writing. Not thread-safe. After any failure it must be reopened."""
 
-    def __init__(self, path: str, cluster_id: str, files: Files, lock: FileLock) -> None:
+    def __init__(self, path: str, cluster_id: str, files: Files, lock: FileLock | None) -> None:
         """Use :meth:`open`."""
         self.path = path
         self.cluster_id = cluster_id
@@ -316,10 +378,17 @@ class ArchiveWriter:
 
         Raises the same errors as :func:`save_backup`.
         """
-        name = f"{origin.index:020d}-{origin.term:020d}{BASE_SUFFIX}"
-        info = save_backup(self._files, self._directory, join(self._directory, name), origin, read, observer)
+        info = self._save_base(f"{origin.index:020d}-{origin.term:020d}{BASE_SUFFIX}", origin, read, observer)
         self.base_index, self.base_taken_ms = origin.index, origin.taken_ms
         return info
+
+    def _save_base(
+        self, name: str, origin: BackupHeader, read: Callable[[int, int], bytes], observer: ContentObserver
+    ) -> BackupInfo:
+        return save_backup(self._files, self._directory, join(self._directory, name), origin, read, observer)
+
+    def _entries_name(self, header: EntriesHeader) -> str:
+        return f"{header.first:020d}-{header.last:020d}{ENTRIES_SUFFIX}"
 
     def add(self, entries: Iterable[ArchivedEntry]) -> None:
         """Buffer log entries for the next :meth:`flush`, without writing to disk.
@@ -339,6 +408,20 @@ class ArchiveWriter:
             self.added, self.timestamp_ms = LogPosition(entry.index, entry.term), entry.stamp_ms
 
     @property
+    def state(self) -> WriterState:
+        return WriterState(
+            self.run,
+            self.archived,
+            self.added,
+            self.timestamp_ms,
+            self.buffered_bytes,
+            self.base_index,
+            self.base_taken_ms,
+            self.unusable,
+            self.incarnation,
+        )
+
+    @property
     def buffered_bytes(self) -> int:
         """The uncompressed size of the buffered entries."""
         return self._writer.raw_bytes if self._writer else 0
@@ -348,7 +431,7 @@ class ArchiveWriter:
         if self._writer is None:
             return 0
         header, content = self._writer.finish()
-        path = join(self._directory, f"{header.first:020d}-{header.last:020d}{ENTRIES_SUFFIX}")
+        path = join(self._directory, self._entries_name(header))
         part = path + PART_SUFFIX
         file = self._files.open(part, create=True)
         try:
@@ -366,7 +449,8 @@ class ArchiveWriter:
     def close(self) -> None:
         """Discard buffered entries and release the lock. Idempotent."""
         self._writer = None
-        self._lock.release()
+        if self._lock is not None:
+            self._lock.release()
 
     def __enter__(self) -> Self:
         return self

@@ -152,6 +152,11 @@ def stream_backup(
     return BackupInfo(origin, facts, tee.put_bytes)
 
 
+def snapshot_content(origin: BackupHeader, read: Callable[[int, int], bytes]) -> Iterator[bytes]:
+    """Yield the content of the snapshot that :func:`stream_backup` would copy, for callers that need only its start."""
+    yield from SnapshotContent(_TeeReader(f"the snapshot of entry {origin.index}", origin.snapshot_bytes, read, None))
+
+
 def save_backup(
     files: Files,
     directory: str,

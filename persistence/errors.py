@@ -12,6 +12,13 @@ class PersistenceError(Exception):
     definite = True
 
 
+class StorageError(Exception):
+    """An object store or a key cannot be used; the message says why and what to do.
+
+    It says nothing about the files, so it is no PersistenceError, which readers take for damage.
+    """
+
+
 class OutOfRangeError(PersistenceError, IndexError):
     """The caller used an index that is not in the log, or appended an entry that would leave a gap."""
 

@@ -62,15 +62,17 @@ def restore_ranges(path: str, files: Files) -> list[RestoreRange]:
 def _range(run: Run, files: Files) -> RestoreRange | None:
     if not run.first:
         return None
-    bases = [_info(files, file.path) for file in (run.bases[0], run.bases[-1])] if run.bases else []
+    bases = [(file.index, _stamp_ms(files, file)) for file in (*run.bases[:1], *run.bases[-1:])]
     headers = [header_of(files, file.path) for file in (run.entries[0], run.entries[-1])] if run.entries else []
-    ends = [(info.origin.index, info.facts.stamp_ms) for info in bases] + [
-        (header.last, header.last_stamp_ms) for header in headers
-    ]
-    begin = (1, headers[0].first_stamp_ms) if headers and run.first == 1 else (run.first, bases[0].facts.stamp_ms)
-    cluster_id = headers[0].cluster_id if headers else bases[0].origin.cluster_id
+    ends = bases + [(header.last, header.last_stamp_ms) for header in headers]
+    begin = (1, headers[0].first_stamp_ms) if headers and run.first == 1 else bases[0]
+    cluster_id = headers[0].cluster_id if headers else _info(files, run.bases[0].path).origin.cluster_id
     last, last_stamp_ms = max(ends)
     return RestoreRange(run, cluster_id, *begin, last, last_stamp_ms)
+
+
+def _stamp_ms(files: Files, base: BaseFile) -> int:
+    return _info(files, base.path).facts.stamp_ms if base.stamp_ms is None else base.stamp_ms
 
 
 def _info(files: Files, path: str) -> BackupInfo:
@@ -129,7 +131,7 @@ def _base(run: Run, files: Files, to_index: int | None, to_ms: int | None) -> Ba
     for file in reversed(run.bases):
         if to_index is not None and file.index > to_index:
             continue
-        if to_ms is not None and _info(files, file.path).facts.stamp_ms > to_ms:
+        if to_ms is not None and _stamp_ms(files, file) > to_ms:
             continue
         return file
     return None
@@ -217,13 +219,19 @@ def prune(path: str, files: Files, *, from_index: int | None = None, from_ms: in
     base = _base(oldest, files, from_index, from_ms)
     if base is not None:
         _verify_base(base, files)
+    return delete_before(runs(path, files), oldest, base, files)
+
+
+def delete_before(found: list[Run], oldest: Run, base: BaseFile | None, files: Files) -> list[str]:
+    """Delete the runs before ``oldest``, and what that run holds before ``base``. Return the deleted paths."""
     obsolete: list[str] = []
-    for run in runs(path, files):
+    for run in found:
+        entries = sorted((*run.entries, *run.redundant), key=lambda file: file.last)
         if run.number < oldest.number:
-            obsolete += [*(file.path for file in run.bases), *(file.path for file in run.entries)]
+            obsolete += [*(file.path for file in run.bases), *(file.path for file in entries)]
         elif run.number == oldest.number and base is not None:
             obsolete += [file.path for file in run.bases if file.index < base.index]
-            obsolete += [file.path for file in run.entries if file.last <= base.index]
+            obsolete += [file.path for file in entries if file.last <= base.index]
     for item in obsolete:
         files.unlink(item)
         files.fsync_dir(item.rpartition("/")[0])  # sync each deletion, so that a power cut leaves no gap

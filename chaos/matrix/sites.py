@@ -19,7 +19,7 @@ from chaos.disk import Call
 ROOT: Final = Path(__file__).resolve().parents[2]
 PRODUCT: Final = ("persistence", "raftkv")
 FILES_IMPLEMENTATIONS: Final = frozenset(
-    {"persistence/files.py", "persistence/overlay.py", "raftkv/server/telemetry/timing.py"}
+    {"persistence/files.py", "persistence/overlay.py", "persistence/storage.py", "raftkv/server/telemetry/timing.py"}
 )
 """The implementations of the Files interface."""
 EXEMPT: Final = frozenset({"raftkv/server/access/audit_log.py"})
@@ -70,7 +70,7 @@ PHASES: Final = {
     "ArchiveWriter.open": "open archive",
     "ArchiveWriter.begin_run": "begin run of archive",
     "ArchiveWriter.flush": "archive",
-    "prune": "prune archive",
+    "delete_before": "prune archive",
     "DataDirectory.set_aside": "set aside",
     "DataDirectory.finish_setting_aside": "set aside",
     "DataDirectory.begin_log": "begin log",

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from typing import Any, Final, Self
+from typing import Any, Final, Protocol, Self
 
 from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.endpoint import Endpoint
@@ -19,6 +19,12 @@ LEASE_MS: Final = 30_000
 RENEW_S: Final = 5.0
 PAUSE_MS: Final = 2000
 REPLY_S: Final = 60.0
+
+
+class Connectable(Protocol):
+    """A way to reach one node, such as an :class:`Endpoint`."""
+
+    def connect(self, reply_timeout_s: float | None = None, /) -> Connection: ...
 
 
 def is_sharded(endpoint: Endpoint) -> bool:
@@ -69,7 +75,7 @@ class ShardHold:
     Callers therefore verify what they have copied. Methods raise RaftKVError.
     """
 
-    def __init__(self, shards: dict[int, Endpoint]) -> None:
+    def __init__(self, shards: Mapping[int, Connectable]) -> None:
         self._shards = dict(sorted(shards.items()))
         self._connections: list[Connection] = []
         self._lock = threading.Lock()

@@ -71,14 +71,12 @@ def conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]
     ):
         if getattr(settings, low) > getattr(settings, high):
             yield (low, high), f"{low} must not be above {high}, {why}"
-    if settings.archive_dir is not None and _is_in_use(settings.archive_dir, settings.data_dir):
-        yield (
-            ("archive_dir", "data_dir"),
-            (
-                f"archive_dir ({settings.archive_dir}) is where the node keeps its own files; use a separate directory, ideally "
-                "on another disk"
-            ),
-        )
+    for name in ("archive_dir", "backup_to"):
+        if isinstance(path := getattr(settings, name), Path) and _is_in_use(path, settings.data_dir):
+            yield (
+                (name, "data_dir"),
+                f"{name} ({path}) is where the node keeps its own files; use a separate directory, ideally on another disk",
+            )
     yield from _tier_conflicts(settings)
 
 

@@ -22,6 +22,7 @@ from raftkv.util.setting_types import (
     Databases,
     FilePath,
     Integer,
+    Location,
     Members,
     MemoryLimit,
     Name,
@@ -688,10 +689,11 @@ class SettingsSchema:
     snapshot_level: int = _setting(3, Integer(1, 19), "zstd level of snapshots: higher is smaller and slower.")
 
     # -- Archive
-    archive_dir: Path | None = _setting(
+    archive_dir: Path | str | None = _setting(
         None,
-        FilePath(optional=True),
-        "Archive of committed entries for point-in-time recovery. Each node needs its own directory, ideally on another disk.",
+        Location(),
+        "Archive of committed entries for point-in-time recovery. All nodes share an S3 prefix, or the directory in "
+        "backup_to. Any other directory belongs to one node, and is best on another disk.",
     )
     archive_file_bytes: int = _setting(
         16 * MIB, Size(4 * KIB, GIB), "Close an archive file at this size, before compression."
@@ -714,6 +716,22 @@ class SettingsSchema:
         "Log retained for a lagging or failing archive. Beyond this size the archive gets a gap.",
     )
 
+    # -- Scheduled backups
+    backup_to: Path | str | None = _setting(
+        None, Location(), "S3 prefix or shared directory for scheduled backups. Give every node the same."
+    )
+    backup_interval_s: int = _setting(
+        86_400, Integer(1, INT31_MAX), "Time from the start of one scheduled backup to the next.", unit="seconds"
+    )
+    backup_keep: int = _setting(
+        7, Integer(1, 1000), "Number of scheduled backups to keep. A shared archive is kept back to the oldest."
+    )
+    backup_recipients: tuple[str, ...] = _setting(
+        (),
+        Names(r"age1[02-9ac-hj-np-z]{58}", "age public keys (age1...), separated by commas"),
+        "Encrypt scheduled backups and a shared archive for these keys.",
+    )
+
     # -- Logging
     loglevel: Literal["debug", "info", "warning", "error"] = _setting(
         "info", Choice(("debug", "info", "warning", "error")), "Minimum severity of logged messages.", runtime=True
@@ -729,6 +747,16 @@ class SettingsSchema:
     )
     logfile_bytes: int = _setting(100 * MIB, Size(MIB, 1024 * GIB), "Size at which the logfile is rotated.")
     logfile_keep: int = _setting(14, Integer(1, 100_000), "Number of rotated logfiles to keep; older ones are deleted.")
+
+    @property
+    def own_archive(self) -> Path | None:
+        """``archive_dir``, if it belongs to this node alone."""
+        return self.archive_dir if isinstance(self.archive_dir, Path) and self.archive_dir != self.backup_to else None
+
+    @property
+    def shared_archive(self) -> Path | str | None:
+        """``archive_dir``, if all nodes share it."""
+        return self.archive_dir if self.own_archive is None else None
 
     @property
     def database_count(self) -> int:
@@ -750,6 +778,7 @@ GROUPS: Final = {
     "Eventual databases": "eventual",
     "Durability": "fsync",
     "Archive": "archive_dir",
+    "Scheduled backups": "backup_to",
     "Logging": "loglevel",
 }
 """Maps the title of each section of the settings reference to the first setting in that section."""

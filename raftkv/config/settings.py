@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
@@ -84,7 +85,8 @@ def _derive(settings: Settings) -> None:
 
 def invalid_value_error(setting: Setting, value: object, source: str, error: ValueError) -> ConfigError:
     """Build the error for a setting that has an invalid value."""
-    shown = "***" if setting.secret else repr(str(value))
+    is_misplaced_secret = re.search(r"AGE-SECRET-KEY|://[^/]*:.*@", str(value), re.IGNORECASE)
+    shown = "***" if setting.secret or is_misplaced_secret else repr(str(value))
     where = f" ({source})" if source else ""
     return ConfigError(f"setting {setting.name} = {shown}{where} is invalid: {error}; allowed: {setting.kind.allowed}")
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftkv.admin.topology import LOOPBACK
 from raftkv.config import SETTINGS, Settings, load_keywords
 from raftkv.errors import ConfigError
-from raftkv.util.setting_types import FilePath
+from raftkv.util.setting_types import FilePath, Location
 
 MEMORY_DIRECTORY: Final = "/dev/shm"  # noqa: S108 -- only the parent of a private directory
 DEFAULTS: Final = {
@@ -104,8 +104,10 @@ def _working_directory(keywords: Mapping[str, Any]) -> Path:
     with suppress(FileNotFoundError):
         return Path.cwd()
     for name, value in keywords.items():
-        is_path = name in SETTINGS and isinstance(SETTINGS[name].kind, FilePath) and isinstance(value, str | Path)
-        if is_path and value and not Path(value).is_absolute():
+        is_path = (
+            name in SETTINGS and isinstance(SETTINGS[name].kind, FilePath | Location) and isinstance(value, str | Path)
+        )
+        if is_path and value and "://" not in str(value) and not Path(value).is_absolute():
             raise ConfigError(
                 f"{name} ({value}) is a relative path, but the working directory has been deleted; "
                 "give an absolute path, or change to a directory that exists"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from raftkv.errors import InvariantError
@@ -31,11 +32,24 @@ class StateSummary:
         incomplete.
         """
         keys, _ = parse_end_frame(self._tail)
+        return self._stamp_ms(), keys
+
+    @classmethod
+    def stamp_of(cls, content: Iterable[bytes]) -> int:
+        """Return the last entry's timestamp, for which the start of the snapshot suffices. Raises InvariantError."""
+        summary = cls()
+        for piece in content:
+            summary.feed(piece)
+            if len(summary._head) == _HEAD_BYTES:
+                break
+        return summary._stamp_ms()
+
+    def _stamp_ms(self) -> int:
         try:
             at = 4 + (1 if self._head[4] >> 4 == 0x9 else 3)
             for _ in range(2):
                 at = self._number(at)[1]
-            return self._number(at)[0], keys
+            return self._number(at)[0]
         except (IndexError, KeyError):
             msg = "snapshot data is damaged: it does not begin with a state header. Choose another snapshot or backup"
             raise InvariantError(msg) from None

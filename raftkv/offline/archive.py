@@ -2,14 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 from persistence.archive import runs
 from persistence.files import Files, OsFiles
 from persistence.points import prune, restore_ranges, verify
+from persistence.storage import Storage
 from raftkv.errors import RaftKVError
 from raftkv.offline.backup import translate_errors
 from raftkv.offline.points import parse_index, parse_time
+from raftkv.offline.recovery_point import choose_cluster, stored_clusters
+
+
+def archives_in(source: str, storage: Storage) -> list[str]:
+    """Return the archive of each group in a repository, or else ``source`` itself. Raises RaftKVError."""
+    if not (clusters := stored_clusters(source, storage)):
+        return [source]
+    if not (found := dict.fromkeys(path for cluster in clusters for path in cluster.logs(storage))):
+        raise RaftKVError(f"{source} contains no archived entries; see raftkv backup ls")
+    return list(found)
+
+
+def prune_newest(source: str, keep_from: str, storage: Storage, warn: Callable[[str], None]) -> list[str]:
+    """Prune the archives of the newest cluster in a repository, or else ``source`` itself. Raises RaftKVError."""
+    clusters = stored_clusters(source, storage)
+    paths = choose_cluster(clusters, None, "", storage, warn).logs(storage) if clusters else [source]
+    if len(paths) > 1 and parse_index(keep_from) is not None:
+        raise RaftKVError("each shard has its own indexes; write --keep-from as a time such as 2026-11-21T14:03:07Z")
+    return [deleted for path in paths for deleted in prune_archive(path, keep_from, storage)]
 
 
 def list_runs(path: str, files: Files | None = None) -> list[dict[str, Any]]:
@@ -43,11 +65,10 @@ def list_runs(path: str, files: Files | None = None) -> list[dict[str, Any]]:
 
 
 def _size(files: Files, path: str) -> int:
-    file = files.open_read(path)
-    try:
+    if isinstance(files, Storage):
+        return files.stored_bytes(path)
+    with closing(files.open_read(path)) as file:
         return file.size()
-    finally:
-        file.close()
 
 
 def verify_archive(path: str, files: Files | None = None) -> list[dict[str, str]]:

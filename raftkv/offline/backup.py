@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from persistence.age import parse_identities
 from persistence.backup import (
     Backup,
     BackupHeader,
@@ -15,18 +16,26 @@ from persistence.backup import (
     save_backup,
     stream_backup,
 )
-from persistence.errors import PersistenceError
+from persistence.errors import PersistenceError, StorageError
 from persistence.files import Files, OsFiles
+from persistence.pipe import CallbackSink
+from persistence.s3 import is_url, split_url
+from persistence.storage import Progress, Storage, is_directory, no_progress, parent_of
 from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
+from raftkv.util.temporary import large_files_directory
 
 __all__ = [
     "BackupHeader",
     "BackupInfo",
     "EventualPart",
+    "Storage",
     "format_timestamp",
     "info",
+    "is_directory",
     "open_backup",
+    "open_storage",
+    "require_new",
     "save",
     "stream",
     "translate_errors",
@@ -39,28 +48,57 @@ Read = Callable[[int, int], bytes]
 
 @contextmanager
 def translate_errors(path: str) -> Iterator[None]:
-    """Convert PersistenceError and OSError into a RaftKVError that names the file."""
+    """Convert PersistenceError, StorageError and OSError into a RaftKVError that names the file."""
     try:
         yield
-    except PersistenceError as error:
+    except (PersistenceError, StorageError) as error:
         raise RaftKVError(str(error)) from error
     except OSError as error:
         raise RaftKVError(f"cannot use {error.filename or path}: {error.strerror or error}") from error
 
 
+def open_storage(
+    identity: Path | None = None, *, recipients: Sequence[str] = (), progress: Progress = no_progress
+) -> Storage:
+    """Return the storage for one command, with the secret keys in the file ``identity``. Raises RaftKVError."""
+    with translate_errors(str(identity)):
+        keys = [] if identity is None else parse_identities(identity.read_text("ascii", "replace"), str(identity))
+        return Storage(
+            recipients=recipients,
+            identities=keys,
+            temporary=large_files_directory(),
+            progress=progress,
+            lists_once=True,
+        )
+
+
+def require_new(path: str, files: Files) -> None:
+    """Raise RaftKVError if ``path`` exists, or cannot be accessed."""
+    with translate_errors(path):
+        if is_url(path) and not split_url(path)[1]:
+            raise RaftKVError(f"{path} is a bucket; add a name for the backup")
+        if files.exists(path):
+            raise RaftKVError(f"{path} exists; nothing was written. Choose another name, or remove it")
+
+
 def save(path: str, origin: BackupHeader, read: Read, files: Files | None = None) -> BackupInfo:
     """Write a verified backup atomically to ``path``, which must not exist. Raises RaftKVError."""
     files = files or OsFiles()
-    if files.exists(path):
-        raise RaftKVError(f"{path} exists; nothing was written. Choose another name, or remove it")
+    require_new(path, files)
     with translate_errors(path):
-        return save_backup(files, str(Path(path).parent), path, origin, read, StateSummary())
+        return save_backup(files, parent_of(path), path, origin, read, StateSummary())
 
 
-def stream(write: Callable[[bytes], None], origin: BackupHeader, read: Read) -> BackupInfo:
+def stream(write: Callable[[bytes], None], origin: BackupHeader, read: Read, storage: Storage) -> BackupInfo:
     """Write a backup to a pipe. The receiver must check it with ``raftkv backup verify``. Raises RaftKVError."""
+    sink = storage.encrypting(CallbackSink(write))
     with translate_errors("the output"):
-        return stream_backup(write, origin, read, StateSummary())
+        try:
+            info = stream_backup(sink.write, origin, read, StateSummary())
+            sink.finish()
+        finally:
+            sink.abort()
+    return info
 
 
 def info(path: str, files: Files | None = None) -> BackupInfo:

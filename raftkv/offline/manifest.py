@@ -12,8 +12,8 @@ other shard's source.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
-from hashlib import sha256
 from itertools import groupby
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -22,23 +22,23 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from persistence.directory import write_file
-from persistence.files import Files, OsFiles
+from persistence.directory import read_file, write_file
+from persistence.files import Files, OsFiles, join
+from persistence.storage import is_directory, parent_of
 from raftkv.errors import InvariantError, RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.state import ShardState
-from raftkv.offline.backup import open_backup, translate_errors
+from raftkv.offline.backup import BackupHeader, translate_errors
+from raftkv.offline.checked_json import CHECKSUM_FIELD, encode_checked, encode_indented, has_valid_checksum
 from raftkv.offline.cuts import Conflict, Progress, conflicts, parts_to_commit, progress_of
 from raftkv.offline.state import shard_state_of
-from raftkv.serialization import encode_json
 from raftkv.store.slots import SLOTS
-from raftkv.util.paths import is_dir
 
 MANIFEST: Final = "manifest.json"
+SHARD_FILE: Final = re.compile(r"shard-\d+\.backup", re.ASCII)
 FORMAT_VERSION: Final = 3
 _CHECKSUM_VERSION: Final = 3
-_CHECKSUM_FIELD: Final = b',\n "checksum": '
 _RANGES_SHOWN: Final = 5
 
 
@@ -99,14 +99,13 @@ def candidate(source: str, cluster_id: str, index: int, term: int, machine: Stat
     return Candidate(Part(state.number, source, cluster_id, index, term), empty.shards, progress_of(machine))
 
 
-def backup_candidate(directory: Path, name: str) -> Candidate:
-    """Describe a backup file without loading its keys. Raises RaftKVError."""
-    with open_backup(str(directory / name)) as backup:
-        try:
-            machine = shard_state_of(backup)
-        except InvariantError as error:
-            raise RaftKVError(f"{directory / name}: {error.message}") from error
-        return candidate(name, backup.origin.cluster_id, backup.origin.index, backup.origin.term, machine)
+def backup_candidate(name: str, origin: BackupHeader, content: Iterable[bytes]) -> Candidate:
+    """Describe a backup file from the start of its snapshot's content. Raises RaftKVError."""
+    try:
+        machine = shard_state_of(content)
+    except InvariantError as error:
+        raise RaftKVError(f"{name}: {error.message}") from error
+    return candidate(name, origin.cluster_id, origin.index, origin.term, machine)
 
 
 def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> tuple[Manifest, list[int]]:
@@ -207,39 +206,39 @@ def format_slots(slots: Iterable[int]) -> str:
 
 
 # ---------------------------------------------------------------- the file
-def is_sharded_backup(path: Path) -> bool:
+def shard_file(number: int) -> str:
+    """Return the name of a shard's file in a backup that was taken from the running cluster."""
+    return f"shard-{number}.backup"
+
+
+def is_sharded_backup(path: str, files: Files) -> bool:
     """Return whether ``path`` is a directory with a manifest. Raises RaftKVError if it cannot be accessed."""
-    with translate_errors(str(path)):
-        return is_dir(path) and (path / MANIFEST).exists()
+    with translate_errors(path):
+        return is_directory(path, files) and files.exists(join(path, MANIFEST))
 
 
 def encode_manifest(manifest: Manifest) -> bytes:
-    """Return the content of the file. Its last field is the SHA-256 of all bytes before that field's comma."""
-    text = msgspec.json.format(encode_json(manifest), indent=1)
-    return text + b"\n" if manifest.format < _CHECKSUM_VERSION else _sealed(text.removesuffix(b"\n}"))
+    """Return the content of the file."""
+    return encode_indented(manifest) + b"\n" if manifest.format < _CHECKSUM_VERSION else encode_checked(manifest)
 
 
-def _sealed(content: bytes) -> bytes:
-    return b'%b%b"%b"\n}\n' % (content, _CHECKSUM_FIELD, sha256(content).hexdigest().encode())
-
-
-def write_manifest(directory: Path, manifest: Manifest, files: Files | None = None) -> None:
+def write_manifest(directory: str | Path, manifest: Manifest, files: Files | None = None) -> None:
     """Write the manifest atomically, which completes the backup in ``directory``. Raises RaftKVError."""
-    files = files or OsFiles()
-    with translate_errors(str(directory)):
-        write_file(str(directory), MANIFEST, encode_manifest(manifest), files)
-        files.fsync_dir(str(directory.parent))
+    files, directory = files or OsFiles(), str(directory)
+    with translate_errors(directory):
+        write_file(directory, MANIFEST, encode_manifest(manifest), files)
+        files.fsync_dir(parent_of(directory))
 
 
-def read_manifest(path: Path) -> Manifest:
+def read_manifest(path: str | Path, files: Files | None = None) -> Manifest:
     """Read a manifest file, and check its checksum and that each slot has one owner. Raises RaftKVError."""
     with translate_errors(str(path)):
-        data = path.read_bytes()
+        data = read_file(str(path), files or OsFiles())
     try:
         if (found := msgspec.json.decode(data, type=_Format).format) not in range(1, FORMAT_VERSION + 1):
             raise RaftKVError(f"{path} has format {found}, this release reads up to {FORMAT_VERSION}: upgrade it")
-        content, has_checksum, _ = data.rpartition(_CHECKSUM_FIELD)  # the format number itself may be damaged
-        if (has_checksum or found >= _CHECKSUM_VERSION) and data != _sealed(content):
+        has_checksum = CHECKSUM_FIELD in data  # the format number itself may be damaged
+        if (has_checksum or found >= _CHECKSUM_VERSION) and not has_valid_checksum(data):
             raise RaftKVError(
                 f"{path} is damaged: its checksum does not match. Use another copy, or pass its sources to raftkv "
                 "backup combine"

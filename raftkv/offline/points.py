@@ -20,11 +20,12 @@ from persistence.archive import BaseFile, LogPosition, Run, entries_after, heade
 from persistence.backup import Backup, format_timestamp, is_backup
 from persistence.directory import IDENTITY, DataDirectory
 from persistence.entries import ArchivedEntry
-from persistence.errors import PersistenceError
+from persistence.errors import PersistenceError, StorageError
 from persistence.files import Files, OsFiles, join
 from persistence.overlay import OverlayFiles
 from persistence.points import DAMAGED_BASE_ADVICE, RestoreRange, plan_restore, restore_ranges
 from persistence.snapshots import SnapshotStore
+from persistence.storage import is_directory
 from persistence.wal import Log
 from raftkv.consensus.journal import REGULAR
 from raftkv.consensus.membership.survivor import examine
@@ -32,7 +33,7 @@ from raftkv.consensus.repair.aborts import ABORT, Aborts
 from raftkv.errors import ApplyFailedError, InvariantError, RaftKVError
 from raftkv.machine.batch import timestamp_of
 from raftkv.machine.machine import StateMachine
-from raftkv.offline.backup import translate_errors
+from raftkv.offline.backup import open_backup, translate_errors
 from raftkv.offline.manifest import MANIFEST
 from raftkv.offline.state import load_snapshot
 from raftkv.offline.tier import bounded_machine, within_memory
@@ -147,19 +148,25 @@ def parse_point(text: str) -> tuple[str, RestoreTarget]:
     return path, RestoreTarget(stamp_ms=parse_time(point))
 
 
+def split_source(text: str, files: Files) -> tuple[str, RestoreTarget]:
+    """Like :func:`parse_point`, but an existing path is taken whole."""
+    with translate_errors(text):
+        return (text, NEWEST) if "@" not in text or files.exists(text) else parse_point(text)
+
+
 def load_point(text: str, files: Files | None = None) -> RestoredState:
     """Load the state from a backup, a snapshot file, a stopped node's directory, or an archive (``PATH[@point]``).
 
     Raises RaftKVError if the state cannot be loaded.
     """
     files = files or OsFiles()
-    path, target = (text, NEWEST) if files.exists(text) else parse_point(text)
+    path, target = split_source(text, files)
     with translate_errors(path):
         if files.exists(join(path, IDENTITY)):
             return _reject_target(_from_node(path, files), target)
         if files.exists(join(path, MANIFEST)):
             raise RaftKVError(f"{path} is the backup of a sharded cluster; name one of the sources in its {MANIFEST}")
-        if not _is_file(files, path):
+        if is_directory(path, files):
             return from_archive(path, target, files)
         file = files.open_read(path)
         try:
@@ -170,19 +177,6 @@ def load_point(text: str, files: Files | None = None) -> RestoredState:
         loaded = load_snapshot(path, files)
         found = RestoredState(path, "", loaded.meta.index, loaded.meta.term, loaded.machine)
         return _reject_target(found, target)
-
-
-def is_data_directory(path: Path) -> bool:
-    """Return whether ``path`` is the data directory of a node."""
-    return (path / IDENTITY).exists()
-
-
-def _is_file(files: Files, path: str) -> bool:
-    try:
-        files.listdir(path)
-    except NotADirectoryError:
-        return True
-    return False
 
 
 def _reject_target(found: RestoredState, target: RestoreTarget) -> RestoredState:
@@ -208,14 +202,28 @@ def _from_open_backup(backup: Backup, path: str, into: StateMachine | None = Non
     point = RestoredState(path, origin.cluster_id, origin.index, origin.term, machine)
     try:
         machine.load(within_memory(backup))
-        if origin.eventual is not None:
-            from raftkv.offline.eventual import store_from_snapshot
-
-            point.eventual = store_from_snapshot(backup.eventual_content(), origin.taken_ms)
-            point.eventual_id = f"{origin.node_id} {origin.taken_ms}"
     except InvariantError as error:
         raise RaftKVError(f"{path}: {error.message}") from error
+    _load_eventual(point, backup, path)
     return point
+
+
+def add_eventual(point: RestoredState, path: str, files: Files) -> None:
+    """Give ``point`` the eventual databases of the backup ``path``, if it has any. Raises RaftKVError."""
+    with open_backup(path, files) as backup:
+        _load_eventual(point, backup, path)
+
+
+def _load_eventual(point: RestoredState, backup: Backup, path: str) -> None:
+    origin = backup.origin
+    if origin.eventual is not None:
+        from raftkv.offline.eventual import store_from_snapshot
+
+        try:
+            point.eventual = store_from_snapshot(backup.eventual_content(), origin.taken_ms)
+        except InvariantError as error:
+            raise RaftKVError(f"{path}: {error.message}") from error
+        point.eventual_id = f"{origin.node_id} {origin.taken_ms}"
 
 
 def from_archive(
@@ -239,12 +247,11 @@ def from_archive(
 
 
 def from_archive_observed(
-    path: str, target: RestoreTarget, lookback_ms: int, observe: Callable[[StateMachine, int, int], None]
+    path: str, target: RestoreTarget, lookback_ms: int, observe: Callable[[StateMachine, int, int], None], files: Files
 ) -> RestoredState:
     """Like :func:`from_archive`, but start from a base that is ``lookback_ms`` before a time or the newest point, if the
     archive has one. ``observe`` gets the state at the base and after each entry, its index, and that earlier time.
     """
-    files = OsFiles()
     with translate_errors(path):
         plan = plan_restore(path, files, to_ms=target.stamp_ms)
         held = next(item for item in restore_ranges(path, files) if item.run.number == plan.run.number)
@@ -262,6 +269,8 @@ def _load_base(base: BaseFile | None, cluster_id: str, path: str, files: Files, 
     try:
         found = from_backup(base.path, files, into=into)
     except RaftKVError as error:
+        if isinstance(error.__cause__, StorageError):
+            raise
         raise RaftKVError(f"{error.message}; {DAMAGED_BASE_ADVICE}") from error
     if found.cluster_id != cluster_id:
         raise RaftKVError(

@@ -82,9 +82,10 @@ def new_cluster_id(wanted: str, random: str, point: RestoredState, members: dict
     return chosen
 
 
-def is_restored_id(cluster_id: str) -> bool:
-    """Return whether ``cluster_id`` ends in the hash that a restore onto several nodes appends."""
-    return re.search(rf"\.[0-9a-f]{{{STATE_HASH_DIGITS}}}$", cluster_id) is not None
+def is_restored_id(cluster_id: str, name: str | None = None) -> bool:
+    """Return whether ``cluster_id`` ends in the hash that a restore onto several nodes appends, to ``name`` if given."""
+    start = ".*" if name is None else re.escape(name) + r"(-s\d+)?"
+    return re.fullmatch(rf"{start}\.[0-9a-f]{{{STATE_HASH_DIGITS}}}", cluster_id) is not None
 
 
 def check_destination(path: str, files: Files | None = None) -> None:

@@ -14,6 +14,8 @@ from typing import Final, TypeAlias
 from msgspec import UnsetType
 from msgspec.structs import replace
 
+from persistence.files import Files
+from persistence.storage import resolve
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import encode_group, header
 from raftkv.machine.machine import StateMachine
@@ -55,13 +57,13 @@ def new_directory(manifest: Manifest, layout: Layout, name: str) -> Directory:
     return Directory(revision=1, shards=shards, id=f"{name}.{fingerprint}")
 
 
-def load_part(folder: Path, part: Part) -> RestoredState:
+def load_part(folder: str | Path, part: Part, files: Files | None = None) -> RestoredState:
     """Load the source of a part, finish its transactions, and add the slots of its fallbacks. Raises RaftKVError."""
-    point = load_source(folder, part)
+    point = load_source(folder, part, files)
     machine = point.machine
     finish_transactions(machine, part)
     for fallback in (item for item in part.older if item.slots):
-        older = load_source(folder, fallback).machine
+        older = load_source(folder, fallback, files).machine
         for first, last in fallback.slots:
             drop_slots(machine, range(first, last + 1))
             records = []
@@ -90,13 +92,14 @@ def finish_transactions(machine: StateMachine, part: Part) -> None:
     state.restore(b"", machine.keyspace)
 
 
-def load_source(folder: Path, part: Part) -> RestoredState:
+def load_source(folder: str | Path, part: Part, files: Files | None = None) -> RestoredState:
     """Load the source of a part. Raises RaftKVError unless it is the state that the manifest was made from."""
-    point = load_point(str(folder / part.source))
+    path = resolve(str(folder), part.source)
+    point = load_point(path, files)
     found = (point.machine.shards.number, point.cluster_id, point.index, point.term)
     if found != (part.number, part.cluster_id, part.index, part.term):
         raise RaftKVError(
-            f"{folder / part.source} holds entry {point.index} of cluster {point.cluster_id}, but the manifest was made "
+            f"{path} holds entry {point.index} of cluster {point.cluster_id}, but the manifest was made "
             f"from entry {part.index} of {part.cluster_id}"
         )
     return point

@@ -35,6 +35,7 @@ from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
 from raftkv.server.memory import LazyFreeing, YoungGenerationLimit, with_tiered_output_limit
 from raftkv.server.monitoring import HttpServer, make_app, metrics_text
+from raftkv.server.offsite import BACKUP_SERVICE, BackupConnection, OffsiteCopies
 from raftkv.server.plugins import PluginService
 from raftkv.server.process import ClientSupervisor, ProcessServices, TelemetrySettings
 from raftkv.server.proxy import Proxy
@@ -111,6 +112,8 @@ class ServerNode:
         group.shards.control.participant.check_caller = partial(check_caller, self)
         self.proxy = Proxy(self)
         self.plugins = PluginService(self)
+        offsite = OffsiteCopies(self, group.raft)
+        self.scheduled_backups = offsite.state
 
         # This is the order of settings changes, of steps and of shutdown.
         self._components = ComponentSet(
@@ -125,6 +128,7 @@ class ServerNode:
             FailoverAnnouncer(group.client_address, partial(publish_switch_master, group.pubsub)),
             self.supervisor,  # after access and routing, which connections consult when the settings change
             self.plugins,
+            offsite,
             group,  # after the supervisor, so that clients are closed before the group stops
             YoungGenerationLimit(thread_cpu_clock()),
             LazyFreeing(self.clock.monotonic),
@@ -196,6 +200,8 @@ class ServerNode:
             self.log.warning("running with insecure=true: anyone who can reach this port can read and write everything")
 
     def _serve_tunnel(self, request: dict[str, Any], writer: asyncio.StreamWriter) -> asyncio.Protocol:
+        if request == BACKUP_SERVICE:
+            return BackupConnection(self, writer)
         return self.shards.transport.accept(writer) if request == SERVICE else self.proxy.serve(request, writer)
 
     def _step(self) -> None:

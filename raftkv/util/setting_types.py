@@ -41,6 +41,7 @@ _HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?)*\Z", re.IGNORECASE
 )
 _DATABASE_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,63}\Z")
+_S3_PREFIX: Final = re.compile(r"s3://[\w.-]+(/(?!\.\.?(/|\Z))[^/\x00-\x1f\x7f\ud800-\udfff]+)*\Z", re.ASCII)
 _NODE_ID: Final = re.compile(r"[a-z0-9-]{1,32}\Z")
 
 
@@ -389,6 +390,26 @@ class FilePath:
         return Path(raw)
 
     def show(self, value: Path | None) -> str:
+        return "" if value is None else str(value)
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """A directory as a Path, or an S3 prefix as text without a trailing slash."""
+
+    @property
+    def allowed(self) -> str:
+        return "a path, s3://BUCKET/PREFIX, or nothing"
+
+    def read(self, raw: object) -> Path | str | None:
+        if not (isinstance(raw, str) and re.match(r"\w+://", raw)):
+            return FilePath(optional=True).read(raw)
+        if not _S3_PREFIX.match(url := raw.rstrip("/")):
+            msg = "argument must be s3://BUCKET/PREFIX, without //, . or .. in the prefix"
+            raise ValueError(msg)
+        return url
+
+    def show(self, value: Path | str | None) -> str:
         return "" if value is None else str(value)
 
 

@@ -50,10 +50,11 @@ MAY_IMPORT: Final = {
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",
     "raftkv.operator": "errors util config tls client admin",
+    "raftkv.backups": "errors util protocol machine offline admin",
     "raftkv.migration": "errors util fast tls protocol store commands machine offline client admin",
-    "raftkv.server": "errors revision grpc util config tls fast replicator protocol vectors indexes store commands access branches hooks machine eventual consensus offline",
+    "raftkv.server": "errors revision grpc util config tls fast replicator protocol vectors indexes store commands access branches hooks machine eventual consensus offline backups",
     "raftkv.local": "errors util config client admin server",
-    "raftkv.cli": "errors revision util config tls protocol store commands access client admin offline migration operator server",
+    "raftkv.cli": "errors revision util config tls protocol store commands access client admin offline backups migration operator server",
     "persistence": "",
 }
 """The parts of raftkv that each package may import, from the lowest layer up."""
@@ -89,12 +90,13 @@ SERVER_MAY_IMPORT: Final = {
     "connections": "runtime telemetry tls client_state writes reads access blocking shards context commands",
     "monitoring": "telemetry client_state writes disk context commands shards tier",
     "console": "",
+    "offsite": "runtime disk shards connections",
     "proxy": "runtime telemetry client_state tracking watch shards commands connections",
     "http_api": "proxy telemetry client_state commands connections monitoring console",
     "grpc": "proxy telemetry monitoring http_api",
     "process": "runtime telemetry tls analytics client_state access",
     "group": "vectors tier catalog runtime telemetry analytics faults writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual process shards handover branch_clients database_claims",
-    "node": "plugins runtime telemetry tls client_state disk pubsub access memory eventual context commands connections monitoring proxy process group shards",
+    "node": "offsite plugins runtime telemetry tls client_state disk pubsub access memory eventual context commands connections monitoring proxy process group shards",
     "start": "telemetry tls client_state disk access memory eventual context connections monitoring http_api grpc process node",
 }
 """The same for the packages inside ``raftkv.server``, which import each other only through ``__init__``."""
@@ -126,6 +128,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
         "raftkv.server",
         "raftkv.machine",
         "raftkv.offline",
+        "raftkv.backups",
         "chaos",
         "tests",
         "benchmarks",

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import sys
-from pathlib import Path
-from typing import Annotated, Final, NoReturn
+from typing import Annotated, Any, Final, NoReturn
 
 import typer
 
+from raftkv.cli.storage.transfers import Identity, open_storage, warn
 from raftkv.cli.tables import table
 from raftkv.errors import RaftKVError
 
@@ -16,7 +16,9 @@ EXIT_DAMAGED: Final = 1
 EXIT_ERROR: Final = 2
 
 app = typer.Typer(help="List, verify or prune a log archive; its node may be running.", no_args_is_help=True)
-Directory = Annotated[Path, typer.Argument(metavar="DIR", help="An archive (archive_dir).", show_default=False)]
+Directory = Annotated[
+    str, typer.Argument(metavar="DIR", help="An archive (archive_dir). It may be an s3:// address.", show_default=False)
+]
 AsJson = Annotated[bool, typer.Option("--json", help="JSON instead of a table.")]
 
 
@@ -26,21 +28,28 @@ def _fail(error: RaftKVError) -> NoReturn:
 
 
 @app.command("ls")
-def _ls(directory: Directory, as_json: AsJson = False) -> None:
+def _ls(directory: Directory, identity: Identity = None, as_json: AsJson = False) -> None:
     """List the archive's runs (contiguous ranges of log entries) and their base snapshots.
 
     Any point within a run can be restored; a point between two runs cannot.
     """
-    from raftkv.offline.archive import list_runs
-    from raftkv.offline.backup import format_timestamp
+    from raftkv.offline.archive import archives_in, list_runs
 
     try:
-        found = list_runs(str(directory))
+        storage = open_storage(identity)
+        found = {path: list_runs(path, storage) for path in archives_in(directory, storage)}
     except RaftKVError as error:
         _fail(error)
     if as_json:
-        print(json.dumps(found))
+        print(json.dumps([row | {"path": path} for path, rows in found.items() for row in rows]))
         return
+    for path, rows in found.items():
+        _print_runs(rows, "" if path == directory else f", in {path}")
+
+
+def _print_runs(found: list[dict[str, Any]], where: str) -> None:
+    from raftkv.offline.backup import format_timestamp
+
     rows = [
         [
             str(item["run"]),
@@ -54,17 +63,18 @@ def _ls(directory: Directory, as_json: AsJson = False) -> None:
         for item in found
     ]
     if found:
-        print(f"cluster {found[-1]['cluster_id']}")
+        print(f"cluster {found[-1]['cluster_id']}{where}")
     print(table(("run", "entries", "from", "to", "bases", "files", "bytes"), rows, {"run", "files", "bytes"}))
 
 
 @app.command("verify")
-def _verify(directory: Directory, as_json: AsJson = False) -> None:
+def _verify(directory: Directory, identity: Identity = None, as_json: AsJson = False) -> None:
     """Read and check every file. Exit code 1 if a file is damaged or missing, or does not belong to its run."""
-    from raftkv.offline.archive import verify_archive
+    from raftkv.offline.archive import archives_in, verify_archive
 
     try:
-        problems = verify_archive(str(directory))
+        storage = open_storage(identity)
+        problems = [item for path in archives_in(directory, storage) for item in verify_archive(path, storage)]
     except RaftKVError as error:
         _fail(error)
     if as_json:
@@ -93,16 +103,17 @@ def _prune(
             show_default=False,
         ),
     ],
+    identity: Identity = None,
     as_json: AsJson = False,
 ) -> None:
     """Delete the files not needed to restore TIME or INDEX or a later point.
 
-    The newest base snapshot and the entries after it are always kept.
+    The newest base snapshot and the entries after it are always kept. In a prefix, only the newest cluster is pruned.
     """
-    from raftkv.offline.archive import prune_archive
+    from raftkv.offline.archive import prune_newest
 
     try:
-        deleted = prune_archive(str(directory), keep_from)
+        deleted = prune_newest(directory, keep_from, open_storage(identity), warn)
     except RaftKVError as error:
         _fail(error)
     print(json.dumps(deleted) if as_json else f"{len(deleted)} files deleted")

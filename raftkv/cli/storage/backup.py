@@ -3,34 +3,25 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 import time
-from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, NoReturn, Self
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn
 
 import typer
 
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.options import connects
+from raftkv.cli.storage.transfers import Identity, open_storage, warn
+from raftkv.cli.tables import table
 from raftkv.errors import RaftKVError
-from raftkv.util.clock import SystemClock
 
 if TYPE_CHECKING:
-    from raftkv.admin.connection import Connection
-    from raftkv.offline.backup import BackupHeader, BackupInfo
-    from raftkv.protocol.typed import Value
+    from raftkv.backups.take import Options
+    from raftkv.offline.backup import BackupHeader, BackupInfo, Storage
+    from raftkv.offline.manifest import Manifest
 
-BEGIN_TIMEOUT_S: Final = 600.0
-"""Timeout for the node to write its snapshot, besides the time allowed for its cold values."""
-COLD_BYTES_PER_S: Final = 2_000_000
-"""The lowest rate at which a busy node is expected to copy values from its disk tier into a snapshot."""
-READ_TIMEOUT_S: Final = 30.0
-"""Timeout for reading one chunk, including reconnects. The backup fails when it expires."""
-RECONNECT_S: Final = 0.2
-PROGRESS_INTERVAL_S: Final = 0.2
 EXIT_FAILED: Final = 1
 
 app = typer.Typer(
@@ -40,7 +31,14 @@ app = typer.Typer(
     "quarantined key, a warning says so and the exit code is still 0.",
     invoke_without_command=True,
 )
-File = Annotated[Path, typer.Argument(metavar="FILE", help="A backup.", show_default=False)]
+File = Annotated[
+    str,
+    typer.Argument(
+        metavar="FILE",
+        help="A backup, or the prefix in backup_to for its newest backup. It may be an s3:// address.",
+        show_default=False,
+    ),
+]
 AsJson = Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")]
 
 
@@ -55,7 +53,8 @@ def backup(
             "--output",
             "-o",
             metavar="FILE",
-            help="File to write (for a sharded cluster, a directory), which must not exist; - is standard output.",
+            help="File to write (for a sharded cluster, a directory), which must not exist. It may be "
+            "s3://BUCKET/NAME, or - for standard output.",
             show_default=False,
         ),
     ] = "",
@@ -68,6 +67,15 @@ def backup(
         ),
     ] = False,
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases out.")] = False,
+    recipient: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--recipient",
+            metavar="KEY",
+            help="Encrypt for this age public key. It can be repeated.",
+            show_default=False,
+        ),
+    ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Write a backup that contains every write acknowledged before this command started.
@@ -82,23 +90,27 @@ def backup(
     if output == "-" and as_json:
         raise typer.BadParameter("standard output is already used for the backup", param_hint="--json")
     from raftkv.admin.connection import ReplyError
+    from raftkv.backups import take
+    from raftkv.backups.remote import RemoteSnapshot
     from raftkv.offline import backup as files
 
-    began = time.monotonic()
+    began, options = time.monotonic(), take.Options(stale=stale, eventual=not no_eventual)
     try:
+        storage = open_storage(recipients=recipient or ())
+        if output != "-":
+            files.require_new(output, storage)  # before the node takes a snapshot
         with RemoteSnapshot(endpoint, stale=stale, eventual=not no_eventual) as remote:
-            read = _with_progress(remote.read, remote.origin.total_bytes) if sys.stderr.isatty() else remote.read
             if output == "-":
-                info = files.stream(_to_stdout, remote.origin, read)
+                info = files.stream(_to_stdout, remote.origin, take.reader(remote, output, storage), storage)
                 sys.stdout.buffer.flush()
             else:
-                info = files.save(output, remote.origin, read)
+                info = take.save(remote, output, storage, options)
     except BrokenPipeError:
         raise
     except (RaftKVError, OSError) as error:
         if not (isinstance(error, ReplyError) and error.code == "SHARDED"):
             _fail(error)
-        _back_up_shards(endpoint, output, stale=stale, eventual=not no_eventual, as_json=as_json)
+        _back_up_shards(endpoint, output, storage, options, as_json=as_json)
         return
     if remote.left_out:
         remedy = "" if no_eventual else ", which need cluster version 4. redis-cli --rdb FILE includes them"
@@ -112,26 +124,24 @@ def backup(
     print(f"{describe(info)}\n{seconds:.1f} s, {info.size_bytes / seconds / 1e6:.1f} MB/s; verified", file=sys.stderr)
 
 
-def _back_up_shards(endpoint: Endpoint, output: str, *, stale: bool, eventual: bool, as_json: bool) -> None:
-    from raftkv.cli.storage import sharded_backup
-    from raftkv.offline import backup as files
-
-    def save(node: Endpoint, path: Path) -> None:
-        with RemoteSnapshot(node, stale=stale, eventual=eventual, shard=True) as remote:
-            info = files.save(str(path), remote.origin, remote.read)
-        sys.stderr.write(f"{omissions(info.origin)}{path}: {info.facts.keys:,} keys, {info.size_bytes:,} bytes\n")
+def _back_up_shards(endpoint: Endpoint, output: str, storage: Storage, options: Options, *, as_json: bool) -> None:
+    from raftkv.admin.shard_hold import shard_endpoints
+    from raftkv.backups.take import save_shards
 
     if output == "-":
         _fail(RaftKVError("the backup of a sharded cluster is a directory; pass its name with --output"))
     try:
-        manifest = sharded_backup.take(endpoint, Path(output), save, hold=not stale)
+        manifest, infos = save_shards(lambda: shard_endpoints(endpoint), output, storage, options)
     except (RaftKVError, OSError) as error:
         _fail(error)
+    for part in manifest.shards:
+        info, path = infos[part.number], f"{output.rstrip('/')}/{part.source}"
+        sys.stderr.write(f"{omissions(info.origin)}{path}: {info.facts.keys:,} keys, {info.size_bytes:,} bytes\n")
     if as_json:
-        print(json.dumps(sharded_backup.fields(manifest)))
+        print(json.dumps(_manifest_fields(manifest)))
     else:
         print(
-            f"{sharded_backup.describe(manifest)}\nverified: every slot has one owner, and every transaction is whole",
+            f"{_describe_manifest(manifest)}\nverified: every slot has one owner, and every transaction is whole",
             file=sys.stderr,
         )
 
@@ -147,7 +157,10 @@ def combine(
         ),
     ],
     output: Annotated[
-        Path, typer.Option("--output", "-o", metavar="DIRECTORY", help="Directory to create.", show_default=False)
+        str,
+        typer.Option(
+            "--output", "-o", metavar="DIRECTORY", help="Directory or s3:// prefix to create.", show_default=False
+        ),
     ],
     accept_lost_slots: Annotated[
         bool, typer.Option("--accept-lost-slots", help="Give slots that no source holds to shard 0, without keys.")
@@ -156,6 +169,7 @@ def combine(
         bool,
         typer.Option("--accept-partial-transactions", help="Go on although a source lacks its part of a transaction."),
     ] = False,
+    identity: Identity = None,
     as_json: AsJson = False,
 ) -> None:
     """Make a sharded backup from one source for each shard, with one owner for every slot and whole transactions.
@@ -166,47 +180,101 @@ def combine(
 
     The manifest refers to the sources by relative path; they are not copied.
     """
-    from raftkv.cli.storage import sharded_backup
-
-    def warn(text: str) -> None:
-        print(f"warning: {text}", file=sys.stderr)
+    from raftkv.backups.take import new_directory
+    from raftkv.offline.combine import combine as make_manifest
+    from raftkv.offline.manifest import write_manifest
 
     try:
-        manifest = sharded_backup.combine(
-            output, sources, warn, accept_lost=accept_lost_slots, accept_partial=accept_partial_transactions
-        )
+        storage = open_storage(identity)
+        with new_directory(output, storage):
+            manifest = make_manifest(
+                output,
+                sources,
+                storage,
+                warn,
+                accept_lost=accept_lost_slots,
+                accept_partial=accept_partial_transactions,
+            )
+            write_manifest(output, manifest, storage)
     except RaftKVError as error:
         _fail(error)
-    print(json.dumps(sharded_backup.fields(manifest)) if as_json else sharded_backup.describe(manifest))
+    print(json.dumps(_manifest_fields(manifest)) if as_json else _describe_manifest(manifest))
+
+
+@app.command("ls")
+def list_scheduled(
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="The value of backup_to.", show_default=False)],
+    as_json: Annotated[bool, typer.Option("--json", help="JSON instead of a table.")] = False,
+) -> None:
+    """List the scheduled backups of every cluster in a prefix, oldest first."""
+    import msgspec
+
+    from raftkv.offline.backup import format_timestamp
+    from raftkv.offline.recovery_point import stored_clusters
+
+    try:
+        storage = open_storage()
+        if not (clusters := stored_clusters(prefix, storage)):
+            raise RaftKVError(f"no cluster has written to {prefix}; pass the value of backup_to")
+        found = [item for cluster in clusters for item in cluster.backups(storage)]
+    except RaftKVError as error:
+        _fail(error)
+    if as_json:
+        print(json.dumps([msgspec.to_builtins(record) | {"path": path} for path, record in found]))
+        return
+    rows = [[format_timestamp(item.started_ms), f"{item.keys:,}", f"{item.size_bytes:,}", path] for path, item in found]
+    print(table(("taken", "keys", "bytes", "backup"), rows, {"keys", "bytes"}))
 
 
 @app.command("info")
-def show(file: File, as_json: AsJson = False) -> None:
-    """Show a backup's metadata without reading its content; use verify to check the content."""
-    _print(file, check=False, as_json=as_json)
+def show(file: File, identity: Identity = None, as_json: AsJson = False) -> None:
+    """Show a backup's metadata without checking its content; use verify for that."""
+    _print(file, identity, check=False, as_json=as_json)
 
 
 @app.command("verify")
-def verify(file: File, as_json: AsJson = False) -> None:
+def verify(file: File, identity: Identity = None, as_json: AsJson = False) -> None:
     """Read and decompress a whole backup. Exit code 1 if it is damaged."""
-    _print(file, check=True, as_json=as_json)
+    _print(file, identity, check=True, as_json=as_json)
 
 
-def _print(file: Path, *, check: bool, as_json: bool) -> None:
-    from raftkv.cli.storage import sharded_backup
+def _print(file: str, identity: Path | None, *, check: bool, as_json: bool) -> None:
     from raftkv.offline import backup as files
-    from raftkv.offline.manifest import is_sharded_backup
+    from raftkv.offline.combine import verify_sources
+    from raftkv.offline.manifest import MANIFEST, is_sharded_backup, read_manifest
+    from raftkv.offline.recovery_point import single_backup
 
     try:
-        if is_sharded_backup(file):
-            manifest = sharded_backup.inspect(file, verify=check)
-            found, text = sharded_backup.fields(manifest), sharded_backup.describe(manifest)
+        storage = open_storage(identity)
+        file = single_backup(file, storage, warn)
+        if is_sharded_backup(file, storage):
+            manifest = read_manifest(f"{file.rstrip('/')}/{MANIFEST}", storage)
+            if check:
+                verify_sources(file, manifest, storage)
+            found, text = _manifest_fields(manifest), _describe_manifest(manifest)
         else:
-            info = (files.verify if check else files.info)(str(file))
+            info = (files.verify if check else files.info)(file, storage)
             found, text = fields(info), describe(info)
     except RaftKVError as error:
         _fail(error)
     print(json.dumps(found) if as_json else text + ("\nverified: every checksum matches" if check else ""))
+
+
+def _manifest_fields(manifest: Manifest) -> dict[str, object]:
+    import msgspec
+
+    return dict(msgspec.to_builtins(manifest))
+
+
+def _describe_manifest(manifest: Manifest) -> str:
+    from raftkv.offline.manifest import slots_of
+
+    return "\n".join(
+        f"shard {part.number}: {len(slots_of(part)):,} slots, cluster {part.cluster_id} "
+        f"up to entry {part.index}, in {part.source}"
+        + "".join(f"; {len(slots_of(item)):,} of them from {item.source}" for item in part.older)
+        for part in manifest.shards
+    )
 
 
 def fields(info: BackupInfo) -> dict[str, object]:
@@ -254,122 +322,3 @@ def _fail(error: RaftKVError | OSError) -> NoReturn:
 
 def _to_stdout(data: bytes) -> None:
     sys.stdout.buffer.write(data)
-
-
-def _with_progress(read: Callable[[int, int], bytes], total: int) -> Callable[[int, int], bytes]:
-    """Wrap ``read`` so that it updates a progress line on the terminal."""
-    began = time.monotonic()
-    shown = 0.0
-
-    def reading(offset: int, length: int) -> bytes:
-        nonlocal shown
-        data = read(offset, length)
-        now, done = time.monotonic(), offset + len(data)
-        if now - shown >= PROGRESS_INTERVAL_S or done == total:
-            shown = now
-            rate = done / max(now - began, 1e-3)
-            left = f", {(total - done) / rate:.0f} s left" if done < total else ""
-            end = "\n" if done == total else ""
-            print(f"\r{done / total:4.0%} of {total:,} bytes, {rate / 1e6:.1f} MB/s{left}   ", end=end, file=sys.stderr)
-            sys.stderr.flush()
-        return data
-
-    return reading
-
-
-class RemoteSnapshot:
-    """A snapshot that a node keeps open for chunked reading.
-
-    After a connection failure, reading reconnects and resumes at the same offset.
-    """
-
-    def __init__(self, endpoint: Endpoint, *, stale: bool, eventual: bool = True, shard: bool = False) -> None:
-        """Ask the node to begin a backup. Raises ReplyError or OSError."""
-        from raftkv.admin.connection import ReplyError, as_fields
-        from raftkv.offline.backup import BackupHeader, EventualPart
-
-        self._endpoint = endpoint
-        taken_ms = SystemClock().wall_ms()
-        with self._connect(BEGIN_TIMEOUT_S) as connection:
-            args = ["RAFT.BACKUP", "BEGIN", *(["STALE"] if stale else []), *(["SHARD"] if shard else [])]
-            try:
-                begun = as_fields(self._begin(connection, [*args, *(["EVENTUAL"] if eventual else [])]))
-            except ReplyError as error:
-                if "syntax error" not in str(error):
-                    raise
-                begun = as_fields(connection.request(*args))  # an older release
-        part = None
-        if "eventual_size" in begun:
-            keys, size = int(begun["eventual_keys"]), int(begun["eventual_size"])
-            quarantined = int(begun["eventual_quarantined"])
-            part = EventualPart(begun["eventual_databases"], keys, size, begun["eventual_missing"], quarantined)
-        self._id = begun["id"]
-        self._chunk_bytes = int(begun["piece"])
-        self.left_out = begun.get("left_out", "")  # older nodes have no eventual databases
-        """The eventually consistent databases that the backup does not hold."""
-        self.origin: BackupHeader = BackupHeader(
-            begun["cluster"],
-            begun["node"],
-            int(begun["index"]),
-            int(begun["term"]),
-            int(begun["size"]),
-            taken_ms,
-            begun["program"],
-            part,
-        )
-        self._connection: Connection | None = None
-
-    def _begin(self, connection: Connection, args: list[str]) -> Value:
-        """Send RAFT.BACKUP BEGIN and return the reply. A node with cold values gets more time, in proportion to them."""
-        try:
-            return connection.request(*args)
-        except TimeoutError:
-            with self._connect(READ_TIMEOUT_S) as other:
-                info = other.call("INFO", "tiering")
-            found = re.search(rb"tier_cold_bytes:([1-9]\d*)", info) if isinstance(info, bytes) else None
-            if found is None:
-                raise
-        connection.stream.settimeout(int(found[1]) / COLD_BYTES_PER_S)
-        return connection.read()
-
-    def read(self, offset: int, length: int) -> bytes:
-        """Read up to ``length`` bytes at ``offset``.
-
-        Raises ReplyError if the node has released the snapshot, and OSError if the node stays unreachable.
-        """
-        deadline = time.monotonic() + READ_TIMEOUT_S
-        while True:
-            try:
-                if self._connection is None:
-                    self._connection = self._connect(READ_TIMEOUT_S)
-                data = self._connection.request("RAFT.BACKUP", "READ", self._id, offset, min(length, self._chunk_bytes))
-            except OSError:
-                self._disconnect()
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(RECONNECT_S)
-            else:
-                if not isinstance(data, bytes):
-                    raise RaftKVError(f"the node answered RAFT.BACKUP READ with {data!r}")
-                return data
-
-    def _connect(self, timeout_s: float) -> Connection:
-        return self._endpoint.connect(timeout_s)
-
-    def _disconnect(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
-            self._connection = None
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        """Release the snapshot on the node. If this request fails, the node releases the snapshot later by itself."""
-        try:
-            if self._connection is not None:
-                self._connection.call("RAFT.BACKUP", "END", self._id)
-        except (OSError, RaftKVError):
-            pass
-        finally:
-            self._disconnect()

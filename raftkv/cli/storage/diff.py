@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftkv.cli.storage.transfers import Identity, open_storage
 from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ def diff(
     match: Annotated[
         str, typer.Option("--match", metavar="PATTERN", help="Only keys that match this pattern, as in KEYS.")
     ] = "*",
+    identity: Identity = None,
     as_json: Annotated[
         bool, typer.Option("--json", help="One line of JSON per difference; the last line has the counts.")
     ] = False,
@@ -45,7 +47,8 @@ def diff(
 
     counts = DiffCounts()
     try:
-        old, new = load_point(a), load_point(b)
+        storage = open_storage(identity)
+        old, new = load_point(a, storage), load_point(b, storage)
         for state in (old, new):
             print(_describe_point(state), file=sys.stderr)
         # A source that does not hold an eventual database says nothing about its keys.

@@ -13,12 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftkv.cli.storage.transfers import Identity, open_storage, warn
 from raftkv.config import SETTINGS
 from raftkv.errors import ConfigError, RaftKVError
-from raftkv.util.paths import is_dir
 
 if TYPE_CHECKING:
+    from raftkv.offline.backup import Storage
+    from raftkv.offline.manifest import Manifest
     from raftkv.offline.points import RestoredState, RestoreTarget
+    from raftkv.offline.recovery_point import RecoveryPoint
     from raftkv.offline.restore import RestoreResult
 
 EXIT_REFUSED: Final = 2
@@ -26,10 +29,10 @@ EXIT_REFUSED: Final = 2
 
 def restore(
     source: Annotated[
-        Path,
+        str,
         typer.Argument(
             metavar="SOURCE",
-            help="A backup, or the directory of an archive or of a sharded backup.",
+            help="A backup, an archive, or the prefix in backup_to or archive_dir. It may be an s3:// address.",
             show_default=False,
         ),
     ],
@@ -52,12 +55,12 @@ def restore(
         typer.Option(
             "--shard",
             metavar="NUMBER:ID=HOST:PORT,...",
-            help="For a sharded backup, instead of --peers: the new members of a shard. Repeat it for every shard.",
+            help="For a sharded cluster, instead of --peers: the new members of a shard. Repeat it for every shard.",
             show_default=False,
         ),
     ] = None,
     archive: Annotated[
-        Path | None,
+        str | None,
         typer.Option("--archive", help="After the backup, apply the entries of this archive.", show_default=False),
     ] = None,
     to_index: Annotated[
@@ -82,6 +85,7 @@ def restore(
         ),
     ] = "",
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases empty.")] = False,
+    identity: Identity = None,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")] = False,
 ) -> None:
     """Create the data directory for a node of a NEW cluster from a backup or from a point in an archive.
@@ -92,23 +96,33 @@ def restore(
         members = _members(node_id, peers)
         _check("cluster_id", cluster_id, "--cluster-id")
         _check("node_id", node_id, "--id")
-        from raftkv.offline.manifest import is_sharded_backup
+        from raftkv.offline.manifest import MANIFEST, is_sharded_backup, read_manifest
         from raftkv.offline.restore import check_destination, new_cluster_id
         from raftkv.offline.restore import restore as make
 
         check_destination(str(data))
-        chosen = ""
-        if is_sharded_backup(source):
+        chosen, storage, target, layout = "", open_storage(identity), _target(to_index, to_time), _layout(shard or [])
+        if (stored := _find_point(source, target, cluster_id, storage)) is not None:
+            if archive or (peers and shard):
+                raise RaftKVError("a prefix takes no --archive, and either --peers or --shard")
+            if shard:
+                point, members, chosen = _shard_point(*stored.manifest(), storage, layout, node_id, cluster_id)
+            else:
+                point = stored.load()
+            if not no_eventual:
+                stored.add_eventual(point)
+        elif is_sharded_backup(source, storage):
             if peers or archive or to_time or to_index is not None:
                 raise RaftKVError(
                     "a sharded backup takes --shard instead of --peers, and holds one point; for another point, pass "
                     "ARCHIVE@TIME for each shard to raftkv backup combine"
                 )
-            point, members, chosen = _shard_point(source, shard or [], node_id, cluster_id)
+            manifest = read_manifest(f"{source.rstrip('/')}/{MANIFEST}", storage)
+            point, members, chosen = _shard_point(source, manifest, storage, layout, node_id, cluster_id)
         elif shard:
             raise RaftKVError(f"--shard needs a sharded backup, and {source} has no manifest")
         else:
-            point = _point(source, archive, _target(to_index, to_time))
+            point = _point(source, archive, target, storage)
         print(f"entry {point.index}, term {point.term}, of cluster {point.cluster_id} is loaded", file=sys.stderr)
         if no_eventual:
             point.eventual, point.eventual_id = None, ""
@@ -141,32 +155,39 @@ def _target(index: int | None, time: str) -> RestoreTarget:
     return RestoreTarget(index, parse_time(time) if time else None)
 
 
-def _point(source: Path, archive: Path | None, target: RestoreTarget) -> RestoredState:
-    from raftkv.offline import points
-    from raftkv.offline.backup import translate_errors
+def _find_point(source: str, target: RestoreTarget, name: str, storage: Storage) -> RecoveryPoint | None:
+    """Return the point to restore, or None if ``source`` is not the prefix of backup_to or archive_dir."""
+    from raftkv.offline.recovery_point import RecoveryPoint, choose_cluster, stored_clusters
 
-    with translate_errors(str(source)):
-        is_archive = is_dir(source)
+    if not (clusters := stored_clusters(source, storage, target.stamp_ms)):
+        return None
+    if target.index is not None:
+        raise RaftKVError("a prefix takes --to-time; for --to-index, name one of the logs that raftkv archive ls lists")
+    return RecoveryPoint(choose_cluster(clusters, target.stamp_ms, name, storage, warn), target.stamp_ms, storage, warn)
+
+
+def _point(source: str, archive: str | None, target: RestoreTarget, storage: Storage) -> RestoredState:
+    from raftkv.offline import points
+    from raftkv.offline.backup import is_directory, translate_errors
+
+    with translate_errors(source):
+        is_archive = is_directory(source, storage)
     if is_archive:
         if archive is not None:
             raise RaftKVError(
                 "--archive can be combined only with a backup; to restore from an archive alone, omit --archive"
             )
-        return points.from_archive(str(source), target)
+        return points.from_archive(source, target, storage)
     if archive is not None:
-        return points.from_backup_and_archive(str(source), str(archive), target)
+        return points.from_backup_and_archive(source, archive, target, storage)
     if target != points.NEWEST:
         raise RaftKVError(
             f"{source} holds a single point in time; to reach {target}, pass the --archive that continues it"
         )
-    return points.from_backup(str(source))
+    return points.from_backup(source, storage)
 
 
-def _shard_point(source: Path, shards: list[str], node_id: str, name: str) -> tuple[RestoredState, dict[str, str], str]:
-    """Return the state, the members and the cluster id of the new shard that ``node_id`` belongs to."""
-    from raftkv.offline.manifest import MANIFEST, read_manifest
-    from raftkv.offline.restore_shard import load_part, new_directory, settle
-
+def _layout(shards: list[str]) -> dict[int, dict[str, str]]:
     layout: dict[int, dict[str, str]] = {}
     for text in shards:
         number, _, peers = text.partition(":")
@@ -174,11 +195,19 @@ def _shard_point(source: Path, shards: list[str], node_id: str, name: str) -> tu
             raise ConfigError(f"--shard is {text!r}; expected NUMBER:ID=HOST:PORT,..., once for each shard")
         _check("peers", peers, "--shard")
         layout[int(number)] = SETTINGS["peers"].kind.read(peers)
-    manifest = read_manifest(source / MANIFEST)
+    return layout
+
+
+def _shard_point(
+    folder: str, manifest: Manifest, storage: Storage, layout: dict[int, dict[str, str]], node_id: str, name: str
+) -> tuple[RestoredState, dict[str, str], str]:
+    """Return the state, the members and the cluster id of the new shard that ``node_id`` belongs to."""
+    from raftkv.offline.restore_shard import load_part, new_directory, settle
+
     directory = new_directory(manifest, layout, name)
     for part, shard in zip(manifest.shards, directory.shards, strict=True):
         if node_id in layout[part.number]:
-            point = load_part(source, part)
+            point = load_part(folder, part, storage)
             settle(point, manifest, part, directory)
             return point, layout[part.number], shard.cluster_id
     raise RaftKVError(f"--id is {node_id}, which no --shard lists")

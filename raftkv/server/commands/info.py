@@ -203,6 +203,22 @@ def _persistence(node: Node, status: ReplicationStatus) -> Fields:
         "disk_wait_ms": round(1000 * node.disk.waits_s),
         "disk_alarms": ",".join(f"{alarm.node}:{alarm.kind}" for alarm in node.machine.alarms.active),
         **_archive(node, status),
+        **_scheduled_backups(node),
+    }
+
+
+def _scheduled_backups(node: Node) -> Fields:
+    state = node.scheduled_backups
+    if state is None:
+        return {"backup_enabled": 0}
+    return {
+        "backup_enabled": 1,
+        "backup_interval_seconds": node.settings.backup_interval_s,
+        "backup_last_success_time": state.last_success_ms // 1000,
+        "backup_age_seconds": max(0, node.clock.wall_ms() - state.last_success_ms) // 1000
+        if state.last_success_ms
+        else -1,
+        "backup_error": state.error.replace("\r", " ").replace("\n", " "),
     }
 
 

@@ -1,7 +1,8 @@
 """A running node's disk handling: startup recovery, snapshots, backups, archiving, and full, slow or failed disks."""
 
-from raftkv.server.disk.archiver import Archiver, ArchiveState, make_archiver
-from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups
+from raftkv.server.disk.archiver import Archiver, ArchiveState
+from raftkv.server.disk.archiver_setup import make_archiver
+from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups, BackupState
 from raftkv.server.disk.failure import (
     EXIT_DISK,
     REPLY_GRACE_S,
@@ -15,6 +16,7 @@ from raftkv.server.disk.monitor import DiskMonitor
 from raftkv.server.disk.move_hold import MoveHold
 from raftkv.server.disk.replay import ReplayTracker
 from raftkv.server.disk.saves import SaveTracker
+from raftkv.server.disk.shared_archiver import SharedArchiver
 from raftkv.server.disk.space import alarm_group
 from raftkv.server.disk.startup import RecoveredDisk, open_disk
 from raftkv.server.disk.state import DiskStatus
@@ -29,6 +31,7 @@ __all__ = [
     "STALL_RETRY_S",
     "ArchiveState",
     "Archiver",
+    "BackupState",
     "Backups",
     "DiskMonitor",
     "DiskStatus",
@@ -37,6 +40,7 @@ __all__ = [
     "RecoveredDisk",
     "ReplayTracker",
     "SaveTracker",
+    "SharedArchiver",
     "TierStorage",
     "alarm_group",
     "exit_for_damaged_tier",

@@ -16,23 +16,22 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
-from persistence.archive import ArchiveWriter, LogPosition
-from persistence.backup import BackupHeader
+from persistence.archive import ArchiveWriter, WriterState
+from persistence.backup import BackupHeader, ContentObserver
 from persistence.directory import to_directory_error
 from persistence.entries import ArchivedEntry
 from persistence.errors import ArchiveError, PersistenceError
 from persistence.files import Files
 from raftkv import __version__
-from raftkv.config import Settings
-from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import timestamp_of
 from raftkv.machine.summary import StateSummary
+from raftkv.offline.backup import Read
 from raftkv.replicator import OpenSnapshot, Report
 from raftkv.server.runtime import Component
 from raftkv.util.clock import Clock
@@ -84,22 +83,16 @@ class ArchiverOptions:
     base_s: float
 
 
-START_POSITION: Final = LogPosition(0, 0)
+class Writer(Protocol):
+    """The part of :class:`ArchiveWriter` that every archive needs."""
 
-
-@dataclass(frozen=True, slots=True)
-class _WriterView:
-    """A copy of the archive writer's position that the event loop can read safely."""
-
-    run: int = 0
-    archived: LogPosition = START_POSITION
-    added: LogPosition = START_POSITION
-    stamp_ms: int = 0
-    buffered_bytes: int = 0
-    base_index: int = 0
-    base_taken_ms: int = 0
-    unusable: str = ""
-    incarnation: str = ""
+    @property
+    def state(self) -> WriterState: ...
+    def begin_run(self, origin: BackupHeader | None, read: Read, observer: ContentObserver, /) -> None: ...
+    def add_base(self, origin: BackupHeader, read: Read, observer: ContentObserver, /) -> object: ...
+    def add(self, entries: Iterable[ArchivedEntry]) -> None: ...
+    def flush(self) -> int: ...
+    def close(self) -> None: ...
 
 
 @dataclass(slots=True)
@@ -147,8 +140,8 @@ class Archiver(Component):
         self._call_soon = call_soon_threadsafe
         self._files = files
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._writer: ArchiveWriter | None = None  # owned by the thread while a job runs
-        self._view: _WriterView | None = None
+        self._writer: Writer | None = None  # owned by the thread while a job runs
+        self._view: WriterState | None = None
         self._busy = self._stopping = self._snapshot_requested = False
         self._retry_at = 0.0
         self._retry_s = RETRY_S
@@ -204,7 +197,7 @@ class Archiver(Component):
         elif entries := self._collect(view):
             self._submit(lambda: self._add(entries))
 
-    def _settle_incarnation(self, view: _WriterView) -> None:
+    def _settle_incarnation(self, view: WriterState) -> None:
         """Record the node's incarnation in an archive that has none, or raise ArchiveError if it has another."""
         own = self._source.incarnation
         if not view.incarnation:
@@ -216,7 +209,7 @@ class Archiver(Component):
                 "set another archive_dir"
             )
 
-    def _gap_reason(self, view: _WriterView) -> str:
+    def _gap_reason(self, view: WriterState) -> str:
         """Return why the next log entries cannot be appended to the archive, which then needs a new base backup. Return
         an empty string if they can.
         """
@@ -234,7 +227,12 @@ class Archiver(Component):
             return f"entries {at.index + 1} to {log.first_index - 1} left the log before they were archived"
         return f"entry {at.index} has term {term}, but was archived with term {at.term}: the histories diverge"
 
-    def _collect(self, view: _WriterView) -> list[ArchivedEntry]:
+    def _pending(self, view: WriterState) -> list[ArchivedEntry]:
+        """Return the next entries, or none if they cannot be appended."""
+        is_own = view.incarnation == self._source.incarnation
+        return self._collect(view) if is_own and not self._gap_reason(view) else []
+
+    def _collect(self, view: WriterState) -> list[ArchivedEntry]:
         found: list[ArchivedEntry] = []
         size, stamp_ms, low = 0, view.stamp_ms, view.added.index + 1
         count = SLICE_ENTRIES
@@ -258,7 +256,7 @@ class Archiver(Component):
                 snapshot.file.close()
             self._request_snapshot()
             return
-        view = self._view or _WriterView()
+        view = self._view or WriterState()
         if archived := max(self._newest, view.archived.index):
             self.state.gaps += 1
             self._report.error(
@@ -272,7 +270,7 @@ class Archiver(Component):
         self._retain_from = 1 if snapshot is None else snapshot.index + 1
         self._submit(lambda: self._begin(snapshot))
 
-    def _due_base(self, view: _WriterView) -> OpenSnapshot | None:
+    def _due_base(self, view: WriterState) -> OpenSnapshot | None:
         """Return the snapshot to archive as a base backup, or None if no base backup is due or no suitable snapshot
         exists yet.
 
@@ -309,7 +307,7 @@ class Archiver(Component):
         self._writer = ArchiveWriter.open(self._options.directory, cluster_id=self._cluster_id, files=self._files)
 
     def _record_incarnation(self, incarnation: str) -> None:
-        assert self._writer is not None
+        assert isinstance(self._writer, ArchiveWriter)
         self._writer.record_incarnation(incarnation)
 
     def _begin(self, snapshot: OpenSnapshot | None) -> None:
@@ -322,10 +320,10 @@ class Archiver(Component):
         finally:
             snapshot.file.close()
 
-    def _add(self, entries: list[ArchivedEntry]) -> None:
+    def _add(self, entries: Sequence[ArchivedEntry]) -> None:
         assert self._writer is not None
         self._writer.add(entries)
-        if self._writer.buffered_bytes >= self._options.file_bytes:
+        if self._writer.state.buffered_bytes >= self._options.file_bytes:
             self._flush()
 
     def _flush(self) -> None:
@@ -369,18 +367,19 @@ class Archiver(Component):
                     self._writer.close()
                     self._writer = None
             try:
-                self._call_soon(partial(self._done, error, _view_of(self._writer)))
+                self._call_soon(partial(self._done, error, None if self._writer is None else self._writer.state))
             except RuntimeError:
                 return  # the event loop is closed
 
-    def _done(self, error: Exception | None, view: _WriterView | None) -> None:
+    def _done(self, error: Exception | None, view: WriterState | None) -> None:
         self._busy = False
         if self._stopped is not None:
             self._stopped.set()
         if error is not None:
             self._failed(error)
             return
-        assert view is not None
+        if view is None:  # the writer was closed
+            return
         self._view, self._retain_from = view, 0
         self._newest = max(self._newest, view.archived.index)
         state = self.state
@@ -404,7 +403,7 @@ class Archiver(Component):
     def _failed(self, error: Exception) -> None:
         if isinstance(error, OSError):
             error = to_directory_error(error, self._options.directory, "archive")
-        text = str(error) if isinstance(error, PersistenceError | RaftKVError) else repr(error)
+        text = str(error) if isinstance(error, PersistenceError) else getattr(error, "message", repr(error))
         state = self.state
         state.failures += 1
         if text != state.error or self._retry_s >= RETRY_S_MAX:
@@ -432,86 +431,20 @@ class Archiver(Component):
                     await self._stopped.wait()
                 if self._writer is not None and self._view is not None:
                     self._stopped.clear()
-                    self._submit(self._close)
+                    self._submit(partial(self._close, self._pending(self._view)))
                     await self._stopped.wait()
         except TimeoutError:
-            self._report.warning("the archive's disk is not responding; unarchived entries remain in the log")
+            self._report.warning("the archive's storage is not responding; unarchived entries remain in the log")
         self._jobs.put(None)
 
-    def _close(self) -> None:
+    def _close(self, entries: Sequence[ArchivedEntry] = ()) -> None:
         assert self._writer is not None
+        if entries:
+            self._add(entries)
         self._flush()
         self._writer.close()
-
-
-def make_archiver(
-    settings: Settings,
-    raft: RaftNode,
-    clock: Clock,
-    report: Report,
-    call_soon_threadsafe: Callable[[Callable[[], None]], object],
-) -> Archiver | None:
-    """Create the node's archiver, and make the Raft log retain entries until they are archived, up to
-    ``archive_retain_bytes``. Return None if archiving is disabled.
-    """
-    if settings.archive_dir is None:
-        return None
-    options = ArchiverOptions(
-        str(settings.archive_dir), settings.archive_file_bytes, settings.archive_file_s, settings.archive_base_s
-    )
-    archiver = Archiver(
-        _ReplicaSource(raft),
-        options,
-        cluster_id=settings.cluster_id,
-        node_id=settings.node_id,
-        clock=clock,
-        report=report,
-        call_soon_threadsafe=call_soon_threadsafe,
-    )
-    raft.replica.retention.hold("archive", archiver.first_needed, settings.archive_retain_bytes)
-    return archiver
-
-
-class _ReplicaSource:
-    """Adapts a RaftNode to :class:`ArchiveSource`."""
-
-    def __init__(self, raft: RaftNode) -> None:
-        self._raft = raft
-
-    @property
-    def log(self) -> Log:
-        return self._raft.replica.core.log
-
-    @property
-    def applied(self) -> int:
-        return self._raft.replica.core.applied
-
-    @property
-    def incarnation(self) -> str:
-        return self._raft.replica.membership.incarnation
-
-    def open_snapshot(self) -> OpenSnapshot | None:
-        return self._raft.open_snapshot()
-
-    def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None:
-        self._raft.take_snapshot(done)
+        self._writer = None
 
 
 def _reader(snapshot: OpenSnapshot) -> Callable[[int, int], bytes]:
     return lambda offset, length: snapshot.file.pread(length, offset)
-
-
-def _view_of(writer: ArchiveWriter | None) -> _WriterView | None:
-    if writer is None:
-        return None
-    return _WriterView(
-        writer.run,
-        writer.archived,
-        writer.added,
-        writer.timestamp_ms,
-        writer.buffered_bytes,
-        writer.base_index,
-        writer.base_taken_ms,
-        writer.unusable,
-        writer.incarnation,
-    )

@@ -24,6 +24,16 @@ PIECE_BYTES_MAX: Final = 1024 * 1024
 
 
 @dataclass(slots=True)
+class BackupState:
+    """The status of the cluster's scheduled backups, for INFO and metrics."""
+
+    last_success_ms: int = 0
+    """When the newest verified backup was finished, or 0 if none is known."""
+    error: str = ""
+    """Why the last attempt failed, or empty if it succeeded."""
+
+
+@dataclass(slots=True)
 class _HeldSnapshot:
     snapshot: OpenSnapshot
     last_used: float

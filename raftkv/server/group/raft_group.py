@@ -253,7 +253,7 @@ class RaftGroup(Component):
         self._notifications = Notifications(machine, self.pubsub)
         self.analytics = AnalyticsCollector(raft, process.account.sampler)
         self.tracking = Tracking(machine, process.clients, loop.call_soon)
-        files = Path(self._directory.snapshot_path), settings.archive_dir, settings.tier_path
+        files = Path(self._directory.snapshot_path), settings.own_archive, settings.tier_path
         replayer = LogReplayer("watch", raft.replica, machine, *files)
         self.watch_service = WatchService(raft, machine, replayer, settings, process.clock.monotonic)
         branch_clients = BranchClients(machine, process.clients, is_live, self.watch_service.on_branch_dropped)

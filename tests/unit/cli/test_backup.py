@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from raftkv.admin.connection import ReplyError
+from raftkv.backups import remote as module
 from raftkv.cli.app import app
-from raftkv.cli.storage import backup as module
 from raftkv.machine.machine import StateMachine
 
 PIECE = 300

@@ -24,7 +24,8 @@ from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_command
 from raftkv.replicator import OpenSnapshot
 from raftkv.server.disk import archiver as module
-from raftkv.server.disk.archiver import RETRY_S_MAX, Archiver, ArchiverOptions, make_archiver
+from raftkv.server.disk.archiver import RETRY_S_MAX, Archiver, ArchiverOptions
+from raftkv.server.disk.archiver_setup import make_archiver
 
 OPTIONS = ArchiverOptions("/archive", file_bytes=2000, file_s=10.0, base_s=3600.0)
 

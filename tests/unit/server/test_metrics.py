@@ -105,6 +105,7 @@ def node():
         disk=DiskStatus(),
         clients=ClientRegistry(),
         archiver=None,
+        scheduled_backups=None,
         shards=SimpleNamespace(enabled=False),
         eventual=None,
         clock=SimpleNamespace(monotonic=lambda: 12.5),

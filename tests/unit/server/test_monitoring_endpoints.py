@@ -88,6 +88,7 @@ def node():
         started=clock.monotonic(),
         recovery=recovery,
         archiver=None,
+        scheduled_backups=None,
         eventual=None,
         plugins=SimpleNamespace(running=0),
         shards=SimpleNamespace(enabled=False, data_loss=""),

@@ -51,6 +51,14 @@ class Tier(Struct):
     write_errors: int
 
 
+class Backups(Struct):
+    """The cluster's scheduled backups as a member knows them, from INFO."""
+
+    age_s: Annotated[int | None, Meta(description="Of the newest verified backup; null if there is none.")]
+    interval_s: int
+    error: Annotated[str | None, Meta(description="Why the last attempt failed.")]
+
+
 class Resources(Struct):
     """A member's release, memory and disk, from INFO."""
 
@@ -61,6 +69,7 @@ class Resources(Struct):
     disk_free_bytes: int
     disk_total_bytes: int
     tier: Annotated[Tier | None, Meta(description="null unless it uses tiering.")]
+    backups: Annotated[Backups | None, Meta(description="null without backup_to.")] = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +151,14 @@ def parse_resources(info: bytes) -> Resources:
         disk_free_bytes=int(fields["disk_free_bytes"]),
         disk_total_bytes=int(fields["disk_total_bytes"]),
         tier=_parse_tier(fields) if "tier_cold_keys" in fields else None,
+        backups=_parse_backups(fields) if fields.get("backup_enabled") == "1" else None,
+    )
+
+
+def _parse_backups(fields: dict[str, str]) -> Backups:
+    age_s = int(fields["backup_age_seconds"])
+    return Backups(
+        age_s if age_s >= 0 else None, int(fields["backup_interval_seconds"]), fields["backup_error"] or None
     )
 
 

@@ -12,7 +12,7 @@ from raftkv.server.monitoring.metrics.data import extensions_metrics, keyspace_m
 from raftkv.server.monitoring.metrics.eventual import eventual_metrics
 from raftkv.server.monitoring.metrics.node import commands_metrics, connections_metrics, node_metrics, tls_metrics
 from raftkv.server.monitoring.metrics.sharding import sharding_metrics
-from raftkv.server.monitoring.metrics.storage import archive_metrics, disk_metrics, tiering_metrics
+from raftkv.server.monitoring.metrics.storage import archive_metrics, backup_metrics, disk_metrics, tiering_metrics
 
 METRICS: Final = (
     *node_metrics(),
@@ -29,6 +29,7 @@ METRICS: Final = (
     *integrity_metrics(),
     *disk_metrics(),
     *archive_metrics(),
+    *backup_metrics(),
     *eventual_metrics(),
     *sharding_metrics(),
 )

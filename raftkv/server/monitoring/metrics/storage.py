@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raftkv.server.context import hot_keys
-from raftkv.server.disk import ArchiveState
+from raftkv.server.disk import ArchiveState, BackupState
 from raftkv.server.monitoring.metrics.declaration import Kind, Labels, Metric, Reader, Scrape, Value, unlabeled
 
 
@@ -179,5 +179,31 @@ def archive_metrics() -> tuple[Metric, ...]:
             "counter",
             "Gaps in the archive. Each starts a new run, and points in a gap cannot be restored.",
             read(lambda state, _: state.gaps),
+        ),
+    )
+
+
+def backup_metrics() -> tuple[Metric, ...]:
+    """Return the metrics of the scheduled backups."""
+
+    def read(value: Callable[[BackupState, Scrape], float]) -> Reader:
+        def rows(scrape: Scrape) -> Iterable[tuple[Labels, Value]]:
+            state = scrape.node.scheduled_backups
+            return [] if state is None else [((), value(state, scrape))]
+
+        return rows
+
+    return (
+        Metric(
+            "raftkv_backup_last_success_timestamp_seconds",
+            "gauge",
+            "When the newest verified backup was finished, or 0. Backup metrics exist only with backup_to.",
+            read(lambda state, _: state.last_success_ms // 1000),
+        ),
+        Metric(
+            "raftkv_backup_interval_seconds",
+            "gauge",
+            "The setting backup_interval_s.",
+            read(lambda _, scrape: scrape.node.settings.backup_interval_s),
         ),
     )

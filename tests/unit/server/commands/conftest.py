@@ -30,7 +30,7 @@ from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.registry import ClientRegistry
 from raftkv.server.context import ServerContext
 from raftkv.server.disk.archiver import Archiver
-from raftkv.server.disk.backups import Backups
+from raftkv.server.disk.backups import Backups, BackupState
 from raftkv.server.disk.move_hold import MoveHold
 from raftkv.server.disk.saves import SaveTracker
 from raftkv.server.disk.state import DiskStatus as DiskState
@@ -240,6 +240,7 @@ class FakeNode:
     backups: Backups = field(default_factory=lambda: Backups(lambda: 0.0))
     move_hold: MoveHold = field(default_factory=lambda: MoveHold(lambda: 0.0))
     archiver: Archiver | None = None
+    scheduled_backups: BackupState | None = None
     replicas: FakeReplicas = field(default_factory=FakeReplicas)
     pubsub: PubSub = field(default_factory=lambda: PubSub(PeerSubscriptions(None, lambda: (), None)))
     tracking: Tracking = field(init=False)

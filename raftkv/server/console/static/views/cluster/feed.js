@@ -11,8 +11,9 @@ import { session } from "../../lib/session.js";
  * @typedef {{state: string, hot_keys: number, hot_bytes: number, cold_keys: number, cold_bytes: number,
  *   pinned_bytes: number, warning: boolean, disk_bytes: number, hit_rate: ?number, read_mean_ms: ?number,
  *   read_p99_ms: ?number, write_stalls: number, write_errors: number}} Tier
+ * @typedef {{age_s: ?number, interval_s: number, error: ?string}} Backups
  * @typedef {{version: string, memory_bytes: number, maxmemory_bytes: number, data_bytes: number,
- *   disk_free_bytes: number, disk_total_bytes: number, tier: ?Tier}} Resources
+ *   disk_free_bytes: number, disk_total_bytes: number, tier: ?Tier, backups: ?Backups}} Resources
  * @typedef {{id: string, voter: boolean, error: ?string, age_ms: ?number, state: ?MemberState, resources: ?Resources,
  *   console_url: ?string}} Member
  * @typedef {{a: string, b: string, state: "up" | "down" | "cut" | "unknown", round_trip_ms: ?number}} Link

@@ -1,0 +1,61 @@
+"""Writes a shared archive (:mod:`persistence.archive`), which one leader after another continues.
+
+It needs no lock, because a former leader can only add files with the same committed entries. It resumes from the names
+of the files, because it cannot read those that it has encrypted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from persistence.archive import ArchiveWriter, LogPosition, shared_runs
+from persistence.backup import PART_SUFFIX, BackupHeader, BackupInfo, ContentObserver, snapshot_content
+from persistence.backup import SUFFIX as BASE_SUFFIX
+from persistence.entries import SUFFIX as ENTRIES_SUFFIX
+from persistence.entries import EntriesHeader
+from persistence.files import join
+from persistence.storage import Storage
+
+
+class SharedArchiveWriter(ArchiveWriter):
+    """A shared archive open for writing. Besides the errors of its base class, methods raise StorageError."""
+
+    def __init__(
+        self, path: str, cluster_id: str, storage: Storage, stamp_of: Callable[[Iterable[bytes]], int]
+    ) -> None:
+        """Open the existing directory ``path``. ``stamp_of`` returns the timestamp in a snapshot's content."""
+        super().__init__(path, cluster_id, storage, None)
+        self._storage = storage
+        self._stamp_of = stamp_of
+        names = storage.names(path)
+        for name in names:
+            if name.endswith((BASE_SUFFIX + PART_SUFFIX, ENTRIES_SUFFIX + PART_SUFFIX)):
+                storage.remove(join(path, name))
+        for run in shared_runs(path, names)[-1:]:
+            self.run = run.number
+            for base in run.bases[-1:]:
+                self.base_index, self.base_taken_ms = base.index, base.taken_ms
+                self._set_position(LogPosition(base.index, base.term), base.stamp_ms or 0)
+            for file in run.entries[-1:]:
+                self._set_position(LogPosition(file.last, file.last_term), file.last_stamp_ms)
+            if not run.first:
+                self.unusable = f"entries before {run.entries[0].first} are missing, and no base follows them"
+
+    def _save_base(
+        self, _name: str, origin: BackupHeader, read: Callable[[int, int], bytes], observer: ContentObserver
+    ) -> BackupInfo:
+        stamp_ms = self._stamp_of(snapshot_content(origin, read))
+        name = f"{origin.index:020d}-{origin.term}-{stamp_ms}-{origin.taken_ms}{BASE_SUFFIX}"
+        info = super()._save_base(name, origin, read, observer)
+        self._storage.confirm(join(self.path, name))  # retention deletes what precedes a base
+        return info
+
+    def _entries_name(self, header: EntriesHeader) -> str:
+        return f"{header.first:020d}-{header.last:020d}-{header.last_term}-{header.last_stamp_ms}{ENTRIES_SUFFIX}"
+
+    @property
+    def _directory(self) -> str:
+        return self.path
+
+    def _is_empty(self, _number: int) -> bool:
+        return False

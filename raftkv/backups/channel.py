@@ -1,0 +1,198 @@
+"""The child process in which a node reaches the storage of its backups, and the messages between the two.
+
+A node forks for snapshots and must outlive any store, so it never loads the S3 client or its threads. It sends a request
+and answers the child's questions until the child reports the result. Each message is ``u64 length | MessagePack``.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from persistence.archive import WriterState
+from persistence.backup import BackupHeader
+from persistence.entries import ArchivedEntry
+from raftkv.errors import RaftKVError
+from raftkv.offline.repository import Group
+from raftkv.serialization import encode_msgpack
+
+_LENGTH: Final = struct.Struct("!Q")
+
+
+class Destination(Struct, frozen=True):
+    """Where a group writes, and for whom it encrypts."""
+
+    prefix: bytes
+    """Bytes, because a path need not be UTF-8."""
+    group: Group
+    recipients: tuple[str, ...]
+
+
+class _Message(Struct, frozen=True, tag=True):
+    """The base class of the messages."""
+
+
+# ------------------------------------------------------------------ requests
+class OpenArchive(_Message, frozen=True):
+    """Opens the group's shared archive. The next four requests stand for the methods of its writer."""
+
+    destination: Destination
+
+
+class BeginRun(_Message, frozen=True):
+    """See :meth:`ArchiveWriter.begin_run`."""
+
+    origin: BackupHeader | None
+
+
+class AddBase(_Message, frozen=True):
+    """See :meth:`ArchiveWriter.add_base`."""
+
+    origin: BackupHeader
+
+
+class AddEntries(_Message, frozen=True):
+    """See :meth:`ArchiveWriter.add`."""
+
+    entries: list[ArchivedEntry]
+
+
+class Flush(_Message, frozen=True):
+    """See :meth:`ArchiveWriter.flush`."""
+
+
+class Register(_Message, frozen=True):
+    """Only records which cluster the group belongs to."""
+
+    destination: Destination
+
+
+class BackUp(_Message, frozen=True):
+    """Takes a backup if one is due, and then applies retention."""
+
+    destination: Destination
+    interval_s: int
+    keep: int
+    groups: dict[int, str]
+    """The name of each shard's group. An unsharded cluster is shard 0."""
+    archive_prefix: bytes
+    """The prefix of the shared archives to prune, if there is one."""
+
+
+# ------------------------------------------------------------------ questions and results
+class Read(_Message, frozen=True):
+    """Asks for bytes of the snapshot that becomes a base."""
+
+    offset: int
+    length: int
+
+
+class Connect(_Message, frozen=True):
+    """Asks for a socket that leads to a shard."""
+
+    shard: int
+
+
+class Succeeded(_Message, frozen=True):
+    """Reports when the newest verified backup was finished. It gets no answer."""
+
+    finished_ms: int
+
+
+class Result(_Message, frozen=True):
+    """Ends a request."""
+
+    error: str = ""
+    writer: WriterState | None = None
+    written_bytes: int = 0
+    taken: str = ""
+    """The path of a new backup."""
+    warning: str = ""
+    due_in_s: float = 0.0
+
+
+Request: TypeAlias = OpenArchive | BeginRun | AddBase | AddEntries | Flush | Register | BackUp
+Question: TypeAlias = Read | Connect | Succeeded
+
+
+class Channel:
+    """One end of the connection. Methods raise OSError, or EOFError once the other end has closed it."""
+
+    def __init__(self, stream: socket.socket) -> None:
+        self.stream = stream
+
+    def send(self, message: _Message | bytes) -> None:
+        data = encode_msgpack(message)
+        self.stream.sendall(_LENGTH.pack(len(data)) + data)
+
+    def receive(self, kind: Any) -> Any:
+        return msgspec.msgpack.decode(self._read(*_LENGTH.unpack(self._read(_LENGTH.size))), type=kind)
+
+    def send_socket(self, other: socket.socket) -> None:
+        socket.send_fds(self.stream, [b"."], [other.fileno()])
+
+    def receive_socket(self) -> socket.socket:
+        if not (descriptors := socket.recv_fds(self.stream, 1, 1)[1]):
+            raise EOFError
+        return socket.socket(fileno=descriptors[0])
+
+    def _read(self, length: int) -> bytearray:
+        data = bytearray(length)
+        missing = memoryview(data)
+        while missing:
+            if not (count := self.stream.recv_into(missing)):
+                raise EOFError
+            missing = missing[count:]
+        return data
+
+
+class Worker:
+    """The child process. It ends with the thread that created this object, and only that thread may call it."""
+
+    def __init__(self) -> None:
+        """Start the process. Raises OSError."""
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                self._process = subprocess.Popen(  # noqa: S603 -- this interpreter and this package
+                    [sys.executable, "-P", "-m", f"{__package__}.worker", str(os.getpid())],
+                    stdin=theirs.fileno(),
+                    stdout=subprocess.DEVNULL,
+                    env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+                    start_new_session=True,  # Ctrl-C is for the node, which still has entries to archive
+                )
+            except OSError:
+                ours.close()
+                raise
+        self.channel = Channel(ours)
+
+    def call(self, request: Request, answer: Callable[[Any], None] = lambda _question: None) -> Result:
+        """Send a request, pass each :data:`Question` to ``answer``, and return the result. Raises RaftKVError."""
+        try:
+            self.channel.send(request)
+            while not isinstance(message := self.channel.receive(Question | Result), Result):
+                answer(message)
+        except (EOFError, ConnectionError):
+            status = self._process.wait()
+            hint = ", perhaps for lack of memory" if status < 0 else ""
+            raise RaftKVError(f"the process that writes to the storage ended with status {status}{hint}") from None
+        if message.error:
+            raise RaftKVError(message.error)
+        return message
+
+    def kill(self) -> None:
+        """End the process and any call in progress. Any thread may call this."""
+        self._process.kill()
+
+    def close(self) -> None:
+        self._process.kill()
+        self._process.wait()
+        self.channel.stream.close()

@@ -1,0 +1,185 @@
+"""Takes a scheduled backup if one is due, and applies retention. The repository holds the whole state of the schedule.
+
+A backup counts once its record is written, which happens after it has been read back. Only then is anything older
+deleted, and each record before its files. So whenever this is interrupted, every record has its backup.
+
+A former leader may still be at work. Attempts are therefore numbered. One that finds a later attempt gives up, and the
+files of the newest attempt are left alone until a later one has its record.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Final
+
+from persistence.archive import shared_runs
+from persistence.backup import PART_SUFFIX, SUFFIX
+from persistence.directory import write_file
+from persistence.files import join
+from persistence.points import delete_before
+from persistence.storage import Storage
+from raftkv.admin.connection import Connection
+from raftkv.admin.shard_hold import Connectable
+from raftkv.backups import take
+from raftkv.backups.channel import BackUp, Channel, Connect, Result, Succeeded
+from raftkv.backups.remote import RemoteSnapshot
+from raftkv.errors import RaftKVError
+from raftkv.offline.backup import BackupInfo, translate_errors
+from raftkv.offline.checked_json import encode_checked
+from raftkv.offline.repository import (
+    BACKUP_NAME,
+    BACKUPS,
+    FORMAT_VERSION,
+    LOG,
+    RECORD_SUFFIX,
+    Record,
+    backup_path,
+    scheduled_backups,
+)
+from raftkv.protocol.typed import Parser
+from raftkv.util.clock import SystemClock
+
+Save = Callable[[str], Mapping[int, BackupInfo]]
+"""Writes a verified backup to a path, and describes the file of each shard."""
+_OPTIONS: Final = take.Options(read_back=True)
+
+
+class Schedule:
+    """The scheduled backups in the directory ``folder`` of a group. Methods raise the errors of the storage."""
+
+    def __init__(self, request: BackUp, storage: Storage, folder: str, wall_ms: Callable[[], int]) -> None:
+        self._request = request
+        self._storage = storage
+        self._folder = folder
+        self._backups = join(folder, BACKUPS)
+        self._wall_ms = wall_ms
+
+    def run(self, save: Save, succeeded: Callable[[int], None]) -> Result:
+        """Take a backup if it is due. ``succeeded`` learns when the newest one was finished, as early as possible."""
+        interval_ms = 1000 * self._request.interval_s
+        for _, newest in scheduled_backups(self._folder, self._storage)[-1:]:
+            succeeded(newest.finished_ms)
+            if abs(age_ms := self._wall_ms() - newest.started_ms) < interval_ms:  # another node's clock may be ahead
+                return Result(due_in_s=(interval_ms - age_ms) / 1000)
+        record, infos = self._take(save)
+        succeeded(record.finished_ms)
+        self._apply_retention(record)
+        parts = [info.origin.eventual for info in infos.values() if info.origin.eventual is not None]
+        is_partial = any(part.missing or part.quarantined for part in parts)
+        return Result(
+            taken=backup_path(self._folder, record.name, sharded=record.sharded).encode(errors="replace").decode(),
+            warning="its eventual databases may lack writes; see raftkv backup info" if is_partial else "",
+            due_in_s=(record.started_ms + interval_ms - self._wall_ms()) / 1000,
+        )
+
+    def _attempts(self) -> dict[str, int]:
+        """Return the number of every backup that has any file, by name."""
+        stems = (name.removesuffix(PART_SUFFIX) for name in self._storage.names(self._backups))
+        names = (stem.removesuffix(SUFFIX).removesuffix(RECORD_SUFFIX) for stem in stems)
+        return {found[0]: int(found[1]) for found in map(BACKUP_NAME.fullmatch, names) if found}
+
+    def _take(self, save: Save) -> tuple[Record, Mapping[int, BackupInfo]]:
+        storage, started_ms = self._storage, self._wall_ms()
+        storage.make_dir(self._backups)
+        attempts = self._attempts()
+        number = max(attempts.values(), default=0) + 1
+        for name, earlier in attempts.items():  # or attempts that are killed again and again would fill the storage
+            if earlier < number - 1 and not storage.exists(join(self._backups, name + RECORD_SUFFIX)):
+                self._delete(name)
+        name = f"{number:08d}-{datetime.fromtimestamp(started_ms // 1000, UTC):%Y%m%dT%H%M%SZ}"
+        sharded = self._request.destination.group.shard is not None
+        infos = save(backup_path(self._folder, name, sharded=sharded))
+        if max(self._attempts().values(), default=0) > number:
+            self._delete(name)
+            raise RaftKVError("another leader has begun a later backup, so this one was given up")
+        record = Record(
+            FORMAT_VERSION,
+            name,
+            sharded,
+            started_ms,
+            self._wall_ms(),
+            max(started_ms, *(info.facts.stamp_ms for info in infos.values())),
+            sum(info.facts.keys for info in infos.values()),
+            sum(info.size_bytes for info in infos.values()),
+            {self._request.groups[shard]: info.origin.index for shard, info in infos.items()},
+        )
+        write_file(self._backups, name + RECORD_SUFFIX, encode_checked(record), storage.unencrypted())
+        storage.confirm(join(self._backups, name + RECORD_SUFFIX))
+        return record, infos
+
+    def _apply_retention(self, new: Record) -> None:
+        records = [record for _, record in scheduled_backups(self._folder, self._storage)]
+        if new not in records:  # the listing lags, and so may lack others
+            return
+        kept = [record for record in records if record.number <= new.number][-self._request.keep :]
+        for name, number in sorted(self._attempts().items()):
+            if number < new.number and all(record.name != name for record in kept):
+                self._delete(name)
+        if self._request.archive_prefix:
+            for group, index in kept[0].indexes.items():
+                self._prune(join(join(os.fsdecode(self._request.archive_prefix), group), LOG), index)
+
+    def _delete(self, name: str) -> None:
+        present = self._storage.names(self._backups)
+        for file in (
+            name + RECORD_SUFFIX,
+            name + RECORD_SUFFIX + PART_SUFFIX,
+            name + SUFFIX,
+            name + SUFFIX + PART_SUFFIX,
+        ):
+            if file in present:
+                self._storage.remove(join(self._backups, file))
+        if name in present:
+            take.remove_sharded(join(self._backups, name), self._storage)
+
+    def _prune(self, log: str, index: int) -> None:
+        """Delete what no restore to entry ``index`` or later needs."""
+        runs = shared_runs(log, self._storage.names(log))
+        if starts := [(run, base) for run in runs for base in run.bases if base.index <= index]:
+            with suppress(FileNotFoundError):  # someone else is pruning
+                delete_before(runs, *starts[-1], self._storage)
+
+
+class _SocketConnection(Connection):
+    """A connection over a socket that is already connected."""
+
+    def __init__(self, stream: socket.socket) -> None:
+        self._socket = stream
+        self._parser = Parser()
+
+
+class _RelayedShard:
+    """Connects to a shard through the node, which needs neither a password nor a client certificate for that."""
+
+    def __init__(self, channel: Channel, lock: threading.Lock, number: int) -> None:
+        self._channel = channel
+        self._lock = lock
+        self._number = number
+
+    def connect(self, reply_timeout_s: float | None = None) -> Connection:
+        with self._lock:
+            self._channel.send(Connect(self._number))
+            stream = self._channel.receive_socket()
+        stream.settimeout(reply_timeout_s)
+        return _SocketConnection(stream)
+
+
+def serve_back_up(request: BackUp, channel: Channel, storage: Storage, folder: str) -> Result:
+    """Run the schedule for the node at the other end of ``channel``."""
+    lock = threading.Lock()
+    shards: dict[int, Connectable] = {number: _RelayedShard(channel, lock, number) for number in request.groups}
+
+    def save(path: str) -> Mapping[int, BackupInfo]:
+        if request.destination.group.shard is not None:
+            return take.save_shards(lambda: shards, path, storage, _OPTIONS)[1]
+        with RemoteSnapshot(shards[0], stale=False) as remote:
+            return {0: take.save(remote, path, storage, _OPTIONS)}
+
+    with translate_errors(folder):
+        schedule = Schedule(request, storage, folder, SystemClock().wall_ms)
+        return schedule.run(save, lambda finished_ms: channel.send(Succeeded(finished_ms)))

@@ -1,0 +1,162 @@
+"""The layout of a prefix in ``backup_to`` or a shared ``archive_dir``, which all nodes of a cluster write to.
+
+::
+
+    PREFIX/<cluster id>_<incarnation>/          one Raft group: an unsharded cluster, or a shard
+        group.json                              which cluster it belongs to (Group)
+        log/                                    its shared archive (persistence.shared_archive)
+        backups/<number>-<time>.backup          a scheduled backup of an unsharded cluster
+        backups/<number>-<time>/                one of all shards, below shard 0 (raftkv.offline.manifest)
+        backups/<number>-<time>.json            written once that backup is verified (Record)
+
+A cluster that is restored or founded again is a new incarnation, so it never touches the files of its predecessor.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from persistence.backup import SUFFIX
+from persistence.directory import read_file, write_file
+from persistence.files import Files, join
+from persistence.storage import Storage, is_directory
+from raftkv.errors import RaftKVError
+from raftkv.offline.checked_json import encode_checked, has_valid_checksum
+
+FORMAT_VERSION: Final = 1
+GROUP: Final = "group.json"
+LOG: Final = "log"
+BACKUPS: Final = "backups"
+RECORD_SUFFIX: Final = ".json"
+BACKUP_NAME: Final = re.compile(r"(\d{8,19})-\d{8}T\d{6}Z", re.ASCII)
+_GROUP_NAME: Final = re.compile(r"[\w.-]+_[0-9a-f]+", re.ASCII)
+
+
+class Group(Struct, frozen=True):
+    """The content of ``group.json``."""
+
+    format: int
+    cluster_id: str
+    incarnation: str
+    started_ms: int
+    """When the group first wrote to the prefix."""
+    shard: int | None = None
+    directory_id: str = ""
+    """Identifies the sharded cluster."""
+
+    @property
+    def name(self) -> str:
+        return group_name(self.cluster_id, self.incarnation)
+
+
+class Record(Struct, frozen=True):
+    """Says that a scheduled backup is complete and verified."""
+
+    format: int
+    name: str
+    sharded: bool
+    started_ms: int
+    finished_ms: int
+    stamp_ms: int
+    """The backup holds no entry with a later timestamp."""
+    keys: int
+    size_bytes: int
+    indexes: dict[str, int]
+    """The last entry of each group, by the group's name."""
+
+    @property
+    def number(self) -> int:
+        return int(self.name.partition("-")[0])
+
+
+class ScheduledBackup(NamedTuple):
+    """A verified backup. ``path`` is its file, or the directory with its manifest."""
+
+    path: str
+    record: Record
+
+
+T = TypeVar("T", Group, Record)
+
+
+class _Format(Struct):
+    format: int
+
+
+class DamagedError(RaftKVError):
+    """A file of the repository does not match its checksum."""
+
+
+def group_name(cluster_id: str, incarnation: str) -> str:
+    return f"{cluster_id}_{incarnation}"
+
+
+def decode(data: bytes, kind: type[T], path: str) -> T:
+    """Decode a :class:`Group` or a :class:`Record`. Raises RaftKVError."""
+    try:
+        if has_valid_checksum(data):
+            if (found := msgspec.json.decode(data, type=_Format).format) != FORMAT_VERSION:
+                raise RaftKVError(f"{path} has format {found}, this release reads up to {FORMAT_VERSION}: upgrade it")
+            return msgspec.json.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        pass
+    raise DamagedError(f"{path} is damaged: its checksum does not match. Name a backup or a log directory instead")
+
+
+def read_group(folder: str, files: Files) -> Group | None:
+    """Return the group that writes to ``folder``, if one does. Raises RaftKVError, StorageError and OSError."""
+    try:
+        return decode(read_file(join(folder, GROUP), files), Group, join(folder, GROUP))
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+def groups(prefix: str, files: Files) -> list[Group]:
+    """Return the groups in ``prefix``, oldest first. The list is empty if that is not a repository."""
+    names = files.listdir(prefix) if is_directory(prefix, files) else []
+    found = {name: read_group(join(prefix, name), files) for name in names if _GROUP_NAME.fullmatch(name)}
+    return sorted(
+        (group for name, group in found.items() if group is not None and group.name == name),
+        key=lambda group: (group.started_ms, group.name),
+    )
+
+
+def register(prefix: str, group: Group, storage: Storage) -> str:
+    """Create or update the directory of ``group``, and return its path. A group that was a shard stays one."""
+    folder = join(prefix, group.name)
+    storage.names(folder)  # fails for a missing bucket, which some stores would create at the first write
+    try:
+        known = read_group(folder, storage)
+    except DamagedError:
+        known = None
+    if known is not None:
+        group = known if group.shard is None else replace(group, started_ms=known.started_ms)
+    if group != known:
+        storage.make_dir(prefix)
+        storage.make_dir(folder)
+        write_file(folder, GROUP, encode_checked(group), storage.unencrypted())
+    return folder
+
+
+def backup_path(folder: str, name: str, *, sharded: bool) -> str:
+    return join(join(folder, BACKUPS), name + ("" if sharded else SUFFIX))
+
+
+def scheduled_backups(folder: str, storage: Storage) -> list[ScheduledBackup]:
+    """Return the verified backups in a group's directory, oldest first. One with a damaged record is left out."""
+    found, backups = [], join(folder, BACKUPS)
+    for file in storage.names(backups):
+        name = file.removesuffix(RECORD_SUFFIX)
+        if name != file and BACKUP_NAME.fullmatch(name):
+            try:
+                record = decode(read_file(join(backups, file), storage), Record, join(backups, file))
+            except (DamagedError, FileNotFoundError):
+                continue
+            if record.name == name:
+                found.append(ScheduledBackup(backup_path(folder, name, sharded=record.sharded), record))
+    return sorted(found, key=lambda item: (item.record.number, item.record.name))

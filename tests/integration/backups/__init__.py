@@ -1,0 +1,1 @@
+"""Backups and archives in object storage, against SeaweedFS."""
