@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +13,7 @@ import pytest
 from tests.kubernetes import harness
 from tests.kubernetes.harness import CHART, OLD_RELEASE, ROOT, Namespace, new_namespace
 from tests.kubernetes.load import Load, new_load
+from tests.object_store import ObjectStore
 
 collect_ignore_glob = [] if harness.CONTEXT else ["*"]
 
@@ -29,6 +32,19 @@ def namespace(request) -> Iterator[Namespace]:
 def load() -> Iterator[Load]:
     """A write load, which begins with ``load.start(namespace)`` and ends with ``load.check()``."""
     with new_load() as made:
+        yield made
+
+
+@pytest.fixture
+def store(namespace, tmp_path):
+    """An S3 server on this machine. Pods reach it at KUBERNETES_TEST_HOST, by default the address of their machine."""
+    addresses = namespace.get("nodes")["items"][0]["status"]["addresses"]
+    host = os.environ.get("KUBERNETES_TEST_HOST") or addresses[0]["address"]
+    try:
+        socket.create_server((host, 0)).close()
+    except OSError:
+        pytest.skip("set KUBERNETES_TEST_HOST to an address of this machine that pods can reach")
+    with ObjectStore(tmp_path / "store", host) as made:
         yield made
 
 

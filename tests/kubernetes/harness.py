@@ -41,7 +41,7 @@ def wait_until(condition: Callable[[], T], what: str, within_s: float = WITHIN_S
         except CommandError as error:
             last = error
         assert time.monotonic() < deadline, f"not within {within_s:g} s: {what}; last result: {last}"
-        time.sleep(1)
+        time.sleep(2)
 
 
 def image_values(image: str) -> dict[str, str]:

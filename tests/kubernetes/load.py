@@ -80,15 +80,11 @@ class Load:
 
     def wait_for_writes(self, count: int = 10) -> None:
         """Wait until each client has had ``count`` more writes acknowledged."""
-        since = self.now()
-
-        def written() -> bool:
-            writers = [
-                item.process for item in _writes(self.history()) if item.invoked > since and item.outcome == "ok"
-            ]
-            return all(writers.count(process) >= count for process in RAFTKV_CLIENTS + REDIS_CLIENTS)
-
-        wait_until(written, "every client writes")
+        before = self._call("acknowledged")
+        wait_until(
+            lambda: all(now >= then + count for then, now in zip(before, self._call("acknowledged"), strict=True)),
+            "every client writes",
+        )
 
     def check(self) -> Report:
         """Stop, read everything, and assert that the history is linearizable and that no acknowledged write is lost."""

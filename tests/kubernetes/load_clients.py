@@ -51,10 +51,18 @@ class Clients:
         self.options = {}
         self.stopped = threading.Event()
         self.threads = []
+        self.writes = [0] * 4
         self.workloads = [kind(self.session(number)) for number, kind in enumerate((Append, Set, Append, Set))]
 
     def session(self, number):
-        return Session(number, 4, None, Random(number), self.recorder, [], lambda: None)
+        def count():
+            self.writes[number] += 1
+
+        return Session(number, 4, None, Random(number), self.recorder, [], count)
+
+    def acknowledged(self):
+        """Return the number of acknowledged writes of each client."""
+        return self.writes
 
     def client(self, number):
         if number in {2, 3}:
