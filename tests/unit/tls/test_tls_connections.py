@@ -7,7 +7,7 @@ import contextlib
 import socket
 import ssl
 import time
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given, settings
@@ -17,6 +17,8 @@ from raftkv import fast
 from raftkv.config import Settings
 from raftkv.consensus.transport.connectors import TlsConnector
 from raftkv.consensus.transport.messages import Heartbeat
+from raftkv.consensus.transport.resolver import Resolver
+from raftkv.consensus.transport.tunnels import TunnelError, TunnelTarget
 from raftkv.fast import plain
 from raftkv.server.access import AccessControl
 from raftkv.server.client_state import ClientRegistry
@@ -258,6 +260,23 @@ async def test_member_must_present_its_own_certificate(authority, mode, issued, 
     ):
         await second.reported(said)
         assert not first.gate.seen
+
+
+@pytest.mark.parametrize("certified", ["n2", "n3"])
+@on_loop
+async def test_a_remembered_address_needs_the_certificate_too(authority, monkeypatch, certified):
+    monkeypatch.setattr(Resolver, "resolve", AsyncMock(side_effect=OSError("no such name")))
+    wires = (node_tls(authority, node, tls_peers="yes").peer_connector() for node in ("n1", "n2"))
+    async with dialled(*wires) as (first, second):
+        await second.linked("n1")
+        second.links.address_book.connector = node_tls(authority, certified, tls_peers="yes").peer_connector()
+        second.links.tunnels.serve = lambda *_: asyncio.Protocol()
+        opening = first.links.tunnels.open(TunnelTarget("c1", "n2", f"n2.test:{second.port}"), {})
+        if certified == "n2":
+            (await opening)[1].close()
+        else:
+            with pytest.raises(TunnelError, match="no such name"):
+                await opening
 
 
 @pytest.mark.parametrize("foreign", [False, True])
