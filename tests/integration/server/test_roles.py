@@ -85,7 +85,7 @@ LEAST_ROLE = {
         psync raft.add raft.alarm|clear raft.as raft.audit raft.backup|begin raft.backup|end raft.backup|read
         raft.promote raft.remove raft.snapshot raft.transfer replconf restore save script|flush slowlog|get slowlog|len
         slowlog|reset swapdb sync
-        plugin.delete plugin.load raft.abort raft.past raft.quarantine|clear raft.repair raft.verify
+        plugin.delete plugin.load raft.abort raft.past raft.quarantine|clear raft.repair raft.secrets raft.verify
         raft.autopilot|members raft.autopilot|off raft.autopilot|restart raft.backup|pause
         raft.backup|hold raft.shards|add raft.shards|cancel raft.shards|move raft.shards|rebalance raft.shards|remove
     """,
