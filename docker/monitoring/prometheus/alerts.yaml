@@ -24,6 +24,35 @@ groups:
             Start nodes until a majority of the voters is running, and check that they can reach each other's peer ports. If a
             majority is permanently lost, use raftkv recover.
 
+      # Service discovery drops absent and pending pods, so they have no `up` series. These three rules notice that.
+      - alert: RaftkvClusterMissing
+        expr: count by (job) (last_over_time(up{job=~"raftkv.*"}[1d])) unless count by (job) (up{job=~"raftkv.*"})
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Every node of {{ $labels.job }} has disappeared from service discovery"
+          remedy: "Check for deleted or pending pods. If the cluster was deleted on purpose, silence this alert; it ends after a day."
+
+      - alert: RaftkvNoTargets
+        expr: absent(up{job=~"raftkv.*"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus knows no raftkv node"
+          remedy: "Check for deleted or pending pods, and that the name of the scrape job starts with raftkv."
+
+      # The operator exports the expected number. The job's name is the one in docs/operations/kubernetes.md.
+      - alert: RaftkvMembersMissing
+        expr: >-
+          max by (job) (label_replace(label_join(raftkv_expected_members, "job", "-", "namespace", "cluster"), "job", "raftkv-$1", "job", "(.+)")) > 0
+          unless on (job) (count by (job) (up{job=~"raftkv.*"})
+          >= max by (job) (label_replace(label_join(raftkv_expected_members, "job", "-", "namespace", "cluster"), "job", "raftkv-$1", "job", "(.+)")))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has fewer pods with an address than its {{ $value }} members"
+          remedy: "kubectl describe shows why a pod is pending, and the RaftkvCluster's conditions why one is absent."
+
       - alert: RaftkvElectionsGoOn
         expr: max by (job) (rate(raftkv_raft_leader_changes_total[5m])) > 0
         for: 15m
@@ -172,6 +201,16 @@ groups:
         annotations:
           summary: "The archive of {{ $labels.instance }} of {{ $labels.job }} is {{ $value | humanizeDuration }} behind"
           remedy: "The disk of archive_dir is too slow, or archive_file_s is above five minutes. In the latter case, raise this alert's threshold."
+
+      # The timestamp is 0 before the first backup, which therefore has 30 minutes.
+      - alert: RaftkvBackupOld
+        expr: >-
+          time() - max by (job) (raftkv_backup_last_success_timestamp_seconds) > 2 * max by (job) (raftkv_backup_interval_seconds)
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has had no successful backup for two intervals"
+          remedy: "backup_error in INFO persistence gives the cause. Check backup_to, the credentials and the store."
 
   - name: raftkv-memory
     rules:

@@ -34,11 +34,12 @@ SHOWN: Final = {
     for suffix in SUFFIXES.get(metric.kind, ("",))
 } | {
     "up": TARGET,
+    "raftkv_expected_members": TARGET | {"namespace", "cluster"},
     "process_resident_memory_bytes": TARGET,
     "process_cpu_seconds_total": TARGET,
     "ALERTS": TARGET | {"alertname", "alertstate", "peer"},
 }
-"""The labels of each known series, from raftkv, Prometheus and the Prometheus client library."""
+"""The labels of each known series, from raftkv, its operator, Prometheus and the Prometheus client library."""
 
 
 def labels(query: promql.Expr) -> set[str]:
@@ -61,7 +62,7 @@ def labels(query: promql.Expr) -> set[str]:
             return kept
         case promql.BinaryExpr():
             return joined(query)
-        case promql.NumberLiteral():
+        case promql.NumberLiteral() | promql.StringLiteral():
             return set()
     raise AssertionError(f"{type(query).__name__}: teach this test what its labels are")
 
