@@ -1,5 +1,5 @@
 # For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
-# chart 24194c3e26a18f6d
+# chart 839fe25acba99508
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.
@@ -57,6 +57,23 @@ spec:
     - {name: http, port: 8379, targetPort: http}
 ---
 # Source: raftkv/templates/services.yaml
+# The pods that are ready and not terminating. If there are none, a stopping pod does not wait for its restart permit.
+apiVersion: v1
+kind: Service
+metadata:
+  name: raftkv-ready
+  labels:
+    app.kubernetes.io/name: raftkv
+    app.kubernetes.io/instance: "raftkv"
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: raftkv
+    app.kubernetes.io/instance: "raftkv"
+  ports:
+    - {name: redis, port: 7379, targetPort: redis}
+---
+# Source: raftkv/templates/services.yaml
 # For clients of eventual databases: every pod, because none is ready without a leader (docs/operations/kubernetes.md).
 apiVersion: v1
 kind: Service
@@ -86,6 +103,10 @@ spec:
   replicas: 3
   serviceName: raftkv-nodes
   podManagementPolicy: Parallel # no node is ready before a majority runs
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate:
+      partition: 0
   selector:
     matchLabels:
       app.kubernetes.io/name: raftkv
@@ -101,7 +122,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: 300
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -124,16 +145,22 @@ spec:
           image: "raftkv:0.2.0"
           imagePullPolicy: IfNotPresent
           # Who is no founder, or was told to by the file join, waits until it is added to the running cluster.
+          # The directory of a removed member can never rejoin, so it is moved aside when the cluster grows again.
           command:
             - sh
             - -c
             - |
+              case " $MAINTENANCE " in *" $RAFTKV_NODE_ID "* | *" all "*) exec python /opt/raftkv/image/chart.py idle ;; esac
+              if [ -e /var/lib/raftkv/removed ]; then
+                (cd /var/lib/raftkv && touch join && { [ ! -e data ] || { rm -rf data.removed && mv data data.removed; }; } && rm removed) || exit
+              fi
               case ",$RAFTKV_PEERS" in *",$RAFTKV_NODE_ID="*) ;; *) export RAFTKV_JOIN=yes ;; esac
               if [ -e /var/lib/raftkv/join ]; then export RAFTKV_JOIN=yes; fi
               exec raftkv server
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: RAFTKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: MAINTENANCE, valueFrom: {configMapKeyRef: {name: raftkv-maintenance, key: pods, optional: true}}}
             - {name: RAFTKV_CLUSTER_ID, value: "$(POD_NAMESPACE).raftkv"}
             - {name: RAFTKV_PEERS, value: "raftkv-0=raftkv-0.raftkv-nodes.$(POD_NAMESPACE).svc:17379,raftkv-1=raftkv-1.raftkv-nodes.$(POD_NAMESPACE).svc:17379,raftkv-2=raftkv-2.raftkv-nodes.$(POD_NAMESPACE).svc:17379"}
             - {name: RAFTKV_BOOTSTRAP, value: all}
@@ -147,6 +174,7 @@ spec:
             - {name: RAFTKV_DATA_DIR, value: /var/lib/raftkv/data}
             - {name: RAFTKV_REQUIREPASS_FILE, value: /etc/raftkv/password}
             - {name: RAFTKV_PEER_SECRET_FILE, value: /etc/raftkv/peer-secret}
+            - {name: RAFTKV_MAXMEMORY, value: "40%"}
           ports:
             - {name: redis, containerPort: 7379}
             - {name: peers, containerPort: 17379}
@@ -158,20 +186,21 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 60
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 5
             timeoutSeconds: 2
             failureThreshold: 2
-          # The Service needs a moment to send new clients elsewhere; then SIGTERM lets a leader hand over.
+          # Waits until the other members have a quorum without this one; then SIGTERM lets a leader hand over.
           lifecycle:
             preStop:
-              exec: {command: [sleep, "5"]}
+              exec: {command: [sh, -c, "exec python /opt/raftkv/image/chart.py pre-stop >/proc/1/fd/1 2>&1"]}
           resources:
             limits:
               memory: 2Gi
             requests:
-              cpu: "1"
+              cpu: 250m
               memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
@@ -193,3 +222,54 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: 10Gi}
+
+---
+# Source: raftkv/templates/jobs.yaml
+# Gives autopilot the members, and ends when all are voters and use the current Secret. It is no hook, because Helm runs
+# those after the pods are ready, and a new pod is not ready before it is a member. A Job cannot change, so its name does.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: raftkv-members-1-46139
+  labels:
+    app.kubernetes.io/name: raftkv
+    app.kubernetes.io/instance: "raftkv"
+spec:
+  backoffLimit: 20
+  template:
+    metadata:
+      # Not the nodes' labels, or the Services would send clients here.
+      labels: {app.kubernetes.io/name: raftkv-members, app.kubernetes.io/instance: "raftkv"}
+    spec:
+      restartPolicy: OnFailure
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 1
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: members
+          image: "raftkv:0.2.0"
+          imagePullPolicy: IfNotPresent
+          command: ["python","/opt/raftkv/image/chart.py"]
+          args: ["settle","--replicas=3","--autopilot","raftkv"]
+          env:
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: RAFTKV_TLS_CLIENTS, value: "no"}
+          resources:
+            requests: {cpu: 50m, memory: 96Mi}
+            limits: {memory: 256Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: secret, mountPath: /etc/raftkv, readOnly: true}
+      volumes:
+        # Optional, because a hook runs before the upgrade creates the Secret.
+        - name: secret
+          secret: {secretName: "raftkv", defaultMode: 0440, optional: true}

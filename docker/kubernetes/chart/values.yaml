@@ -1,10 +1,20 @@
-# Number of pods of each shard. When changing it on a running cluster, also add or remove the member: see docs/operations/kubernetes.md.
+# Number of pods of each shard. An upgrade adds or removes the members: see docs/operations/kubernetes.md.
 replicas: 3
 # Number of pods that bootstrap the cluster as its initial members; all must start. Never change it afterwards.
 founders: 3
 # Number of shards, each a StatefulSet. Raising it adds shards and moves data to them. Before lowering it, remove the
 # highest shards with `raftkv shards remove`: see docs/operations/sharding.md.
 shards: 1
+
+# Keeps the members equal to the pods, and readmits a pod that lost its volume. Members outside the release are removed.
+autopilot:
+  enabled: true
+
+rollout:
+  # If not 0, only this many shards get changed pods, so that shards can be upgraded one after the other.
+  shards: 0
+  # How long a stopping pod may wait for its restart permit and shut down. Deleting a namespace can take half as long.
+  gracePeriodSeconds: 300
 
 # Port 10379 of the Service, on which Redis applications see one standalone Redis, sharded or not.
 proxy:
@@ -23,6 +33,23 @@ secret:
   name: ""
   password: ""
   peerSecret: ""
+  # Values that are also accepted, during a rotation. In an existing Secret, the keys password.extra and peer-secret.extra.
+  extraPasswords: []
+  extraPeerSecrets: []
+
+# Scheduled backups: see docs/operations/backup.md.
+backup:
+  # s3://bucket/prefix
+  to: ""
+  # A Secret with AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and, if needed, AWS_ENDPOINT_URL and AWS_REGION.
+  secretName: ""
+  # 0: the defaults of the settings backup_interval_s and backup_keep.
+  intervalSeconds: 0
+  keep: 0
+  # The age public keys to encrypt for.
+  recipients: []
+  # Also archive the log there, for restores to a point in time.
+  archive: false
 
 # Enables TLS with a Secret that has tls.crt, tls.key and ca.crt, as created by cert-manager: see docs/operations/tls.md.
 tls:
@@ -33,7 +60,7 @@ tls:
   http: "no"
 
 # Settings from docs/reference/configuration.md, by name: {fsync: everysec, maxclients: 500}
-# For data larger than memory: {maxmemory: 50%, maxmemory_policy: tier}
+# With a memory limit, maxmemory is 40% of it in a new release. For data larger than memory: {maxmemory: 50%, maxmemory_policy: tier}
 # After a restore or recovery, cluster_id is the new ID, or a list with that of each shard.
 settings: {}
 
@@ -48,14 +75,15 @@ console:
   enabled: false
 
 storage:
+  # The size of new claims is fixed at the installation. After a change, the upgrade prints how to expand the volumes.
   size: 10Gi
   # Empty: the cluster's default. Local SSDs give the fastest writes.
   className: ""
 
 # Without tiering all data is in memory. Pages modified during a snapshot are held twice. There is no CPU limit, because
-# throttling pauses a node, which its peers cannot tell from a crash.
+# throttling pauses a node, which its peers cannot tell from a crash. A busy node uses a whole core, so request one in production.
 resources:
-  requests: {cpu: "1", memory: 1Gi}
+  requests: {cpu: 250m, memory: 1Gi}
   limits: {memory: 2Gi}
 
 # preferred: pods share a machine if no other is available. required: they stay pending instead.

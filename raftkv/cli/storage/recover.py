@@ -7,6 +7,7 @@ is docs/runbooks/quorum-loss.md.
 from __future__ import annotations
 
 import json
+import os
 import secrets
 import sys
 from collections.abc import Callable, Iterable
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from persistence.errors import DirectoryLockedError
 from raftkv.errors import RaftKVError
 from raftkv.util.clock import SystemClock
 
@@ -27,6 +29,7 @@ EXIT_NOT_DONE: Final = 1
 """The inspected directory is damaged, or the user did not confirm."""
 EXIT_REFUSED: Final = 2
 
+POD_ADVICE: Final = ". A pod stops its server in maintenance mode: see docs/runbooks/quorum-loss.md"
 SURVIVOR_ADVICE: Final = (
     "If quorum is permanently lost: stop all survivors, run this on each, and compare the first line.\n"
     "Choose the highest last term, then the highest last index (as in an election).\n"
@@ -84,7 +87,8 @@ def recover(
             for line in next_steps(node.report, new_id, index, data):
                 echo(line)
     except RaftKVError as error:
-        _refuse(error.message)
+        is_pod_running = isinstance(error.__cause__, DirectoryLockedError) and "KUBERNETES_SERVICE_HOST" in os.environ
+        _refuse(error.message + (POD_ADVICE if is_pod_running else ""))
 
 
 def _refuse(message: str) -> None:
@@ -232,6 +236,7 @@ def next_steps(report: SurvivorReport, new_id: str, index: int, data: Path) -> I
     )
     yield f"     raftkv server --id NEW --join --cluster-id {new_id} --data EMPTY ...   (peer_listen reachable, same peer_secret)"
     yield "     raftkv cluster add NEW HOST:PORT                                        (its peer address)"
+    yield "   The recovery has turned autopilot off. Instead of adding each node, you can give it the members again."
     yield (
         "4. Notify the owners of client applications: acknowledged writes may be missing, and indeterminate ones may "
         "be present."

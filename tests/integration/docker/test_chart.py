@@ -14,10 +14,13 @@ FLAGS = "settings.fsync=false,settings.eventual={1,2},settings.databases.carts=1
 
 @pytest.mark.parametrize("flags", [(), ("--set", FLAGS, "--namespace", "n" * 63)], ids=["file", "set"])
 def test_node_starts_with_the_rendered_settings(make_cluster, tmp_path, flags):
-    secret = {"password": 12345678, "peerSecret": 987654321012}
+    secret = {"password": 12345678, "peerSecret": 987654321012, "extraPasswords": [42, 'a"b: #1']}
     text = render(*flags, release="r" * 53, secret=secret, settings=MORE if flags else MORE | VALUES)
     made = {document["kind"]: document for document in documents(text)}
-    assert made["Secret"]["stringData"] == {"password": "12345678", "peer-secret": "987654321012"}
+    assert made["Secret"]["stringData"] == {"password": "12345678", "peer-secret": "987654321012"} | {
+        "password.extra": '42\na"b: #1',
+        "peer-secret.extra": "",
+    }
     for name, value in made["Secret"]["stringData"].items():
         (tmp_path / name).write_text(value)
     pod = made["StatefulSet"]["metadata"]["name"] + "-0"

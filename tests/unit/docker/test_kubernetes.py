@@ -27,11 +27,17 @@ KINDS: Final = {
 }
 """The Kubernetes API models for each kind, from the latest version."""
 
+NO_EXTRAS: Final = {"password.extra": "", "peer-secret.extra": ""}
+
 pytestmark = pytest.mark.extended  # needs Helm
 
 
 def documents(text: str) -> list[dict[str, Any]]:
     return [item for item in yaml.safe_load_all(text) if item]
+
+
+def of_kind(made: list[dict[str, Any]], kind: str) -> list[dict[str, Any]]:
+    return [item for item in made if item["kind"] == kind]
 
 
 def validation_error(document: dict[str, Any]) -> str:
@@ -97,7 +103,7 @@ def test_the_manifests_were_rendered_since_the_chart_changed():
     """Set RAFTKV_RENDER=1 to render them again with Helm."""
     if os.environ.get("RAFTKV_RENDER"):
         head = "# For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.\n"
-        MANIFESTS.write_text(f"{head}# chart {fingerprint()}\n---\n{render()}", encoding="utf-8")
+        MANIFESTS.write_text(f"{head}# chart {fingerprint()}\n---\n{render('--no-hooks')}", encoding="utf-8")
     text = MANIFESTS.read_text(encoding="utf-8")
     assert f"# chart {fingerprint()}\n" in text, (
         "the chart changed: RAFTKV_RENDER=1 pytest tests/unit/docker/test_kubernetes.py"
@@ -105,7 +111,7 @@ def test_the_manifests_were_rendered_since_the_chart_changed():
 
 
 def test_helm_renders_the_same():
-    assert documents(render()) == documents(MANIFESTS.read_text(encoding="utf-8"))
+    assert documents(render("--no-hooks")) == documents(MANIFESTS.read_text(encoding="utf-8"))
 
 
 def test_values_reach_the_manifests():
@@ -120,8 +126,8 @@ def test_values_reach_the_manifests():
         service={"type": "LoadBalancer", "annotations": {"a/b": "c"}},
     )
     made = {document["kind"]: document for document in documents(text)}
-    assert [validation_error(document) for document in documents(text)] == [""] * 6
-    assert made["Secret"]["stringData"] == {"password": 'a"b: #1', "peer-secret": "0123"}
+    assert [validation_error(document) for document in documents(text)] == [""] * 9
+    assert made["Secret"]["stringData"] == {"password": 'a"b: #1', "peer-secret": "0123"} | NO_EXTRAS
     container = made["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]
     env = {item["name"]: item.get("value") for item in container["env"]}
     assert (env["RAFTKV_SNAPSHOT_ENTRIES"], env["RAFTKV_READ_LEASE"]) == ("2000000", "yes")
@@ -150,7 +156,7 @@ def test_the_api_can_be_switched_on():
     assert not any(map(validation_error, made))
     service, *_ = (item["spec"] for item in made if item["kind"] == "Service")
     assert {"name": "api", "port": 9379, "targetPort": "api"} in service["ports"]
-    (container,) = made[-1]["spec"]["template"]["spec"]["containers"]
+    (container,) = of_kind(made, "StatefulSet")[0]["spec"]["template"]["spec"]["containers"]
     env = {item["name"]: item.get("value") for item in container["env"]}
     assert env["RAFTKV_API_LISTEN"] == "0.0.0.0:9379"
     assert {"raftkv", "raftkv.$(POD_NAMESPACE).svc", "kv.example"} < set(env["RAFTKV_API_HOSTS"].split(","))
@@ -168,7 +174,7 @@ def test_the_api_can_be_switched_on():
 def test_the_console_is_off_by_default_and_leaves_the_pod_only_with_the_api(api, console, listen):
     made = documents(render(api={"enabled": api}, console={"enabled": True} if console else {}))
     assert not any(map(validation_error, made))
-    (container,) = made[-1]["spec"]["template"]["spec"]["containers"]
+    (container,) = of_kind(made, "StatefulSet")[0]["spec"]["template"]["spec"]["containers"]
     env = {item["name"]: item.get("value") for item in container["env"]}
     assert (env.get("RAFTKV_API_LISTEN"), env.get("RAFTKV_CONSOLE")) == (listen, "yes" if console else None)
     ports = [port["port"] for item in made if item["kind"] == "Service" for port in item["spec"]["ports"]]
@@ -191,9 +197,11 @@ def test_each_shard_is_a_cluster_of_its_own_and_a_job_adds_it(release):
     assert not any(map(validation_error, made))
     assert len({(item["kind"], item["metadata"]["name"]) for item in made}) == len(made)
     shards = [item for item in made if item["kind"] == "StatefulSet"]
-    (job,) = (item for item in made if item["kind"] == "Job")
-    pods = [item["spec"]["template"]["metadata"]["labels"] for item in (*shards, job)]
+    jobs = of_kind(made, "Job")
+    (job,) = (item for item in jobs if item["metadata"]["name"].endswith("-shards-1"))
+    pods = [item["spec"]["template"]["metadata"]["labels"] for item in (*shards, *jobs)]
     for item in made:
+        assert len(item["metadata"]["name"]) <= 63
         if selector := item["spec"].get("selector"):
             assert sum(selects(selector.get("matchLabels", selector), labels) for labels in pods) == 1
 
@@ -245,3 +253,51 @@ def test_a_pod_gets_its_zone_and_the_priority_of_that_zone(pod, label, wanted):
     assert (
         subprocess.run([*shell, script], env=env, capture_output=True, text=True, check=True).stdout.strip() == wanted
     )
+
+
+def variables(**values):
+    (stateful_set,) = of_kind(documents(render(**values)), "StatefulSet")
+    assert validation_error(stateful_set) == ""
+    (container,) = stateful_set["spec"]["template"]["spec"]["containers"]
+    found = {item["name"]: item.get("value") for item in container["env"]}
+    assert len(found) == len(container["env"]), "Kubernetes refuses a repeated variable"
+    return found | {"envFrom": container.get("envFrom")}
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [({}, "40%"), ({"settings": {"maxmemory": 0}}, "0"), ({"resources": {"limits": None}}, None)],
+)
+def test_maxmemory_follows_the_memory_limit(values, expected):
+    assert variables(**values).get("RAFTKV_MAXMEMORY") == expected
+
+
+def test_backup_values_become_settings():
+    backup = {"to": "s3://b/p", "secretName": "s3", "keep": 3, "recipients": ["age1a", "age1b"], "archive": True}
+    found = variables(backup=backup, settings={"backup-keep": 5})
+    assert {name: value for name, value in found.items() if "BACKUP" in name or "ARCHIVE" in name} == {
+        "RAFTKV_BACKUP_TO": "s3://b/p",
+        "RAFTKV_BACKUP_KEEP": "5",
+        "RAFTKV_BACKUP_RECIPIENTS": "age1a,age1b",
+        "RAFTKV_ARCHIVE_DIR": "s3://b/p",
+    }
+    assert found["envFrom"] == [{"secretRef": {"name": "s3"}}]
+
+
+def test_values_that_an_older_release_lacks_have_their_defaults():
+    """They are missing after helm upgrade --reuse-values."""
+    assert render(autopilot=None, rollout=None, backup=None, zones=None) == render()
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [({}, True), ({"autopilot": {"enabled": False}}, False), ({"settings": {"max_cluster_version": 9}}, False)],
+)
+def test_jobs_use_autopilot_unless_it_is_off_or_the_cluster_version_is_held(values, expected):
+    pods = [job["spec"]["template"]["spec"] for job in of_kind(documents(render(**values)), "Job")]
+    assert ["--autopilot" in pod["containers"][0]["args"] for pod in pods] == [expected] * 2
+
+
+def test_scaling_changes_no_pod():
+    first, second = (of_kind(documents(render(replicas=count)), "StatefulSet")[0] for count in (3, 5))
+    assert first["spec"]["template"] == second["spec"]["template"]

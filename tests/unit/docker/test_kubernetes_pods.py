@@ -65,6 +65,8 @@ class Pods:
         fields = {"metadata.name": f"raftkv-{number}", "metadata.namespace": "default"}
         env: dict[str, str] = {}
         for item in self.container["env"]:
+            if item.get("valueFrom", {}).get("configMapKeyRef", {}).get("optional"):
+                continue
             value = item.get("value") or fields[item["valueFrom"]["fieldRef"]["fieldPath"]]
             for name, known in env.items():
                 value = value.replace(f"$({name})", known)
@@ -164,7 +166,7 @@ def test_pods_form_a_cluster_that_survives_a_leader_restart(pods, founders):
 
 @pytest.mark.soak
 def test_cluster_grows_and_recovers_from_a_lost_volume(pods, founders):
-    """Follows the steps in docs/operations/kubernetes.md."""
+    """Changes the members by hand, as a release without autopilot does."""
     pods.start(3)
     wait_until(lambda: "not a member yet" in pods.probe(3, "readinessProbe")[1].get("reason", ""), "raftkv-3 waits")
     assert pods.probe(3, "livenessProbe")[0] == 200

@@ -14,7 +14,7 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 
 {{- /* Not empty if probes and scrapes need TLS. YAML makes true of a yes without quotes. */ -}}
 {{- define "raftkv.https" -}}
-{{ if and .Values.tls.secretName (has (toString .Values.tls.http) (list "yes" "true")) }}yes{{ end }}
+{{ if eq (include "raftkv.tlsMode" (list .Values "http")) "yes" }}yes{{ end }}
 {{- end }}
 
 {{- /* Not empty if the console is on. After helm upgrade --reuse-values, the value may be missing. */ -}}
@@ -81,4 +81,54 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- if not (or (kindIs "string" .) (kindIs "int64" .) (regexMatch "^[0-9]{1,15}$" $text)) }}
 {{- fail "a password or secret is not text: put it in quotes, or use --set-string" }}
 {{- end }}{{ quote $text }}
+{{- end }}
+
+{{- define "raftkv.image" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "raftkv.text" }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
+{{- /* Takes the values and "clients", "peers" or "http", and gives yes, optional or no. */ -}}
+{{- define "raftkv.tlsMode" -}}
+{{- $tls := (first .).tls }}
+{{- if $tls.secretName }}{{ get $tls (last .) | toString | replace "true" "yes" | replace "false" "no" }}{{ else }}no{{ end }}
+{{- end }}
+
+{{- /* The variables with which the CLI uses TLS. */ -}}
+{{- define "raftkv.cliTls" -}}
+- {name: RAFTKVCLI_CACERT, value: /etc/raftkv-tls/ca.crt}
+- {name: RAFTKVCLI_CERT, value: /etc/raftkv-tls/tls.crt}
+- {name: RAFTKVCLI_KEY, value: /etc/raftkv-tls/tls.key}
+{{- end }}
+
+{{- /* The settings, with underscores in their names, as JSON. */ -}}
+{{- define "raftkv.settings" -}}
+{{- $settings := dict }}
+{{- range $name, $value := .Values.settings }}{{ $_ := set $settings (replace "-" "_" $name) $value }}{{ end }}
+{{- toJson $settings }}
+{{- end }}
+
+{{- /* Not empty if the chart sets autopilot's members, which needs cluster version 10. */ -}}
+{{- define "raftkv.autopilot" -}}
+{{- $version := get (include "raftkv.settings" . | fromJson) "max_cluster_version" | default 10 | int }}
+{{- if and (ne (toString (.Values.autopilot).enabled) "false") (ge $version 10) }}yes{{ end }}
+{{- end }}
+
+{{- /* What matters of the shard's installed StatefulSet, as JSON. Empty before the installation and in helm template. */ -}}
+{{- define "raftkv.installed" -}}
+{{- $found := dict }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "raftkv.name" .) }}
+{{- $env := dict }}
+{{- range (first .spec.template.spec.containers).env }}{{ $_ := set $env .name (.value | default "") }}{{ end }}
+{{- $size := (first .spec.volumeClaimTemplates).spec.resources.requests.storage }}
+{{- $found = dict "env" $env "size" $size "ready" (.status.readyReplicas | default 0) }}
+{{- end }}
+{{- toJson $found }}
+{{- end }}
+
+{{- /* The values of a secret's .extra key, one per line. */ -}}
+{{- define "raftkv.extra" -}}
+{{- $lines := list }}
+{{- range . }}{{ $lines = append $lines (printf "[%s]" (include "raftkv.password" .) | fromYamlArray | first) }}{{ end }}
+{{- join "\n" $lines | quote }}
 {{- end }}

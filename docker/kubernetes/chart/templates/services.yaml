@@ -36,6 +36,18 @@ spec:
     - {name: redis, port: 7379, targetPort: redis}
     - {name: peers, port: 17379, targetPort: peers}
     - {name: http, port: 8379, targetPort: http}
+---
+# The pods that are ready and not terminating. If there are none, a stopping pod does not wait for its restart permit.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "raftkv.name" . }}-ready
+  labels: {{- include "raftkv.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  selector: {{- include "raftkv.labels" . | nindent 4 }}
+  ports:
+    - {name: redis, port: 7379, targetPort: redis}
 {{- end }}
 {{- end }}
 ---

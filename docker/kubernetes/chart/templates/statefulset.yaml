@@ -1,9 +1,18 @@
 {{- /* Each shard is a cluster with its own id, so cluster_id lists them in order. */ -}}
-{{- $settings := .Values.settings | default dict }}
+{{- $settings := include "raftkv.settings" . | fromJson }}
+{{- $backup := .Values.backup | default dict }}
+{{- $rollout := .Values.rollout | default dict }}
 {{- $zones := .Values.zones | default dict }}
-{{- $clusterIds := get $settings "cluster_id" | default (get $settings "cluster-id") | include "raftkv.text" | splitList "," | compact }}
+{{- $clusterIds := get $settings "cluster_id" | include "raftkv.text" | splitList "," | compact }}
 {{- range $shard, $release := include "raftkv.releases" . | fromJsonArray }}
 {{- with dict "Release" $release "Values" $.Values "Chart" $.Chart }}
+{{- $installed := include "raftkv.installed" . | fromJson }}
+{{- if gt (int $installed.ready) 1 }}
+{{- $before := $installed.env.RAFTKV_TLS_PEERS | default "no" | replace "true" "yes" | replace "false" "no" }}
+{{- if has (list $before (include "raftkv.tlsMode" (list .Values "peers"))) (list (list "no" "yes") (list "yes" "no")) }}
+{{- fail "pods with and without TLS cannot reach each other: first upgrade with tls.secretName set, and with tls.peers and tls.clients set to optional" }}
+{{- end }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -14,6 +23,10 @@ spec:
   replicas: {{ int .Values.replicas }}
   serviceName: {{ include "raftkv.name" . }}-nodes
   podManagementPolicy: Parallel # no node is ready before a majority runs
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate:
+      partition: {{ if and $rollout.shards (ge $shard (int $rollout.shards)) }}{{ int .Values.replicas }}{{ else }}0{{ end }}
   selector:
     matchLabels: {{- include "raftkv.labels" . | nindent 6 }}
   template:
@@ -28,7 +41,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: {{ $rollout.gracePeriodSeconds | default 300 | int }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -70,13 +83,17 @@ spec:
       {{- end }}
       containers:
         - name: raftkv
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "raftkv.text" }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "raftkv.image" . | nindent 10 }}
           # Who is no founder, or was told to by the file join, waits until it is added to the running cluster.
+          # The directory of a removed member can never rejoin, so it is moved aside when the cluster grows again.
           command:
             - sh
             - -c
             - |
+              case " $MAINTENANCE " in *" $RAFTKV_NODE_ID "* | *" all "*) exec python /opt/raftkv/image/chart.py idle ;; esac
+              if [ -e /var/lib/raftkv/removed ]; then
+                (cd /var/lib/raftkv && touch join && { [ ! -e data ] || { rm -rf data.removed && mv data data.removed; }; } && rm removed) || exit
+              fi
               case ",$RAFTKV_PEERS" in *",$RAFTKV_NODE_ID="*) ;; *) export RAFTKV_JOIN=yes ;; esac
               if [ -e /var/lib/raftkv/join ]; then export RAFTKV_JOIN=yes; fi
               {{- if $zones.enabled }}
@@ -91,6 +108,7 @@ spec:
           env:
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: RAFTKV_NODE_ID, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: MAINTENANCE, valueFrom: {configMapKeyRef: {name: {{ include "raftkv.name" $ }}-maintenance, key: pods, optional: true}}}
             {{- if lt $shard (len $clusterIds) }}
             - {name: RAFTKV_CLUSTER_ID, value: {{ index $clusterIds $shard | quote }}}
             {{- else }}
@@ -136,7 +154,24 @@ spec:
             - {name: RAFTKV_TLS_PEER_DOMAIN, value: "{{ include "raftkv.domain" $ }}"}
             - {name: RAFTKV_TLS_CLIENTS, value: "{{ .Values.tls.clients }}"}
             - {name: RAFTKV_TLS_PEERS, value: "{{ .Values.tls.peers }}"}
-            - {name: RAFTKV_TLS_HTTP, value: "{{ .Values.tls.http }}"}
+            - {name: RAFTKV_TLS_HTTP, value: "{{ include "raftkv.tlsMode" (list .Values "http") }}"}
+            {{- end }}
+            {{- if eq (include "raftkv.tlsMode" (list .Values "clients")) "yes" }}
+            # For the CLI in this pod, which must use a name that the certificate has.
+            - {name: RAFTKV_HOST, value: "$(RAFTKV_NODE_ID).{{ include "raftkv.domain" . }}"}
+            {{- include "raftkv.cliTls" . | nindent 12 }}
+            {{- end }}
+            {{- /* An installed release may already hold more data than that, so it keeps running without a limit. */}}
+            {{- if and ((.Values.resources).limits).memory (not (hasKey $settings "maxmemory")) (or (not $installed) ($installed.env).RAFTKV_MAXMEMORY) }}
+            - {name: RAFTKV_MAXMEMORY, value: "40%"}
+            {{- end }}
+            {{- if $backup.to }}
+            {{- $implied := dict "backup_to" $backup.to "backup_interval_s" $backup.intervalSeconds "backup_keep" $backup.keep "backup_recipients" $backup.recipients "archive_dir" (ternary $backup.to "" (eq (toString $backup.archive) "true")) }}
+            {{- range $name, $value := $implied }}
+            {{- if and $value (not (hasKey $settings $name)) }}
+            - {name: RAFTKV_{{ upper $name }}, value: {{ include "raftkv.text" $value | quote }}}
+            {{- end }}
+            {{- end }}
             {{- end }}
             {{- range $name, $value := .Values.settings }}
             {{- $name = replace "-" "_" $name }}
@@ -152,6 +187,10 @@ spec:
               {{- end }}
             {{- end }}
             {{- end }}
+          {{- with $backup.secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           ports:
             - {name: redis, containerPort: 7379}
             - {name: peers, containerPort: 17379}
@@ -168,15 +207,16 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 60
           readinessProbe:
             httpGet: {path: /ready, port: http{{ if include "raftkv.https" . }}, scheme: HTTPS{{ end }}}
             periodSeconds: 5
             timeoutSeconds: 2
             failureThreshold: 2
-          # The Service needs a moment to send new clients elsewhere; then SIGTERM lets a leader hand over.
+          # Waits until the other members have a quorum without this one; then SIGTERM lets a leader hand over.
           lifecycle:
             preStop:
-              exec: {command: [sleep, "5"]}
+              exec: {command: [sh, -c, "exec python /opt/raftkv/image/chart.py pre-stop >/proc/1/fd/1 2>&1"]}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false
@@ -207,6 +247,7 @@ spec:
         storageClassName: {{ . }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.storage.size }}}
+          {{- /* Kubernetes refuses to change a claim template. */}}
+          requests: {storage: {{ $installed.size | default .Values.storage.size }}}
 {{- end }}
 {{- end }}
