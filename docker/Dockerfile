@@ -57,6 +57,8 @@ CMD ["server"]
 RUN groupadd --gid 10001 raftkv && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/raftkv raftkv && \
     install -d -o raftkv -g raftkv -m 700 /var/lib/raftkv /etc/raftkv
 COPY --from=build /opt/raftkv /opt/raftkv
+# The S3 client does not start without CA certificates, which a minimal base image lacks.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY docker/image /opt/raftkv/image
 VOLUME /var/lib/raftkv
 WORKDIR /var/lib/raftkv

@@ -51,6 +51,7 @@ _REMEDIES: Final = (
     ("AuthorizationHeaderMalformed|PermanentRedirect|redirect", "the bucket is in another region; set AWS_REGION"),
     ("412 Precondition", "it was replaced while it was being read"),
     ("TimedOut|timed out", "the store does not answer in time; check it, or raise AWS_TIMEOUT"),
+    ("No CA certificates", "this system has no CA certificates; install them, or name a file in SSL_CERT_FILE"),
     ("InvalidCertificate", "the store's certificate is not trusted; name its CA in SSL_CERT_FILE"),
     ("kind: Connect", "the store cannot be reached; check that it runs, and check AWS_ENDPOINT_URL"),
 )
