@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import zip_longest
 from typing import Final
 
 from persistence.directory import IDENTITY
@@ -47,13 +48,13 @@ def combine(
     *,
     accept_lost: bool = False,
     accept_partial: bool = False,
-    only_live: bool = False,
+    numbers: Sequence[int] = (),
 ) -> Manifest:
     """Return a manifest for ``folder`` that refers to existing sources. Raises RaftKVError.
 
-    ``only_live`` leaves out the shards that shard 0 lists as retired, or not at all.
+    If ``numbers`` gives the shard of each source, starting with 0, those that did not exist at its point are left out.
     """
-    candidates = _load_candidates(folder, sources, files, warn, only_live=only_live)
+    candidates = _load_candidates(folder, sources, files, warn, numbers)
     try:
         manifest, lost = assemble(candidates, accept_lost=accept_lost)
     except OwnershipError as error:
@@ -100,26 +101,26 @@ def verify_sources(folder: str, manifest: Manifest, files: Files) -> None:
 
 
 def _load_candidates(
-    folder: str, sources: Sequence[str], files: Files, warn: Callable[[str], None], *, only_live: bool
+    folder: str, sources: Sequence[str], files: Files, warn: Callable[[str], None], numbers: Sequence[int]
 ) -> list[Candidate]:
     """Describe sources for a manifest in ``folder``. Raises RaftKVError.
 
     Archives whose point is not an index go back to the latest consistent cut, if there is one within LOOKBACK_MS.
     """
     found: list[tuple[str, Candidate, Timeline]] = []
-    for source in sources:
+    live = {0}
+    for source, expected in zip_longest(sources, numbers):
+        if numbers and expected not in live:
+            continue
         path, point, timeline = _load(source, files)
+        if expected == 0:
+            if point.machine.shards.number is None:
+                raise RaftKVError("the cluster is not sharded at that point; pass --peers instead of --shard")
+            live = {shard.number for shard in point.machine.shards.directory.live_shards}
         if point.note:
             warn(point.note)
         if (item := _candidate(folder, path, point, files, warn)) is not None:
             found.append((path, item, timeline))
-    if only_live:
-        live = {
-            shard.number for _, item, _ in found if not item.part.number for shard in item.state.directory.live_shards
-        }
-        found = [row for row in found if row[1].part.number in live]
-        if not found:
-            raise RaftKVError("the cluster is not sharded at that point; pass --peers instead of --shard")
     # A shard's other sources are fallbacks.
     newest = {item.part.number: timeline for _, item, timeline in sorted(found, key=lambda row: row[1].part.index)}
     cut = latest_consistent(newest) or {}

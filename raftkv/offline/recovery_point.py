@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import starmap
+from math import inf
 
-from persistence.archive import runs
+from persistence.archive import runs, shared_runs
 from persistence.files import join
 from persistence.points import RestoreRange, restore_ranges
 from persistence.storage import Storage, is_directory, parent_of
@@ -49,11 +51,18 @@ class StoredCluster:
         with translate_errors(self.path):
             return repository.scheduled_backups(self.path, storage)
 
+    def end_ms(self, storage: Storage) -> int | None:
+        """Return the time of the newest backup or archived entry, or None if there is none."""
+        found = [run for log in self.logs(storage) for run in shared_runs(log, storage.names(log))]
+        stamps = [file.last_stamp_ms for run in found for file in run.entries[-1:]]
+        stamps += [base.taken_ms for run in found for base in run.bases]
+        return max([*stamps, *(record.stamp_ms for _, record in self.backups(storage))], default=None)
 
-def stored_clusters(source: str, storage: Storage, at_ms: int | None = None) -> list[StoredCluster]:
+
+def stored_clusters(source: str, storage: Storage) -> list[StoredCluster]:
     """Return the clusters in a prefix, oldest first, or the one whose directory ``source`` is. Raises RaftKVError.
 
-    The list is empty if ``source`` is neither. A shard that was recovered has several groups, and ``at_ms`` selects one.
+    The list is empty if ``source`` is neither.
     """
     with translate_errors(source):
         named = repository.read_group(source, storage)
@@ -61,38 +70,35 @@ def stored_clusters(source: str, storage: Storage, at_ms: int | None = None) -> 
         if named is not None and named.shard:
             raise RaftKVError(f"{source} holds only shard {named.shard}; name the directory of shard 0, or {prefix}")
         found = [named] if named is not None and named.shard is None else repository.groups(prefix, storage)
-    clusters = []
-    for head in [group for group in found if not group.shard] if named is None else [named]:
-        shards: dict[int, Group] = {}
-        for group in found:
-            is_current = group.shard not in shards or at_ms is None or group.started_ms <= at_ms
-            if group.shard and group.directory_id == head.directory_id and is_current:
-                shards[group.shard] = group
-        clusters.append(StoredCluster(prefix, (head, *(shards[number] for number in sorted(shards)))))
-    return clusters
+    shards = sorted((group for group in found if group.shard), key=lambda group: group.shard or 0)
+    return [
+        StoredCluster(prefix, (head, *(group for group in shards if group.directory_id == head.directory_id)))
+        for head in ([group for group in found if not group.shard] if named is None else [named])
+    ]
 
 
 def choose_cluster(
     clusters: list[StoredCluster], at_ms: int | None, new_name: str, storage: Storage, warn: Warn
 ) -> StoredCluster:
-    """Return the last cluster that began to write by ``at_ms``, or else the first.
+    """Return the cluster that was the last to write by ``at_ms``, or else the first.
 
     Without a time, a cluster that was restored as ``new_name`` is passed over: its first members may already be writing
     to the prefix while the last one is restored.
     """
-
-    def is_usable(cluster: StoredCluster) -> bool:
-        if at_ms is None and new_name and is_restored_id(cluster.groups[0].cluster_id, new_name):
-            return False
-        return bool(cluster.logs(storage) or cluster.backups(storage))
-
-    usable = [*filter(is_usable, clusters)]
+    others = [
+        cluster
+        for cluster in clusters
+        if at_ms is not None or not is_restored_id(cluster.groups[0].cluster_id, new_name)
+    ]
+    usable = [(cluster, end_ms) for cluster in others if (end_ms := cluster.end_ms(storage)) is not None]
     if not usable:
-        raise RaftKVError(
-            f"{clusters[0].prefix} holds no backup and no archived entry"
-            + (f", except of a cluster restored as {new_name}; choose a new --cluster-id" if new_name else " yet")
+        but = (
+            " yet" if others == clusters else f", except of a cluster restored as {new_name}; choose a new --cluster-id"
         )
-    chosen = [usable[0], *(item for item in usable if at_ms is None or item.groups[0].started_ms <= at_ms)][-1]
+        raise RaftKVError(f"{clusters[0].prefix} holds no backup and no archived entry{but}")
+    limit = inf if at_ms is None else at_ms
+    begun = [item for item in usable if item[0].groups[0].started_ms <= limit] or usable[:1]
+    chosen, _ = max(reversed(begun), key=lambda item: min(item[1], limit))
     for other in clusters:
         if other is not chosen:
             since = format_timestamp(other.groups[0].started_ms)
@@ -120,18 +126,18 @@ class RecoveryPoint:
         """Raises RaftKVError if there is no such point."""
         self._cluster, self._at_ms, self._storage, self._warn = cluster, at_ms, storage, warn
         with translate_errors(cluster.path):
-            self._ranges = {group.name: found for group in cluster.groups if (found := self._range(group))}
+            self._ranges = {group: found for group in cluster.groups if (found := self._range(group))}
         earlier = [item for item in cluster.backups(storage) if at_ms is None or item.record.stamp_ms <= at_ms]
         self._backup: ScheduledBackup | None = earlier[-1] if earlier else None
-        self._head = self._ranges.get(cluster.groups[0].name)
-        if self._backup is not None and any(
-            name not in self._ranges or self._ranges[name].last < index
-            for name, index in self._backup.record.indexes.items()
-        ):
+        self._head = self._ranges.get(cluster.groups[0])
+        if self._backup is not None and not all(starmap(self._is_archived, self._backup.record.indexes.items())):
             self._head = None
         if self._head is None and self._backup is None:
             when = "yet" if at_ms is None else f"at or before {format_timestamp(at_ms)}"
             raise RaftKVError(f"{cluster.path} holds no point {when}; see raftkv backup ls and raftkv archive ls")
+
+    def _is_archived(self, name: str, index: int) -> bool:
+        return any(group.name.startswith(name) and held.last >= index for group, held in self._ranges.items())
 
     def _range(self, group: Group) -> RestoreRange | None:
         path = join(self._cluster.folder(group), LOG)
@@ -183,9 +189,10 @@ class RecoveryPoint:
         if self._cluster.groups[0].shard is None:
             raise self._wrong_kind(sharded=False)
         sources = [f"{held.run.path}@{format_timestamp(self._stamp_ms(held))}" for held in self._ranges.values()]
+        numbers = [group.shard or 0 for group in self._ranges]
         try:
             return self._cluster.prefix, combine(
-                self._cluster.prefix, sources, self._storage, self._warn, only_live=True
+                self._cluster.prefix, sources, self._storage, self._warn, numbers=numbers
             )
         except UnfitSourcesError as error:
             raise RaftKVError(

@@ -67,7 +67,7 @@ class Record(Struct, frozen=True):
     keys: int
     size_bytes: int
     indexes: dict[str, int]
-    """The last entry of each group, by the group's name."""
+    """The last entry of each group, by the group's name. That lacks the incarnation if shard 0 did not know it yet."""
 
     @property
     def number(self) -> int:

@@ -159,7 +159,7 @@ def _find_point(source: str, target: RestoreTarget, name: str, storage: Storage)
     """Return the point to restore, or None if ``source`` is not the prefix of backup_to or archive_dir."""
     from raftkv.offline.recovery_point import RecoveryPoint, choose_cluster, stored_clusters
 
-    if not (clusters := stored_clusters(source, storage, target.stamp_ms)):
+    if not (clusters := stored_clusters(source, storage)):
         return None
     if target.index is not None:
         raise RaftKVError("a prefix takes --to-time; for --to-index, name one of the logs that raftkv archive ls lists")
@@ -168,6 +168,7 @@ def _find_point(source: str, target: RestoreTarget, name: str, storage: Storage)
 
 def _point(source: str, archive: str | None, target: RestoreTarget, storage: Storage) -> RestoredState:
     from raftkv.offline import points
+    from raftkv.offline.archive import archives_in
     from raftkv.offline.backup import is_directory, translate_errors
 
     with translate_errors(source):
@@ -179,7 +180,10 @@ def _point(source: str, archive: str | None, target: RestoreTarget, storage: Sto
             )
         return points.from_archive(source, target, storage)
     if archive is not None:
-        return points.from_backup_and_archive(source, archive, target, storage)
+        first, *others = archives_in(archive, storage)
+        if others:
+            raise RaftKVError(f"{archive} holds several logs; pass one of those that raftkv archive ls lists")
+        return points.from_backup_and_archive(source, first, target, storage)
     if target != points.NEWEST:
         raise RaftKVError(
             f"{source} holds a single point in time; to reach {target}, pass the --archive that continues it"

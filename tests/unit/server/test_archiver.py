@@ -26,6 +26,7 @@ from raftkv.replicator import OpenSnapshot
 from raftkv.server.disk import archiver as module
 from raftkv.server.disk.archiver import RETRY_S_MAX, Archiver, ArchiverOptions
 from raftkv.server.disk.archiver_setup import make_archiver
+from raftkv.server.disk.shared_archiver import SharedArchiver
 
 OPTIONS = ArchiverOptions("/archive", file_bytes=2000, file_s=10.0, base_s=3600.0)
 
@@ -586,3 +587,16 @@ def test_steady_writes_do_not_delay_base_backups():
     keep_writing(harness, 65)
     assert harness.state.base_index > 60
     assert list(verify("/archive", harness.disk)) == []
+
+
+def test_a_follower_retains_its_log_from_where_its_leader_has_archived():
+    node, clock = Node(), Clock()
+    names = {"cluster_id": "c1", "node_id": "n1", "call_soon_threadsafe": None}
+    archiver = SharedArchiver(node, OPTIONS, clock=clock, report=Reports(), **names)
+    node.write(50)
+    archiver.step()
+    assert (archiver.first_needed(), archiver.state.lag_s(clock.now + 3)) == (1, 3)
+    archiver.follow(1, 40, 0, "")
+    archiver.follow(0, 0, 0, "a new leader cannot open the archive")
+    assert (archiver.first_needed(), archiver.state.error) == (40, "a new leader cannot open the archive")
+    asyncio.run(archiver.stop())

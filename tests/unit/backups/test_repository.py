@@ -1,0 +1,125 @@
+"""Leaders may write a shared archive in any order, and a restore finds the right cluster and point in a prefix."""
+
+from __future__ import annotations
+
+import base64
+import json
+from pathlib import Path
+from random import Random
+
+import pytest
+from pyrage import x25519
+
+from persistence.archive import runs
+from persistence.points import verify
+from persistence.storage import Storage
+from raftkv.errors import RaftKVError
+from raftkv.machine.summary import StateSummary
+from raftkv.offline import repository
+from tests.unit.backups.stored import Stored, restore
+
+GOLDEN = Path(__file__).parents[2] / "golden"
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_former_leaders_that_go_on_writing_do_no_harm(tmp_path, seed):
+    stored, rng = Stored(tmp_path), Random(seed)
+    leaders = [stored.leader()]
+    for _ in range(16):
+        if rng.random() < 0.3:
+            leaders.append(stored.leader())
+        leader = rng.choice(leaders)
+        if leader.run and rng.random() < 0.15:  # its log no longer has the next entries, but its successor's may
+            leader.begin_run(*stored.origin(leader.added.index + rng.randint(1, 3)), StateSummary())
+        else:
+            stored.archive(leader.added.index + rng.randint(2, 4), leader, base=rng.random() < 0.2)
+    assert list(verify(stored.log, Storage())) == []
+    last = max(leader.archived.index for leader in leaders)
+    assert stored.leader().archived.index == restore(tmp_path)[1] == last
+    points = [index for run in runs(stored.log, Storage()) for index in range(run.first, run.last + 1)]
+    assert [restore(tmp_path, index)[1] for index in points] == points
+
+
+def test_a_time_without_a_point_gets_the_latest_before_it_and_a_warning(tmp_path):
+    stored, warnings = Stored(tmp_path), []
+    stored.archive(5)
+    stored.back_up(8)
+    (leader := stored.leader()).begin_run(*stored.origin(12), StateSummary())
+    stored.archive(15, leader)
+    assert [restore(tmp_path, index, warn=warnings.append)[1] for index in (3.5, 13)] == [3, 13]
+    assert warnings == []
+    assert [restore(tmp_path, index, warn=warnings.append)[1] for index in (7, 10, 99)] == [5, 8, 15]
+    assert ["no entry from" in text for text in warnings] == [True, False, True]
+    assert "using the backup" in warnings[1]
+    with pytest.raises(RaftKVError, match="holds no point at or before"):
+        restore(tmp_path, 0)
+
+
+def test_a_missing_or_damaged_file_is_an_error_and_not_an_earlier_state(tmp_path):
+    stored = Stored(tmp_path)
+    for index in (5, 10, 15):
+        stored.archive(index)
+    middle = sorted(Path(stored.log).iterdir())[1]
+    middle.write_bytes(middle.read_bytes()[:-1])
+    with pytest.raises(RaftKVError, match="is damaged"):
+        restore(tmp_path)
+    middle.unlink()
+    with pytest.raises(RaftKVError, match="lacks the entries 6 to 10"):
+        restore(tmp_path)
+    assert restore(tmp_path, 4)[1] == 4
+    assert list(verify(stored.log, Storage()))
+    assert "no base follows" in stored.leader().unusable
+
+
+def test_the_cluster_that_wrote_last_is_restored(tmp_path):
+    drill, successor, warnings = "drill.0123456789ab", "shop2.0123456789ab", []
+    Stored(tmp_path).archive(20)
+    Stored(tmp_path, drill, started=5).archive(8)
+    assert restore(tmp_path, warn=warnings.append) == ("shop", 20)
+    assert f"name {tmp_path}/{drill}_aa" in warnings[0]
+    assert restore(tmp_path / f"{drill}_aa") == (drill, 8)
+    Stored(tmp_path, successor, started=25).archive(30)
+    Stored(tmp_path, "nothing-yet", started=40)
+    assert [restore(tmp_path, index) for index in (15, 22, 27)] == [("shop", 15), ("shop", 20), (successor, 27)]
+    assert restore(tmp_path, name="shop3") == restore(tmp_path, 35, name="shop2") == (successor, 30)
+    assert restore(tmp_path, name="shop2") == ("shop", 20), "a late member of shop2 agrees with the others"
+
+
+def test_a_group_keeps_its_start_and_stays_a_shard(tmp_path):
+    for started_ms, shard in ((1, None), (2, 3), (3, None)):
+        folder = repository.register(str(tmp_path), repository.Group(1, "c", "aa", started_ms, shard), Storage())
+    assert repository.read_group(folder, Storage()) == repository.Group(1, "c", "aa", 1, 3)
+
+
+def write_sample(folder, identity):
+    stored = Stored(folder, storage=Storage(recipients=[str(identity.to_public())]))
+    stored.archive(3, base=True)
+    stored.back_up(4)
+    stored.archive(12)
+    found = (path for path in sorted(folder.rglob("*")) if path.is_file())
+    return {str(path.relative_to(folder)): base64.b64encode(path.read_bytes()).decode() for path in found}
+
+
+@pytest.mark.parametrize("version", range(1, repository.FORMAT_VERSION + 1))
+def test_an_old_encrypted_repository_is_still_restored(tmp_path, version):
+    sample = json.loads((GOLDEN / f"repository-{version}.json").read_text())
+    identity = x25519.Identity.from_str(sample["identity of this sample"])
+    for name, content in sample["files"].items():
+        (tmp_path / "old" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "old" / name).write_bytes(base64.b64decode(content))
+    storage = Storage(identities=[identity])
+    assert [restore(tmp_path / "old", index, storage=storage)[1] for index in (3, 11, None)] == [3, 11, 12]
+    ((_, record),) = repository.scheduled_backups(str(tmp_path / "old" / "shop_aa"), storage)
+    assert (record.keys, record.indexes) == (1, {"shop_aa": 4})
+    if version == repository.FORMAT_VERSION:
+        written = write_sample(tmp_path / "new", identity)
+        assert written.keys() == sample["files"].keys()
+        assert written["shop_aa/group.json"] == sample["files"]["shop_aa/group.json"]
+
+
+def test_any_change_to_a_group_file_is_noticed(tmp_path):
+    data = Path(Stored(tmp_path).folder, repository.GROUP).read_bytes()
+    for at in range(len(data)):
+        for changed in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
+            with pytest.raises(RaftKVError, match="is damaged"):
+                repository.decode(changed, repository.Group, "group.json")
