@@ -173,7 +173,7 @@ class S3:
         client, key = self._locate(url)
         with _explained(url):
             client.delete(key)
-        self._forget(url)
+        self.forget(url)
 
     def put(self, url: str, content: bytes | Iterator[bytes]) -> None:
         """Store an object. An iterator is uploaded in parts, which are discarded if it raises."""
@@ -181,7 +181,7 @@ class S3:
         in_parts = not isinstance(content, bytes)
         with _explained(url):
             client.put(key, content, use_multipart=in_parts, chunk_size=PART_BYTES, max_concurrency=PARTS_IN_FLIGHT)
-        self._forget(url)
+        self.forget(url)
 
     def block(self, url: str, number: int, tag: str | None = None) -> Future[_Block]:
         """Begin to fetch a block of an object, unless it is cached. ``tag`` is the ETag that the object must have."""
@@ -207,7 +207,8 @@ class S3:
                 return _Block(b"", 0, None)
             raise
 
-    def _forget(self, url: str) -> None:
+    def forget(self, url: str) -> None:
+        """Drop the cached blocks of an object."""
         with self._lock:
             for key in [key for key in self._blocks if key[0] == url]:
                 del self._blocks[key]

@@ -280,6 +280,7 @@ class Storage:
         with closing(self._open_stored(path)) as file:
             for offset in range(0, file.size(), age.CHUNK_BYTES):
                 found.update(file.pread(age.CHUNK_BYTES, offset))
+        self._s3.forget(path)
         if found.digest() != self._written.hash:
             self.remove(path)
             raise CorruptionError(path, 0, "it read back differently from how it was written, and was deleted")

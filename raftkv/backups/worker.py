@@ -31,7 +31,7 @@ from raftkv.backups.channel import (
 from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
 from raftkv.offline import repository
-from raftkv.util.forked import CHILD_NICENESS, die_with
+from raftkv.util.forked import die_with
 
 
 def _register(destination: Destination) -> tuple[Storage, str]:
@@ -93,7 +93,6 @@ def serve(channel: Channel) -> None:
             elif isinstance(request, BackUp):
                 from raftkv.backups.schedule import serve_back_up  # it doubles the size of the process
 
-                os.nice(CHILD_NICENESS)
                 result = serve_back_up(request, channel, *_register(request.destination))
             else:
                 archive = _Archive(channel, request.destination) if isinstance(request, OpenArchive) else archive

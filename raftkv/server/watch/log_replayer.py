@@ -118,7 +118,7 @@ class LogReplayer:
         since = f"begins with entry {bases[0].index + 1}" if bases else "has no snapshot to start from"
         raise TooOldError(
             f"entry {first} is too old: this node's replayable history {since}, and it has no archive that covers "
-            "the entry. Use a node with archive_dir, or watch from now on and read the keys again"
+            "the entry. Use a node with its own archive_dir, or watch from now on and read the keys again"
         )
 
     def changes(

@@ -92,7 +92,7 @@ class PastReader:
         earliest = await self._replayer.earliest_index()
         reach = "cannot replay its log" if earliest is None else f"can go back only to entry {max(earliest, 1)}"
         return TooOldError(
-            f"{point} is too old: this node {reach}. Use a node with archive_dir, HISTORY.REVERT if the keys have "
+            f"{point} is too old: this node {reach}. Use a node with its own archive_dir, HISTORY.REVERT if the keys have "
             "history, or raftkv restore with a backup"
         )
 

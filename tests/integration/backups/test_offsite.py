@@ -1,15 +1,15 @@
 """Scheduled backups and the shared archive, with real nodes and a real S3 server."""
 
 import json
-import os
-import signal
 import time
 import urllib.request
 
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.patches import Patch
 from chaos.shards import ShardedCluster
+from tests.injected.backups import die_during_first_backup
 from tests.integration.backups.helpers import (
     ask,
     contents,
@@ -104,14 +104,12 @@ def test_the_next_leader_takes_the_backup_during_which_one_was_killed(store, mak
     fill(cluster, 24)
     cluster.kill(0, 1, 2)
     cluster.env |= {"RAFTKV_BACKUP_TO": prefix, "RAFTKV_BACKUP_KEEP": "1"}
-    cluster.heal()
-    leader = cluster.leader()
-    # The node begins a snapshot only when the backup asks for one.
-    wait_until(lambda: int(info(cluster, leader)["snapshot_bytes"]) > 24 << 20, "the backup has begun")
-    (worker,) = workers(cluster.pids[leader])
-    os.kill(worker, signal.SIGSTOP)
-    assert scheduled(prefix) == []
+    cluster.patches = dict.fromkeys(range(3), Patch.of(die_during_first_backup, str(tmp_path)))
+    cluster.start_all()
+    (leader,) = wait_until(lambda: {0, 1, 2} - set(cluster.running), "the leader dies", 90)
+    assert (tmp_path / "died").exists()
     cluster.kill(leader)
+    cluster.wait_ready()
     wait_backed_up(cluster)
     (backup,) = scheduled(prefix)
     assert backup["keys"] == 24
