@@ -1,4 +1,4 @@
-"""The Jobs that restore, recover and back up. Each can be run again, and leaves its result as its termination message."""
+"""The Jobs that restore, recover and back up. Each leaves its result as its termination message."""
 
 from __future__ import annotations
 
@@ -73,7 +73,8 @@ def backup(spec: ClusterSpec, names: ShardNames, address: str) -> Json:
     if spec.tls and spec.tls.clients != "no":
         secrets["tls"] = (spec.tls.secret_name, pods.TLS_FOLDER)
         env += pods.CLI_TLS
-    return _job(spec, names, script, env, secrets, spec.backup.credentials_secret if spec.backup else "")
+    job = _job(spec, names, script, env, secrets, spec.backup.credentials_secret if spec.backup else "")
+    return job | {"backoffLimit": 0}  # a second attempt could only report that the first one's files exist
 
 
 def _job(
