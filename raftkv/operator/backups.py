@@ -53,6 +53,8 @@ def decide(resource: Json, cluster: Json | None, job: Job | None, now: float) ->
         "annotations": {"address": address},
         "ownerReferences": [owner_reference(resource)],
     }
-    body = jobs.backup(spec, ShardNames(namespace, request.cluster, 0), address)
+    body = jobs.backup(
+        spec, ShardNames(namespace, request.cluster, 0), cluster["status"]["shards"][0]["leader"], address
+    )
     created = {"apiVersion": API_VERSIONS["Job"], "kind": "Job", "metadata": metadata, "spec": body}
     return created, status("Running", "", address)

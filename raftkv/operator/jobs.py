@@ -61,10 +61,10 @@ def restore(spec: ClusterSpec, request: Restore, shards: list[ShardNames], index
     return _job(spec, names, script, [], secrets, request.credentials_secret, volume_of=names.pod(0))
 
 
-def backup(spec: ClusterSpec, names: ShardNames, address: str) -> Json:
-    """Return the spec of the Job that takes a backup."""
+def backup(spec: ClusterSpec, names: ShardNames, pod: str, address: str) -> Json:
+    """Return the spec of the Job that takes a backup through ``pod``. A Service would spread its connections."""
     recipients = spec.backup.recipients if spec.backup else ()
-    words = ["raftkv", "backup", "--address", f"{names.name}.{names.namespace}.svc:{CLIENT_PORT}", "-o", address]
+    words = ["raftkv", "backup", "--address", f"{pod}.{names.domain}:{CLIENT_PORT}", "-o", address]
     words += [word for key in recipients for word in ("--recipient", key)]
     script = join(words) if recipients else f"{join(words)} && {join(['raftkv', 'backup', 'verify', address])}"
     password = {"secretKeyRef": {"name": mounted_secret(names.cluster), "key": "password"}}

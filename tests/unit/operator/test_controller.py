@@ -157,7 +157,7 @@ def test_a_backup_waits_for_its_cluster_and_reports_its_job():
         job, status = backups.decide(resource, found, None, 0)
         assert (job, status["phase"]) == (None, "Pending")
         assert reason in status["conditions"][0]["message"]
-    cluster["status"] = {"conditions": [{"type": "Available", "status": "True"}]}
+    cluster["status"] = {"conditions": [{"type": "Available", "status": "True"}], "shards": [{"leader": "db-1"}]}
     job, status = backups.decide(resource, cluster, None, 0)
     assert status["address"].startswith("s3://b/p/manual/now-")
     for condition, phase in (("Suspended", "Running"), ("Failed", "Failed"), ("Complete", "Succeeded")):
