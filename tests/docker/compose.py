@@ -268,6 +268,18 @@ def test_stopped_leader_transfers_leadership_and_exits_with_0(compose):
     run("docker", "start", container)
 
 
+def test_the_password_rotates_without_a_restart(compose):
+    def accepts(password):
+        return {probe.serves(("127.0.0.1", port), password=password) for port in compose.ports.values()}
+
+    old = compose.password
+    compose("run", "--rm", "-T", "secrets", "rotate", "password")
+    compose.password = compose("exec", "-T", "n1", "cat", "/etc/raftkv/password")
+    wait_until(lambda: accepts(compose.password) == accepts(old) == {True}, "both passwords are valid")
+    compose("run", "--rm", "-T", "secrets", "finish", "password")
+    wait_until(lambda: (accepts(compose.password), accepts(old)) == ({True}, {False}), "only the new one is valid")
+
+
 def test_down_and_up_keep_the_data_and_accept_a_new_password_verbatim(compose):
     compose.client("n2").set("kept", "yes")
     assert len(compose.password) == 48  # generated, because none was given

@@ -27,8 +27,8 @@ def write_files(cluster, place, stage):
     folder = cluster.members[place].directory
     folder.mkdir(parents=True, exist_ok=True)
     for name, variable in NAMES.items():
-        (folder / f"{name}.extra").write_text("".join(f"{age}-{name}\n" for age in stage if len(stage) > 1))
         (folder / name).write_text(f"{stage[0]}-{name}\n")
+        (folder / f"{name}.extra").write_text("".join(f"{age}-{name}\n" for age in stage if len(stage) > 1))
         cluster.extra_env.setdefault(place, {})[variable] = str(folder / name)
 
 

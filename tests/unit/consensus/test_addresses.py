@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.consensus.transport import addresses
 from raftkv.consensus.transport.tunnels import TunnelError, TunnelTarget
 from tests.unit.consensus.linked import LOOPBACK, Member, members, on_loop
 
@@ -39,14 +40,14 @@ def dns(monkeypatch):
 @asynccontextmanager
 async def called(host=LOOPBACK, routes=()):
     """Yield n1 and n2 once n2, which listens on ``host``, has dialled n1. n1 knows n2 only by name."""
-    addresses = {}
-    one = Member("n1", addresses)
+    known = {}
+    one = Member("n1", known)
     one.links.address_book.routes = dict(routes)
     async with members(one):
         other = Member("n2", {"n1": one.address})
         other.links.tunnels.serve = lambda *_: asyncio.Protocol()
         await other.links.start(host, 0)
-        addresses["n2"] = f"n2.test:{other.port}"
+        known["n2"] = f"n2.test:{other.port}"
         try:
             await one.changes.until(lambda: one.inbound)
             yield one, other
@@ -81,13 +82,14 @@ async def test_a_stale_address_is_harmless(dns, at_old_address):
 
 
 @on_loop
-async def test_the_name_is_preferred_to_the_address_of_a_gateway(dns):
+async def test_the_name_is_preferred_to_the_address_of_a_gateway(dns, monkeypatch):
+    monkeypatch.setattr(addresses, "STAGGER_S", 60)
     dns.answers["n2.test"] = ["127.0.0.3", ELSEWHERE]
     async with called(ELSEWHERE) as (one, other):
         await one.linked("n2")
         other.links.drop("n1")
         await one.changes.until(lambda: one.inbound.count(("n2", True)) == 2)
-        assert await open_tunnel(one, other) == one.links.address_book.host_of("n2") == ELSEWHERE
+        assert one.links.address_book.host_of("n2") == await open_tunnel(one, other) == ELSEWHERE
 
 
 @on_loop
