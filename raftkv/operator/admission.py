@@ -120,7 +120,9 @@ def _from_status(seen: Observation) -> Record | None:
         names = seen.names(index)
         size = 1 + max(names.ordinal(pod) or 0 for pod in (*shard["voters"], *seen.shard(index).pods))
         voters = dict.fromkeys(shard["voters"], "")
-        shards.append(ShardRecord("running", shard["clusterId"], names.peers(size), size, voters=voters))
+        shards.append(
+            ShardRecord("running", shard["clusterId"], names.peers(size), size, joined=index > 0, voters=voters)
+        )
     return Record(FORMAT, seen.uid, tuple(shards), status.get("baseSettings", {})) if shards else None
 
 

@@ -18,7 +18,7 @@ from raftkv.operator.observation import Nodes, Observation, Pod, secret_of_volum
 from raftkv.operator.spec import Json
 from raftkv.tls.files import Pem, load_identity, trust
 
-TIMEOUT_S: Final = 2.0
+TIMEOUT_S: Final = 5.0
 PLAN_TIMEOUT_S: Final = 10.0
 FAILURES: Final = (OSError, RaftKVError)
 UNSHARDED: Final[Json] = {"phase": "idle", "errors": [], "shards": []}

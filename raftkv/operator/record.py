@@ -29,6 +29,8 @@ class ShardRecord(Struct, frozen=True):
     size: int
     """The number of pods. While the shard shrinks, it exceeds the spec's replicas."""
     shard_only: bool = False
+    joined: bool = False
+    """Whether it has been seen among the shards. From then on, only a report that it has retired stops its pods."""
     voters: dict[str, str] = {}
     """The voters when the shard last had a leader, each with the UID of the claim that held its data."""
     incident: str = ""

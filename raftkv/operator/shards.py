@@ -32,12 +32,16 @@ def advance(seen: Observation, record: Record, progress: Progress) -> Record:
     if directory is None:
         progress.waiting.append(f"{seen.name} does not report its shards")
         return record
+    entries = [_entry(directory, shard.cluster_id) for shard in record.shards]
+    marked = (
+        replace(shard, joined=True) if entry else shard for shard, entry in zip(record.shards, entries, strict=True)
+    )
+    record = replace(record, shards=tuple(marked))
     if is_running(directory):
         progress.waiting.append("; ".join(["slots are moving", *directory["errors"][:1]]))
         return record
-    entries = [_entry(directory, shard.cluster_id) for shard in record.shards]
     last = entries[-1]
-    if count > 1 and (last["state"] == "retired" if last else count > wanted):
+    if count > 1 and (last["state"] == "retired" if last else count > wanted and not record.shards[-1].joined):
         return _drop(seen, record, progress)
     if count > 1 and last and last["state"] == "draining" and not last["slots"]:
         progress.waiting.append(

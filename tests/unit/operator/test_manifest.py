@@ -20,8 +20,8 @@ from tests.unit.operator.world import World
 FOLDER = ROOT / "docker" / "kubernetes"
 RECORD_1 = (
     '{"format": 1, "owner": "uid", "removed_shards": 2, "restored_from": "s3://b/p", "settings": {"maxmemory": "40%"},'
-    ' "shards": [{"cluster_id": "c", "incident": "loss-1", "peers": "a=a:1", "phase": "recovering", "shard_only": true,'
-    ' "size": 3, "survivor": "a", "voters": {"a": "claim"}}]}'
+    ' "shards": [{"cluster_id": "c", "incident": "loss-1", "joined": true, "peers": "a=a:1", "phase": "recovering",'
+    ' "shard_only": true, "size": 3, "survivor": "a", "voters": {"a": "claim"}}]}'
 )
 """A record of format 1, which every later operator must read."""
 

@@ -303,6 +303,7 @@ def sharded():
     assert world.settle(ChangeShards)[0].words[::2] == ("ADD", "db-s1-0")
     assert (world.pod_setting("0.shard_only"), world.pod_setting("1.shard_only")) == (None, "yes")
     world.directory = directory(world, "active", 8192)
+    world.step()
     assert world.step() == []
     return world
 
@@ -311,8 +312,10 @@ def test_a_shard_runs_until_it_has_retired_and_returns_as_a_new_one(sharded):
     old_id = sharded.pod_setting("1.cluster_id")
     sharded.spec["shards"] = 1
     assert sharded.settle(ChangeShards)[0].words == ("REMOVE", 4)
-    for sharded.directory in (None, directory(sharded, "draining", 5, "moving"), directory(sharded, "draining", 0)):
-        assert sharded.step() == []
+    draining = directory(sharded, "draining", 5, "moving"), directory(sharded, "draining", 0)
+    for reply in (None, nodes.UNSHARDED, *draining):
+        sharded.directory = reply
+        assert sharded.settle(Delete) == []
     sharded.directory = directory(sharded, "retired", 0)
     assert {step.name for step in sharded.settle(Delete)} == {"db-s1", "db-s1-nodes"}
     sharded.start_pods()
