@@ -1,5 +1,5 @@
 # For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
-# chart 839fe25acba99508
+# chart 61284047e355ab55
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.
@@ -103,6 +103,8 @@ spec:
   replicas: 3
   serviceName: raftkv-nodes
   podManagementPolicy: Parallel # no node is ready before a majority runs
+  # A restarted pod may lead when the next one stops, so clients' DNS caches must have dropped its old address by then.
+  minReadySeconds: 25
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:

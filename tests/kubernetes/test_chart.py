@@ -31,7 +31,7 @@ GAP_S = 10
 def upgrade(namespace, *flags, wait=True, **values):
     waits = ["--wait", "--wait-for-jobs"] if wait else []
     started = time.monotonic()
-    words = ["upgrade", "raftkv", CHART, "--reuse-values", f"--timeout={WITHIN_S}s", *waits, *flags]
+    words = ["upgrade", "raftkv", CHART, "--reuse-values", "--timeout=10m", *waits, *flags]
     output = namespace.helm(*words, values=values)
     print(f"upgrade with {', '.join(values)}: {time.monotonic() - started:.0f} s")
     return output
@@ -148,7 +148,7 @@ def test_unchecked_rollout_waits_for_a_broken_pod_but_a_shutdown_does_not(namesp
     time.sleep(45)  # longer than the hook would wait without an answer from the leader
     assert "deletionTimestamp" in namespace.pods()["raftkv-2"]["metadata"]
     end_maintenance(namespace, "raftkv-0")
-    namespace.kubectl("rollout", "status", "statefulset/raftkv", f"--timeout={WITHIN_S}s")
+    namespace.kubectl("rollout", "status", "statefulset/raftkv", "--timeout=10m")
     assert_available(load)
 
     for stop in (lambda: upgrade(namespace, wait=False, replicas=0), lambda: namespace.helm("uninstall", "raftkv")):
@@ -238,20 +238,19 @@ def test_two_lost_volumes_stop_the_cluster_until_it_is_recovered_from_the_third(
     load.start(namespace)
     load.pause()
     namespace.raftkv("cli", "DBSIZE", pod="raftkv-1")  # a linearizable read, so the survivor has every write
-    namespace.kubectl("delete", "pvc", "data-raftkv-0", "data-raftkv-2", "--wait=false")
-    namespace.kubectl("delete", "pod", "raftkv-0", "raftkv-2", "--now")
 
-    def empty_pods_report(text):
-        return all(text in namespace.raftkv("cli", "RAFT.STATUS", pod=pod) for pod in ("raftkv-0", "raftkv-2"))
+    def lose_volumes(reason):
+        lost = ["raftkv-0", "raftkv-2"]
+        namespace.kubectl("delete", "pvc", *(f"data-{pod}" for pod in lost), "--wait=false")
+        namespace.kubectl("delete", "pod", *lost, "--now")
+        probe = "python -IS /opt/raftkv/image/probe.py /ready; true"
+        wait_until(lambda: all(reason in shell(namespace, pod, probe) for pod in lost), "the empty pods wait")
+        wait_ready(namespace, [])
 
-    wait_until(lambda: empty_pods_report("another data directory"), "the empty pods halt")
-    wait_ready(namespace, [])
-
-    # Without the survivor, the empty pods once founded a new cluster.
+    lose_volumes("waiting for a leader to readmit")
+    # Nor do empty pods found a new cluster while the survivor is stopped.
     begin_maintenance(namespace, "raftkv-1")
-    restart(namespace, "raftkv-0", "raftkv-2")
-    wait_until(lambda: empty_pods_report("raftkv-1"), "the empty pods run")
-    assert namespace.ready_pods() == []
+    lose_volumes("raftkv-1")
     namespace.kubectl("delete", "configmap", "raftkv-maintenance")
 
     namespace.kubectl("create", "configmap", "raftkv-maintenance", "--from-literal=pods=all")

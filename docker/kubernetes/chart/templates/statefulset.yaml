@@ -23,6 +23,8 @@ spec:
   replicas: {{ int .Values.replicas }}
   serviceName: {{ include "raftkv.name" . }}-nodes
   podManagementPolicy: Parallel # no node is ready before a majority runs
+  # A restarted pod may lead when the next one stops, so clients' DNS caches must have dropped its old address by then.
+  minReadySeconds: 25
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
