@@ -73,7 +73,7 @@ class ObjectStore:
             endpoint=self.endpoint,
             region=REGION,
             client_options={"allow_http": True, "timeout": timedelta(seconds=20)},
-            retry_config={"max_retries": 0},
+            retry_config={"max_retries": 5},  # in its first seconds, SeaweedFS sometimes answers 500
         )
 
     def keys(self, prefix: str = "") -> list[str]:

@@ -120,7 +120,7 @@ class Schedule:
         for name, number in sorted(self._attempts().items()):
             if number < new.number and all(record.name != name for record in kept):
                 self._delete(name)
-        if self._request.archive_prefix:
+        if self._request.archive_prefix and len(kept) == self._request.keep:
             for group, index in kept[0].indexes.items():
                 self._prune(join(join(os.fsdecode(self._request.archive_prefix), group), LOG), index)
 

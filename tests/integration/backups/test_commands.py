@@ -14,26 +14,6 @@ from tests.integration.backups.helpers import ask, fill, new_key, restored, run
 from tests.ports import free_ports
 
 
-def test_a_backup_in_several_parts_is_restored_and_any_damage_is_found(store, make_cluster, tmp_path):
-    cluster, bucket, key = make_cluster(1, fsync="no"), store.client(), "odd prefix/é ☃ %2F+#?@x/shop"
-    fill(cluster, PART_BYTES // 2**20 + 2)
-    url, take = store.url(key), ["backup", "-p", cluster.ports[0], "-o"]
-    run(*take, url)
-    assert store.keys("odd prefix") == [key]
-    assert "exists; nothing was written" in run(*take, url, code=1)
-    assert "verified" in run("backup", "verify", url)
-    assert restored(url, tmp_path / "new")["large3"] == ask(cluster, "GET", "large3")
-    run("diff", url, tmp_path / "new")
-
-    whole, middle = bucket.get(key).bytes().to_bytes(), 2 * BLOCK_BYTES + 5
-    flipped = whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :]
-    for damaged in (flipped, whole[:-1], whole[:BLOCK_BYTES], b""):
-        bucket.put(key, damaged)
-        assert f"{url} is damaged" in run("backup", "verify", url, code=1)
-    assert "is damaged" in run("restore", url, "--data", tmp_path / "none", code=2)
-    assert not (tmp_path / "none").exists()
-
-
 def test_an_encrypted_backup_is_an_age_file_and_needs_its_identity(store, make_cluster, tmp_path):
     cluster, bucket, url = make_cluster(1), store.client(), store.url("encrypted/shop")
     mine, spare, wrong = (tmp_path / name for name in ("mine", "spare", "wrong"))
@@ -100,3 +80,23 @@ def test_an_object_that_is_replaced_while_it_is_read_is_not_mixed_with_the_new_o
     store.client().put("replaced", b"x" * 2 * BLOCK_BYTES)
     with pytest.raises(StorageError, match="replaced while it was being read"):
         file.pread(2, BLOCK_BYTES - 1)
+
+
+def test_a_backup_in_several_parts_is_restored_and_any_damage_is_found(store, make_cluster, tmp_path):
+    cluster, bucket, key = make_cluster(1, fsync="no"), store.client(), "odd prefix/é ☃ %2F+#?@x/shop"
+    fill(cluster, PART_BYTES // 2**20 + 2)
+    url, take = store.url(key), ["backup", "-p", cluster.ports[0], "-o"]
+    run(*take, url)
+    assert store.keys("odd prefix") == [key]
+    assert "exists; nothing was written" in run(*take, url, code=1)
+    assert "verified" in run("backup", "verify", url)
+    assert restored(url, tmp_path / "new")["large3"] == ask(cluster, "GET", "large3")
+    run("diff", url, tmp_path / "new")
+
+    whole, middle = bucket.get(key).bytes().to_bytes(), 2 * BLOCK_BYTES + 5
+    flipped = whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :]
+    for damaged in (flipped, whole[:-1], whole[:BLOCK_BYTES], b""):
+        bucket.put(key, damaged)
+        assert f"{url} is damaged" in run("backup", "verify", url, code=1)
+    assert "is damaged" in run("restore", url, "--data", tmp_path / "none", code=2)
+    assert not (tmp_path / "none").exists()

@@ -9,6 +9,8 @@ import pytest
 from chaos.cluster import wait_until
 from chaos.patches import Patch
 from chaos.shards import ShardedCluster
+from raftkv.tls.authority import Authority
+from tests.certificates import node_files
 from tests.injected.backups import die_during_first_backup
 from tests.integration.backups.helpers import (
     ask,
@@ -154,7 +156,11 @@ def test_a_node_serves_and_stops_without_its_store(store, make_cluster, monkeypa
 def test_a_sharded_cluster_is_restored_with_whole_transactions(store, make_sharded, tmp_path):
     prefix, key = store.url("sharded"), tmp_path / "key"
     settings = {"archive_dir": prefix, "backup_to": prefix, "archive_file_s": 1, "backup_interval_s": 4, "fsync": "no"}
-    sharded = make_sharded(2, proxy=True, backup_keep=100, **settings)
+    sharded = make_sharded(1, spares=1, proxy=True, backup_keep=100, **settings)
+    ask(sharded[0], "SET", "account0", "unsharded")
+    wait_archived(sharded[0])
+    unsharded = moment()
+    sharded.add(1)
     with banking(sharded) as bank:
         opened = time.time()
         run("backup", "-p", sharded[1].ports[0], "-o", store.url("by hand"), "--recipient", new_key(key))
@@ -169,6 +175,7 @@ def test_a_sharded_cluster_is_restored_with_whole_transactions(store, make_shard
 
     assert "verified" in run("backup", "verify", store.url("by hand") + "/", "--identity", key)
     assert "pass --shard" in run("restore", prefix, "--data", tmp_path / "none", code=2)
+    assert restored(prefix, tmp_path / "one", "--to-time", unsharded) == {"account0": b"unsharded"}
     backup = [item for item in scheduled(prefix) if item["sharded"]][-1]
     assert len(backup["indexes"]) == 2
     logs = [f"{row['path']}@{during}" for row in json.loads(run("archive", "ls", prefix, "--json"))]
@@ -214,6 +221,11 @@ def test_shards_of_three_nodes_lose_no_transfer_while_leaders_are_killed_and_sha
     settings = {"archive_dir": prefix, "backup_to": prefix, "archive_file_s": 1, "backup_interval_s": 8, "fsync": "no"}
     sharded = ShardedCluster(tmp_path / "old", 3, ports=free_ports, proxy=True, backup_keep=2, **settings)
     try:
+        authority = Authority(tmp_path)
+        for shard in [sharded.prepare() for _ in range(3)]:
+            for node, member in enumerate(shard.members):
+                files = node_files(authority, member.node_id) | {"tls_peers": "yes", "tls_clients": "no"}
+                shard.extra_env[node] |= {f"RAFTKV_{name.upper()}": str(value) for name, value in files.items()}
         sharded.start(3)
         with banking(sharded) as bank:
             sharded.remove(2)

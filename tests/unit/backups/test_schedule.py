@@ -64,6 +64,13 @@ def test_retention_keeps_every_point_since_the_oldest_backup_and_all_foreign_fil
     assert sorted(Path(predecessor.folder).rglob("*")) == older
 
 
+def test_the_archive_is_whole_until_there_are_enough_backups(tmp_path):
+    stored = Stored(tmp_path)
+    stored.archive(5, base=True)
+    stored.back_up(6)
+    assert restore(tmp_path, 2)[1] == 2
+
+
 def test_only_the_files_of_a_sharded_backup_are_deleted(tmp_path):
     for name in ("manifest.json", "shard-0.backup", "shard-12.backup.part", "notes"):
         (tmp_path / name).touch()
