@@ -61,6 +61,10 @@ class AccessControl(Component):
         self.users: Mapping[str, User] = {DEFAULT_NAME: DEFAULT}
         self.proposed: dict[int, Mapping[str, User]] = {}
         """The users that each in-flight ACL change proposes, keyed by the id of the client making the change."""
+        self.lacks_users = False
+        """Whether this node started without data, and has not been up to date since. It then knows none of its
+        cluster's users, so even the commands that need no leader must wait for one.
+        """
         self.up_to_date = False
         """Whether this node's copy of the ACL users is current: the node has caught up with a leader since it started
         and since it last lost its leader.
@@ -185,7 +189,7 @@ class AccessControl(Component):
         logged in against a possibly stale copy.
         """
         if up_to_date != self.up_to_date:
-            self.up_to_date = up_to_date
+            self.up_to_date, self.lacks_users = up_to_date, False
             for client in self._clients:
                 client.provisional = False
                 client.refresh_dispatch()

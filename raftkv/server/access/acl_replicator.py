@@ -88,6 +88,7 @@ class AclReplicator(Component):
         self._linked = asyncio.Event()
         self.cluster: ClusterUsers | None = None
         users.on_change = self._on_change
+        access.lacks_users = raft.replica.core.log.last_index <= 1 or bool(raft.replica.membership.repairing)
         access.catch_up = self._try_to_catch_up
         calls.enforce = self._enforce
         self._on_change()

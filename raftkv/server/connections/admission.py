@@ -105,7 +105,7 @@ def ends_transaction(resolved: ResolvedCommand) -> bool:
     return resolved.command.name in {"EXEC", ONCE}
 
 
-def needs_leader(client: Client, resolved: ResolvedCommand) -> bool:
+def needs_leader(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> bool:
     """Return whether the command cannot complete without a leader.
 
     Before running such a command, this node can afford to fetch the latest ACL from the leader. That costs no
@@ -113,6 +113,8 @@ def needs_leader(client: Client, resolved: ResolvedCommand) -> bool:
     """
     if not client.authenticated:
         return False
+    if node.access.lacks_users and (resolved.command.scope == "data" or resolved.command.group == "pubsub"):
+        return True
     if client.transaction is None:
         command = resolved.command
         if command.full_name == "CONFIG SET":

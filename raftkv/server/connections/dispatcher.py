@@ -132,7 +132,7 @@ class Dispatcher(ReplySequencer):
     def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
         """Return the error to reject the command with, or None if it may be routed."""
         node, client = self.node, self.client
-        if self._catch_up_error is not None and not node.access.up_to_date and needs_leader(client, resolved):
+        if self._catch_up_error is not None and not node.access.up_to_date and needs_leader(node, client, resolved):
             return self._catch_up_error
         try:
             admit(node, client, resolved)
@@ -147,7 +147,7 @@ class Dispatcher(ReplySequencer):
 
         If so, start bringing the ACL up to date, unless the connection still has requests in flight.
         """
-        if self._catch_up_error is not None or not needs_leader(self.client, resolved):
+        if self._catch_up_error is not None or not needs_leader(self.node, self.client, resolved):
             return False
         if not self._requests:
             self.node.acl_replicator.catch_up(self._caught_up)  # calls back in a later loop iteration

@@ -198,7 +198,7 @@ class ReplySequencer(ReplyWriter):
             and not client.deselected
             and not client.whole_keyspace
             and (tracking is None or (tracking.broadcast and not tracking.no_loop))
-            and (self.node.access.up_to_date or client.eventual)
+            and (self.node.access.up_to_date or (client.eventual and not self.node.access.lacks_users))
             and not (self.redirects and self.node.routing.redirects)
         )
         self._lane = client.socket_state.lane = None

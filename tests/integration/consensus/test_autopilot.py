@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import shutil
+from contextlib import suppress
 
 import pytest
 
 from raftkv.admin.autopilot import observe, request_restart
+from raftkv.admin.connection import Connection
 from raftkv.admin.endpoint import Endpoint
 from raftkv.errors import RaftKVError
 from tests.forks import FORKS
@@ -215,3 +217,31 @@ def test_invalid_requests_name_their_cause(make_cluster):
         ]:
             assert cause in str(connection.call("RAFT.AUTOPILOT", "MEMBERS", *words))
         assert connection.call("RAFT.AUTOPILOT", "OFF") == "OK"
+
+
+def test_a_wiped_member_serves_no_data_before_it_knows_the_users(make_cluster):
+    """The log makes the database eventual long before it disables the default user."""
+    cluster = make_cluster(3, eventual="5")
+    turn_on(cluster)
+    victim = cluster.follower()
+    with cluster.connect(cluster.leader()) as admin:
+        for _ in range(300):
+            admin.request("SET", "filler", "x" * 50_000)
+        admin.request("ACL", "SETUSER", "admin", "on", ">secret", "role:admin")
+        admin.request("AUTH", "admin", "secret")
+        admin.request("ACL", "SETUSER", "default", "off")
+        wipe(cluster, victim)
+        replies = set()
+
+        def is_refused():
+            with suppress(OSError), Connection(*cluster.members[victim].client, timeout_s=30) as anonymous:
+                anonymous.call("SELECT", 5)
+                for words in (("PUBLISH", "news", "fake"), ("SET", "forged", "1"), ("GET", "forged")):
+                    replies.add(str(anonymous.call(*words)).split()[0])
+            return "NOAUTH" in replies
+
+        cluster.wait_until(is_refused, "the member enforces the users")
+        assert replies <= {"LOADING", "CLUSTERDOWN", "TRYAGAIN", "NOAUTH"}
+    with Connection(*cluster.members[victim].client, timeout_s=30) as admin:
+        admin.handshake(user="admin", password="secret", database="5")
+        assert admin.request("GET", "forged") is None
