@@ -335,12 +335,13 @@ def test_deleted_release_is_restored_from_its_backups(namespace, load, store):
     namespace.kubectl("delete", "pvc", "--all")
 
     namespace.kubectl("create", "configmap", "raftkv-maintenance", "--from-literal=pods=all")
-    values = chart_values(backup=backup | {"to": store.url("shop2")}, settings={"cluster_id": "shop2"})
+    values = chart_values(backup=backup | {"to": store.url("shop2")})
     namespace.helm("install", "raftkv", CHART, values=values)
     for pod in PODS:
         peers = wait_until(lambda pod=pod: founders(namespace, pod), f"{pod} runs")
         options = ["--data", DATA, "--id", pod, "--cluster-id", "shop2", "--peers", peers, "--to-time", f"{moment:.3f}"]
-        namespace.raftkv("restore", store.url("shop"), *options, pod=pod)
+        restored = json.loads(namespace.raftkv("restore", store.url("shop"), *options, "--json", pod=pod))
+    upgrade(namespace, wait=False, settings={"cluster_id": restored["cluster_id"]})
     end_maintenance(namespace, *PODS)
     wait_ready(namespace)
     print(f"the restore has all {load.check_restored(moment)} earlier writes")
