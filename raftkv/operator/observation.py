@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from base64 import b64decode
 from dataclasses import dataclass, field
+from datetime import datetime
 
 from raftkv.admin.autopilot import ShardState
 from raftkv.operator.names import REVISION, ShardNames, claim_of
@@ -71,6 +72,12 @@ class Pod:
     def running(self) -> bool:
         """Whether kubelet reports that the server's process exists."""
         return "running" in self._state
+
+    @property
+    def started(self) -> float:
+        """The Unix time at which the server's process started, or 0."""
+        time = self._state.get("running", {}).get("startedAt")
+        return datetime.fromisoformat(time).timestamp() if time else 0.0
 
     @property
     def problem(self) -> str:

@@ -57,7 +57,7 @@ def plan(seen: Observation) -> Plan:
         if recorded.phase in {"founding", "running"}
     ]
     if not any(recorded.incident for recorded in record.shards):  # survivors stay as they are
-        rollout.advance(serving, progress, hold=shards.is_moving(seen))
+        rollout.advance(serving, seen.now, progress, hold=shards.is_moving(seen))
     if seen.nodes:
         record = shards.advance(seen, record, progress)
     for index in range(len(record.shards)):

@@ -115,6 +115,8 @@ def node_template(spec: ClusterSpec, names: ShardNames, tls: Tls | None, chosen:
         "command": ["sh", "-c", _start_script(spec)],
         "env": _environment(spec, names, tls, chosen),
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
+        # On a busy machine, the port can take longer to open than the liveness probe would wait.
+        "startupProbe": {"tcpSocket": {"port": "http"}, "periodSeconds": 2, "failureThreshold": 300},
         # It is 200 while a node loads its data, however long; a long command may keep the answer waiting.
         "livenessProbe": {"httpGet": probe | {"path": "/health"}, "timeoutSeconds": 5, "failureThreshold": 6},
         "readinessProbe": {

@@ -15,6 +15,8 @@ from raftkv.operator.steps import Delete, Progress, Restart, Step
 
 REDUNDANT: Final = 3
 """The smallest number of voters that can lose one."""
+DNS_CACHE_S: Final = 30
+"""The leader stops this long after the last restart, so that clients can resolve whichever pod takes over."""
 
 
 def tls_stage(seen: Observation, pods: list[Pod]) -> Tls | None:
@@ -49,7 +51,7 @@ def replace_volumes(shard: Shard, progress: Progress) -> None:
             progress.steps.append(_restart(shard, pod, "its claim was deleted"))
 
 
-def advance(shards: list[tuple[Shard, int, str]], progress: Progress, *, hold: bool) -> None:
+def advance(shards: list[tuple[Shard, int, str]], now: float, progress: Progress, *, hold: bool) -> None:
     """Restart at most one outdated pod. Each shard comes with its number of pods and its wanted revision.
 
     With ``hold``, only a pod that is not running may be restarted.
@@ -72,6 +74,8 @@ def advance(shards: list[tuple[Shard, int, str]], progress: Progress, *, hold: b
     progress.waiting.append(f"pods to update: {len(outdated)}")
     shard, pod = min(outdated, key=lambda item: _order(*item))
     _, size, revision = next(item for item in shards if item[0] is shard)
+    if shard.led and shard.led.leader == pod.name:
+        hold |= any(now - one.started < DNS_CACHE_S for one in shard.pods.values() if one is not pod)
     running = sum(one.running and not one.terminating for one in shard.pods.values())
     # If all pods run and yet none leads, the new spec may be the remedy, and no pod is ready before a majority has it.
     stuck = not (shard.led or pod.ready) and running == size

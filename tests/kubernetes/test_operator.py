@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import socket
 import time
 from datetime import UTC, datetime
 
@@ -14,7 +12,6 @@ from raftkv.operator.spec import API_VERSION, BACKUP
 from raftkv.tls.authority import Authority
 from tests.kubernetes.harness import IMAGE, OLD_IMAGE, PASSWORD, CommandError, chart_values, wait_until
 from tests.kubernetes.operated import OPERATOR_PODS, Cluster, new_operator
-from tests.object_store import ObjectStore
 
 GAP_S = 10
 """Writes pause for an election at most. Without a quorum, they would pause for a pod's restart."""
@@ -30,19 +27,6 @@ def operator(namespace):
 @pytest.fixture
 def cluster(namespace, operator):
     return Cluster(namespace)
-
-
-@pytest.fixture
-def store(namespace, tmp_path):
-    """An S3 server on this machine. Pods reach it at KUBERNETES_TEST_HOST, by default the address of their machine."""
-    addresses = namespace.get("nodes")["items"][0]["status"]["addresses"]
-    host = os.environ.get("KUBERNETES_TEST_HOST") or addresses[0]["address"]
-    try:
-        socket.create_server((host, 0)).close()
-    except OSError:
-        pytest.skip("set KUBERNETES_TEST_HOST to an address of this machine that pods can reach")
-    with ObjectStore(tmp_path / "store", host) as made:
-        yield made
 
 
 def assert_available(load):

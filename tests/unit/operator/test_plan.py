@@ -144,6 +144,20 @@ def test_a_bad_image_stops_at_one_pod_and_can_be_taken_back(running):
     assert roll(world) == ["db-1"]
 
 
+def test_the_leader_stays_until_dns_caches_have_the_restarted_pods():
+    world = World.running(replicas=2)
+    world.spec["image"] = "raftkv:2"
+    assert world.restarts() == ["db-1"]
+    world.start_pods()
+    world.objects["Pod", "db-1"]["status"]["containerStatuses"][0]["state"]["running"]["startedAt"] = (
+        "1970-01-01T01:00:00Z"
+    )
+    world.now = 3620
+    assert world.restarts() == []
+    world.now = 3630
+    assert world.restarts() == ["db-0"]
+
+
 def test_no_pod_restarts_before_the_controller_has_seen_the_new_template():
     world = World.running()
     world.spec["image"] = "raftkv:2"
