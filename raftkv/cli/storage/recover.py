@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from persistence.errors import DirectoryLockedError
 from raftkv.errors import RaftKVError
 from raftkv.util.clock import SystemClock
 
@@ -87,7 +86,7 @@ def recover(
             for line in next_steps(node.report, new_id, index, data):
                 echo(line)
     except RaftKVError as error:
-        is_pod_running = isinstance(error.__cause__, DirectoryLockedError) and "KUBERNETES_SERVICE_HOST" in os.environ
+        is_pod_running = " is in use by " in error.message and "KUBERNETES_SERVICE_HOST" in os.environ
         _refuse(error.message + (POD_ADVICE if is_pod_running else ""))
 
 
