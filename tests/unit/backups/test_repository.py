@@ -94,7 +94,7 @@ def test_a_group_keeps_its_start_and_stays_a_shard(tmp_path):
 def write_sample(folder, identity):
     stored = Stored(folder, storage=Storage(recipients=[str(identity.to_public())]))
     stored.archive(3, base=True)
-    stored.back_up(4)
+    stored.back_up(4, keep=1)
     stored.archive(12)
     found = (path for path in sorted(folder.rglob("*")) if path.is_file())
     return {str(path.relative_to(folder)): base64.b64encode(path.read_bytes()).decode() for path in found}
