@@ -67,4 +67,5 @@ def with_message(kubernetes: Kubernetes, job: Json) -> Job:
         if "terminated" in status["state"]
     ]
     last: Json = max(ended, key=lambda state: state.get("finishedAt") or "", default={})
-    return Job(job, last.get("message", last.get("reason", "") if last.get("exitCode") else "").strip())
+    reason = last.get("reason", "") if last.get("exitCode") else ""
+    return Job(job, str(last.get("message", reason)).strip())
