@@ -200,6 +200,25 @@ def test_only_autopilot_readmits_a_wiped_member(make_world, is_on):
     assert (world.latest.get(member.id).disk == member.disk_id) == is_on
 
 
+def test_an_empty_node_at_another_address_is_readmitted_only_once_that_is_listed(make_world):
+    world = make_world(3)
+    world.desire(*world.ids)
+    world.run(1)
+    member = world.members[world.followers[0]]
+    before = member.disk_id
+    member.move()
+    world.operator.wipe(member)
+    world.run(3 * STABLE_S)
+    assert world.latest.get(member.id).disk == before
+    assert not world.change(SetDesired(tuple((node, world.members[node].address) for node in world.ids)))
+    world.until(lambda: world.latest.get(member.id).disk == member.disk_id)
+
+
+@pytest.mark.parametrize("name", ["", "n9"])
+def test_only_a_member_gets_a_permit(make_world, name):
+    assert "is not a member" in make_world(1).permit(name)
+
+
 def test_no_member_restarts_while_a_wiped_one_catches_up(make_world):
     world = make_world(3)
     world.desire(*world.ids)

@@ -81,7 +81,8 @@ class Autopilot:
     def _problem(self, member: str) -> str:
         """Return why a member is not stable, or an empty string."""
         if not self._is_running(member):
-            return f"{member} does not respond"
+            is_new = not self._membership.latest.require(member).disk
+            return f"{member} does not respond" + ("; start it with --join and an empty data directory" * is_new)
         if member not in self._healthy_since:
             return f"{member} is catching up"
         if self._core.monotonic() - self._healthy_since[member] < self.stable_s:
@@ -152,8 +153,7 @@ class Autopilot:
         latest = self._membership.latest
         try:
             self._membership.check_ready()
-            permit = Permit(member, self.boot_of(member))
-            latest.changed(permit)  # refuses an unknown member
+            permit = Permit(latest.require(member).node_id, self.boot_of(member))
             if is_running := self._is_running(member):
                 self._check_restart(member, latest)
         except RaftKVError as error:

@@ -154,10 +154,11 @@ class Configuration:
                 return self._with_desired(change.members)
             case Permit():
                 if change.node_id:
-                    self._member(change.node_id)
+                    self.require(change.node_id)
                 return replace(self, permit=change if change.node_id else None)
 
-    def _member(self, node_id: str) -> Member:
+    def require(self, node_id: str) -> Member:
+        """Return the member with this id. Raises RaftKVError if there is none."""
         member = self.get(node_id)
         if member is None:
             raise RaftKVError(f"{node_id} is not a member; the members are: {self.describe_members()}")
@@ -209,7 +210,7 @@ class Configuration:
         return self._with((*self.members, new))._desiring(new if new.promote else None, instead_of=new.replaces)
 
     def _removed(self, change: Remove) -> Configuration:
-        old = self._member(change.node_id)
+        old = self.require(change.node_id)
         _refuse_if(
             self.voters == (change.node_id,),
             f"{change.node_id} is the last voter and cannot be removed; add another voter first",
@@ -226,7 +227,7 @@ class Configuration:
         return replace(left, removed=(*self.removed, old.disk)[-REMOVED_MAX:])
 
     def _promoted(self, change: Promote) -> Configuration:
-        old = self._member(change.node_id)
+        old = self.require(change.node_id)
         _refuse_if(old.voter, f"{change.node_id} is already a voter")
         _refuse_if(len(self.voters) >= VOTERS_MAX, f"at most {VOTERS_MAX} voters are allowed; remove one first")
         new = replace(old, voter=True, promote=False, replaces="")
@@ -250,7 +251,7 @@ class Configuration:
 
         The member is a learner until it catches up, because it has lost its acknowledged entries and its vote.
         """
-        old = self._member(change.node_id)
+        old = self.require(change.node_id)
         _refuse_if(self.voters == (change.node_id,), f"{change.node_id} is the last voter; no other voter has its data")
         new = replace(
             old,

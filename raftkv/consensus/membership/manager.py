@@ -340,8 +340,11 @@ class Membership:
             self._on_foreign(peer)
         elif not verdict:
             self.record_peer(peer, disk, address, index, former, ancestry)
-        elif verdict == "foreign disk" and peer in dict(self.latest.desired) and (known := self.latest.get(peer)):
-            return verdict + IN_PLACE_OF + known.disk
+        elif verdict == "foreign disk":
+            known, listed = self.latest.require(peer), dict(self.latest.desired).get(peer)
+            # Elsewhere it may be a second process with the same id, which must not take over when the member restarts.
+            if listed is not None and address in {listed, known.address}:
+                return verdict + IN_PLACE_OF + known.disk
         return verdict
 
     def admit(

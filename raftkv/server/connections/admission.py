@@ -24,6 +24,7 @@ from raftkv.server.connections.once import ONCE
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
 ) | {"PING", "QUIT", "RESET"}
+_PUBLISHING: Final = frozenset({"PUBLISH", "SPUBLISH"})
 _CLUSTER_WIDE_COMMANDS: Final = frozenset(
     {
         "ACL SETUSER",
@@ -113,7 +114,7 @@ def needs_leader(node: ConnectionHost, client: Client, resolved: ResolvedCommand
     """
     if not client.authenticated:
         return False
-    if node.access.lacks_users and (resolved.command.scope == "data" or resolved.command.group == "pubsub"):
+    if node.access.lacks_users and (resolved.command.scope == "data" or resolved.command.name in _PUBLISHING):
         return True
     if client.transaction is None:
         command = resolved.command

@@ -21,6 +21,7 @@ SHARED = {"--address", "--host", "-h", "--port", "-p", "--user", "--pass", "-a",
 OTHERS = {"server", "dev", "toxiproxy", "chaos run"}
 """Subcommands that listen, or that take a list of nodes, and so lack the shared options."""
 ARGUMENTS = {
+    "cluster autopilot members": "n1=db1:17379",
     "cli": "get k",
     "ctl": "get k",
     "backup": "-o out",
