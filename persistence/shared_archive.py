@@ -23,10 +23,11 @@ class SharedArchiveWriter(ArchiveWriter):
     def __init__(
         self, path: str, cluster_id: str, storage: Storage, stamp_of: Callable[[Iterable[bytes]], int]
     ) -> None:
-        """Open the existing directory ``path``. ``stamp_of`` returns the timestamp in a snapshot's content."""
+        """Create or open the directory ``path``. ``stamp_of`` returns the timestamp in a snapshot's content."""
         super().__init__(path, cluster_id, storage, None)
         self._storage = storage
         self._stamp_of = stamp_of
+        storage.make_dir(path)
         names = storage.names(path)
         for name in names:
             if name.endswith((BASE_SUFFIX + PART_SUFFIX, ENTRIES_SUFFIX + PART_SUFFIX)):

@@ -176,6 +176,7 @@ class Storage:
         temporary: str | None = None,
         progress: Progress = no_progress,
         lists_once: bool = False,
+        local: Files | None = None,
     ) -> None:
         """``temporary`` is the directory for decrypted files. With ``lists_once``, each prefix is listed only once,
         which saves requests and gives a reader one view of an archive that is growing.
@@ -184,7 +185,7 @@ class Storage:
         self._identities = list(identities)
         self._temporary = temporary
         self.progress = progress
-        self._local = OsFiles()
+        self._local = local or OsFiles()
         self._s3 = S3()
         self._parts: dict[str, _Part] = {}
         self._written = threading.local()
@@ -333,7 +334,7 @@ class Storage:
     def remove(self, path: str) -> None:
         """Durably delete a file or an empty directory, if it exists. A directory with files stays."""
         with suppress(FileNotFoundError):
-            if is_url(path) or not Path(path).is_dir():
+            if is_url(path) or not is_directory(path, self._local):
                 self.unlink(path)
             elif not self.listdir(path):
                 Path(path).rmdir()

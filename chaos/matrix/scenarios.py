@@ -13,6 +13,7 @@ from chaos.matrix.eventual import EventualScenario
 from chaos.matrix.logs import FullDiskScenario, LogScenario
 from chaos.matrix.manifests import ManifestScenario
 from chaos.matrix.nodes import FollowerScenario, SingleNodeScenario
+from chaos.matrix.schedules import ScheduleScenario
 from chaos.matrix.stores import SnapshotStoreScenario, StateRepairScenario
 
 SCENARIOS: Final[Mapping[str, Callable[[], Scenario]]] = MappingProxyType(
@@ -24,6 +25,7 @@ SCENARIOS: Final[Mapping[str, Callable[[], Scenario]]] = MappingProxyType(
         "eventual": EventualScenario,
         "archive": ArchiveScenario,
         "manifest": ManifestScenario,
+        "schedule": ScheduleScenario,
         "directory": DirectoryScenario,
         "move": MoveScenario,
         "set aside": SetAsideScenario,

@@ -46,7 +46,7 @@ class _Archive:
         self._channel = channel
         self._group = destination.group
         self._storage, self._folder = _register(destination)
-        self._storage.make_dir(path := join(self._folder, repository.LOG))
+        path = join(self._folder, repository.LOG)
         self._writer = SharedArchiveWriter(path, self._group.cluster_id, self._storage, StateSummary.stamp_of)
 
     def serve(self, request: Request) -> Result:
