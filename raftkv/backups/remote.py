@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+from contextlib import ExitStack
 from typing import Final, Self
 
 from raftkv.admin.connection import Connection, ReplyError, as_fields
@@ -32,7 +33,8 @@ class RemoteSnapshot:
         """Ask the node to begin a backup. Raises ReplyError or OSError."""
         self._endpoint = endpoint
         taken_ms = SystemClock().wall_ms()
-        with self._connect(BEGIN_TIMEOUT_S) as connection:
+        with ExitStack() as unless_begun:
+            connection = unless_begun.enter_context(self._connect(BEGIN_TIMEOUT_S))
             args = ["RAFT.BACKUP", "BEGIN", *(["STALE"] if stale else []), *(["SHARD"] if shard else [])]
             try:
                 begun = as_fields(self._begin(connection, [*args, *(["EVENTUAL"] if eventual else [])]))
@@ -40,6 +42,9 @@ class RemoteSnapshot:
                 if "syntax error" not in str(error):
                     raise
                 begun = as_fields(connection.request(*args))  # an older release
+            unless_begun.pop_all()
+        # Through a load balancer, a second connection would reach a node that does not have this snapshot.
+        connection.stream.settimeout(READ_TIMEOUT_S)
         part = None
         if "eventual_size" in begun:
             keys, size = int(begun["eventual_keys"]), int(begun["eventual_size"])
@@ -59,7 +64,7 @@ class RemoteSnapshot:
             begun["program"],
             part,
         )
-        self._connection: Connection | None = None
+        self._connection: Connection | None = connection
 
     def _begin(self, connection: Connection, args: list[str]) -> Value:
         """Send RAFT.BACKUP BEGIN and return the reply. A node with cold values gets more time, in proportion to them."""

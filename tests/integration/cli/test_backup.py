@@ -10,13 +10,17 @@ import json
 import shutil
 import threading
 import time
+from itertools import cycle
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from typer.testing import CliRunner
 
 from raftkv.admin.connection import ReplyError
+from raftkv.admin.endpoint import Endpoint
+from raftkv.backups.remote import RemoteSnapshot
 from raftkv.cli.app import app
 from raftkv.offline.points import RestoreTarget, from_archive
 
@@ -265,3 +269,10 @@ def test_members_that_were_not_restored_found_no_empty_cluster(backed_up, make_c
     new.start(0)
     assert new.leader() == 0
     new.wait_converged()
+
+
+def test_a_backup_works_through_a_load_balancer(cluster):
+    nodes = cycle(Endpoint(*member.client) for member in cluster.members)
+    balancer = SimpleNamespace(connect=lambda timeout_s: next(nodes).connect(timeout_s))
+    with RemoteSnapshot(balancer, stale=False) as remote:
+        assert remote.read(0, 16)

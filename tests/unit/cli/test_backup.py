@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import socket
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -44,6 +45,7 @@ class FakeConnection:
     def __init__(self, node):
         self.node = node
         self.reads_left = node.lasts
+        self.stream = SimpleNamespace(settimeout=lambda _seconds: None)
 
     def request(self, *args):
         node = self.node
