@@ -131,6 +131,14 @@ def test_healthy_voters_stay_while_a_desired_one_is_down(make_world):
     world.settle()
 
 
+def test_no_voter_is_removed_for_a_list_of_nodes_that_never_start(make_world):
+    world = make_world(3)
+    world.desire("n4")
+    world.kill(world.followers[0])
+    world.run(2 * STABLE_S)
+    assert world.seen == [("n1", "n2", "n3")]
+
+
 def test_a_desired_member_is_never_removed(make_world):
     world = make_world(3)
     world.desire(*world.ids)

@@ -7,7 +7,7 @@ depend on this module. Its rules protect availability:
 * A desired member joins as a learner, and is promoted once it has been *healthy* for a stable period: it responds, and
   holds the entries that were committed a second ago.
 * A voter that is not desired stays until its replacement is a voter, so the cluster never has fewer voters than
-  desired because of autopilot. If it is healthy, it also stays while any desired member is not.
+  desired because of autopilot. It also stays until most desired members are voters, or if it runs, until all are stable.
 * A desired member is never removed, however long it is down. If it returns with an empty data directory, it is
   readmitted like a damaged one (:mod:`raftkv.consensus.membership.readmission`).
 * One running member at a time may restart, if the other voters form a healthy majority. Meanwhile autopilot changes no
@@ -124,8 +124,9 @@ class Autopilot:
             if name not in latest.voters and not problem and self._membership.has_caught_up(name):
                 return Promote(name)
         surplus = [voter for voter in latest.voters if voter not in desired]
+        can_take_over = 2 * sum(name in desired for name in latest.voters) > len(desired)
         for voter in surplus:
-            if not self._is_running(voter) and len(latest.voters) > len(desired):
+            if can_take_over and len(latest.voters) > len(desired) and not self._is_running(voter):
                 return self._removal(voter)
         for name, address in desired.items():
             if name not in problems:
