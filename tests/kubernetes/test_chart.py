@@ -195,7 +195,7 @@ def test_tls_is_enabled_in_two_steps(namespace, load, tmp_path):
     upgrade(namespace, tls={"secretName": "raftkv-tls", "peers": "optional", "clients": "optional"})
     load.configure(tls=trust)
     upgrade(namespace, tls={"peers": "yes", "clients": "yes"})
-    assert "healthy" in namespace.raftkv("cluster", "status")
+    wait_until(lambda: "healthy" in namespace.raftkv("cluster", "status"), "DNS has the new address of raftkv-0", 60)
     assert namespace.raftkv("cli", "--host", "raftkv", "PING").strip() == "PONG"
     upgrade(namespace, replicas=4)
     upgrade(namespace, replicas=3)
