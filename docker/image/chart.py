@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any, Final
@@ -177,8 +177,8 @@ def prepare(shards: Sequence[str], replicas: int, *, autopilot: bool) -> None:
         sys.exit(f"The upgrade is refused, and nothing was changed: {found}. --no-hooks skips this check.")
     for pods in groups:
         if autopilot and set(reach(pods)[1].voters) - set(pods):
-            wait_for(lambda pods=pods: desire(pods))
-            wait_for(lambda pods=pods: unsettled(pods))
+            wait_for(partial(desire, pods))
+            wait_for(partial(unsettled, pods))
 
 
 # ---------------------------------------------------------------- after an installation or upgrade
@@ -199,9 +199,9 @@ def settle(shards: Sequence[str], replicas: int, *, autopilot: bool) -> None:
     """Make the pods the desired members, and wait until they are voters and use the current Secret."""
     for pods in (pods_of(shard, replicas) for shard in shards):
         if autopilot:
-            wait_for(lambda pods=pods: desire(pods))
-            wait_for(lambda pods=pods: unsettled(pods))
-        wait_for(lambda pods=pods: stale_secrets(pods))
+            wait_for(partial(desire, pods))
+            wait_for(partial(unsettled, pods))
+        wait_for(partial(stale_secrets, pods))
         say(f"ready: {', '.join(pods)}")
 
 
