@@ -24,7 +24,7 @@ from tests.kubernetes.harness import (
 
 PODS = ["raftkv-0", "raftkv-1", "raftkv-2"]
 DATA = "/var/lib/raftkv/data"
-GAP_S = 10
+GAP_S = 5
 """Writes may pause for an election, but not for the restart of a pod."""
 
 

@@ -162,6 +162,9 @@ def test_secrets_rotate_and_tls_is_enabled(namespace, operator, cluster, load, t
 
     with operator.scenario("rotate both secrets"):
         version = cluster.set_secret("passwords", {"password": "second-password", "peer-secret": "second-peer-secret"})
+        # A rotation can be over before the first random kill.
+        cluster.wait_for("SecretsApplied", "Rotating")
+        operator.home.kubectl("delete", "pod", "-l", OPERATOR_PODS, "--now")
         wait_until(lambda: cluster.status().get("secretVersion") == version, "the new password works everywhere")
     assert accepts("second-password") == accepts(PASSWORD) == [True] * 3
     load.configure(password="second-password")
