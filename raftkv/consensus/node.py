@@ -432,7 +432,8 @@ class RaftNode:
         if not halted and self.leader_id:  # fast path: called before every read
             return None
         if self.replica.membership.latest.get(self.me.node_id) is None:
-            return NoLeaderError(halted or "this node is not a member of the cluster yet; nothing was done")
+            why = self.replica.membership.repairing or "this node is not a member of the cluster yet"
+            return NoLeaderError(halted or f"{why}; nothing was done")
         if self.replica.isolation.is_isolated and not halted:
             return Cause.WAIT_HOPELESS.error()
         return NodeStoppedError(halted) if halted else None
