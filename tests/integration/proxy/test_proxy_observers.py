@@ -120,6 +120,7 @@ def test_the_node_of_the_client_accounts_for_it(sharded, proxy, key_pairs):
     first, second = (key.decode() for key in key_pairs[1])
     with sharded.connect() as node, Wire(sharded[0].ports[0]) as monitor:
         before = [calls(node, name) for name in (b"mset", b"exec")]
+        node.request("SLOWLOG", "RESET")  # earlier tests on this cluster may have had slow commands
         monitor.do("MONITOR")
         threshold = node.request("CONFIG", "GET", "slowlog-log-slower-than")[1]
         node.request("CONFIG", "SET", "slowlog-log-slower-than", 0)
