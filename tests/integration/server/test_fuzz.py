@@ -109,7 +109,7 @@ class Generator:
             command.full_name for command in COMMANDS if re.search(r"(?i)host|port|addr|url", command.syntax)
         }
         # CLIENT KILL only compares addresses.
-        assert with_address == {"MIGRATE", "RAFT.ADD", "RAFT.SHARDS ADD", "CLIENT KILL"}, (
+        assert with_address == {"MIGRATE", "RAFT.ADD", "RAFT.AUTOPILOT MEMBERS", "RAFT.SHARDS ADD", "CLIENT KILL"}, (
             "confine the new command before it is fuzzed"
         )
 
@@ -136,6 +136,9 @@ class Generator:
             return ["127.0.0.1", self._other.client_port, *words[2:]]
         if name == "RAFT.ADD":
             return [words[0] if words else "k", f"127.0.0.1:{self._other.peer_port}", *words[2:]]
+        if name == "RAFT.AUTOPILOT MEMBERS":  # a word without = has no address
+            pinned = f"k=127.0.0.1:{self._other.peer_port}"
+            return [pinned if "=" in str(word) or self._rng.random() < 0.5 else word for word in words]
         if name == "RAFT.SHARDS ADD":
             return [*[*words, "k", "k"][:2], f"127.0.0.1:{self._other.peer_port}", *words[3:]]
         if name == "RAFT.REMOVE":
