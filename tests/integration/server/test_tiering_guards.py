@@ -7,7 +7,7 @@ import redis
 
 from chaos.cluster import wait_until
 from raftkv.admin.endpoint import Endpoint
-from raftkv.cli.storage import backup
+from raftkv.backups import remote
 from tests.integration.server.test_tiering import TIER, assert_holds_all, clients, fill
 
 pytest.importorskip("rocksdict")
@@ -40,9 +40,9 @@ def test_a_backup_allows_more_time_for_cold_values(make_cluster, monkeypatch):
         return connection
 
     monkeypatch.setattr(Endpoint, "connect", connect_impatiently)
-    monkeypatch.setattr(backup, "BEGIN_TIMEOUT_S", 0.001)
-    monkeypatch.setattr(backup, "COLD_BYTES_PER_S", 100_000)
-    with backup.RemoteSnapshot(Endpoint("127.0.0.1", cluster.ports[0]), stale=False) as snapshot:
+    monkeypatch.setattr(remote, "BEGIN_TIMEOUT_S", 0.001)
+    monkeypatch.setattr(remote, "COLD_BYTES_PER_S", 100_000)
+    with remote.RemoteSnapshot(Endpoint("127.0.0.1", cluster.ports[0]), stale=False) as snapshot:
         assert snapshot.read(0, 100)
 
 
