@@ -689,7 +689,7 @@ _ALL: Final = (
         {"desire": 5, "lose_disk": 6, "restart_all": 2, "kill_leader": 1, "power": 1, "partition": 1},
         0.6,
         reserve=3,
-        drain_s=25.0,
+        drain_s=145.0,  # a member that dies with the restart permit holds autopilot back for two minutes
         snapshot_entries=60,
         think_s=0.03,
     ),
