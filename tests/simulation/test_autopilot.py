@@ -103,6 +103,24 @@ def test_a_learner_that_keeps_crashing_is_not_promoted(make_world):
     world.settle()
 
 
+def test_the_time_while_autopilot_was_off_does_not_count_as_stable(make_world):
+    world = make_world(3)
+    learner = world.operator.start_new()
+    assert not world.change(Add("n4", "n4:1", promote=False))
+    world.run(1)
+    world.desire("n1", "n2", "n3")
+    world.run(1)
+    world.desire()
+    world.kill("n4")
+    world.run(STABLE_S)
+    learner.start()
+    world.run(1)
+    world.desire("n1", "n2", "n3", "n4")
+    world.run(1)
+    assert world.latest.voters == ("n1", "n2", "n3")
+    world.settle()
+
+
 def test_dead_voters_are_replaced_one_for_one(make_world):
     world = make_world(5)
     dead = world.followers[:2]

@@ -97,6 +97,7 @@ class Autopilot:
         now, latest = self._core.monotonic(), self._membership.latest
         self._sample(now)
         if not (latest.desired or latest.permit):
+            self._healthy_since.clear()  # a failure would go unnoticed meanwhile
             return
         since = self._healthy_since
         self._healthy_since = {member: since.get(member, now) for member in filter(self._is_healthy, latest.ids)}
