@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftkv.admin.endpoint import Endpoint
 from raftkv.client.conversion import report
 from raftkv.errors import AuthError, BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.util.quorum import restart_refusal
+from raftkv.util.quorum import LAG_MAX, SILENT_MS, restart_refusal
 from raftkv.versions import V10
 
 PROBE_S: Final = 3.0
@@ -22,9 +22,6 @@ PROBE_S: Final = 3.0
 LEADERLESS_S: Final = 3.0
 """How long a node must have no leader before it counts as outside any quorum."""
 POLL_S: Final = 0.2
-SILENT_MS: Final = 1500
-LAG_MAX: Final = 1000
-"""Below cluster version 10, a healthy member has been silent for less long, and lacks at most this many entries."""
 
 Fields = dict[str, Any]
 

@@ -1,8 +1,14 @@
-"""The rule for restart permits, which the leader applies, and so do tools that upgrade a release without permits."""
+"""When tools count a member as healthy, and the rule for restart permits that they share with the leader."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Final
+
+SILENT_MS: Final = 1500
+"""A member that has sent nothing for this long is unresponsive, although its link is open."""
+LAG_MAX: Final = 1000
+"""Replication lag, in log entries, above which a member is reported as lagging."""
 
 
 def restart_refusal(node_id: str, voters: Collection[str], healthy: Collection[str], *, is_growing: bool) -> str:

@@ -6,13 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raftkv.util.quorum import LAG_MAX, SILENT_MS
+
 HEALTHY: Final = "healthy"
 DEGRADED: Final = "degraded"
 UNAVAILABLE: Final = "unavailable"
-SILENT_MS: Final = 1500
-"""A member that has sent nothing for this long is unresponsive, although its link is open."""
-LAG_MAX: Final = 1000
-"""Replication lag, in log entries, above which a member is reported as lagging."""
 FAILED: Final = frozenset({"down", "unresponsive", "halted", "disconnected"})
 """The states in which a voter does not count towards the quorum."""
 

@@ -16,7 +16,7 @@ from raftkv.errors import RaftKVError
 from raftkv.protocol.typed import ErrorText
 
 PROBE_S: Final = 2.0
-"""Timeout for probing one member. It exceeds ``health.SILENT_MS``, so the leader has noticed a frozen member
+"""Timeout for probing one member. It exceeds ``quorum.SILENT_MS``, so the leader has noticed a frozen member
 by then.
 """
 RECHECK_S: Final = 3.0

@@ -1,4 +1,4 @@
-"""Autopilot on real processes under a checked load: nobody changes a member by hand."""
+"""Autopilot on real processes under a checked load, without manual membership changes."""
 
 from __future__ import annotations
 

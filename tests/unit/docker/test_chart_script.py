@@ -16,7 +16,7 @@ rollout_problem = runpy.run_path(str(Path(__file__).parents[3] / "docker" / "ima
         (3, "", ""),
         (3, "0", "2"),
         (3, "1", "2"),
-        (3, "2", ""),  # it is replaced first, so that an upgrade can mend a failed one
+        (3, "2", ""),  # it is replaced first, so that an upgrade can repair a failed one
         (3, "012", ""),
         (5, "0", ""),
         (5, "01", "4"),
