@@ -3,7 +3,7 @@
 The subpackages are layers, and each imports only from lower layers. See ``docs/internals/architecture.md``.
 """
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 """The release. The distributions read it from here, and a test keeps the Helm chart equal to it."""
 
 TYPE_CHECKING = False  # every program imports this module, so it does not even import typing

@@ -32,7 +32,9 @@ V10: Final = 10
 """Incarnation IDs, autopilot, explicit rights in log entries, limits for background jobs, and JavaScript's schema
 patterns. Search as in Redis 8.4, the probabilistic types, and Redis's dumps of module values.
 """
-LATEST: Final = V10
+V11: Final = 11
+"""Recovery of members whose disks return with an older state."""
+LATEST: Final = V11
 """The highest version that this build supports."""
 
 

@@ -594,7 +594,7 @@ spec:
           type: RuntimeDefault
       containers:
       - name: operator
-        image: raftkv:0.2.0
+        image: raftkv:0.3.0
         imagePullPolicy: IfNotPresent
         args:
         - operator

@@ -144,7 +144,7 @@ spec:
                     app.kubernetes.io/instance: "raftkv"
       containers:
         - name: raftkv
-          image: "raftkv:0.2.0"
+          image: "raftkv:0.3.0"
           imagePullPolicy: IfNotPresent
           # Who is no founder, or was told to by the file join, waits until it is added to the running cluster.
           # The directory of a removed member can never rejoin, so it is moved aside when the cluster grows again.
@@ -255,7 +255,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: members
-          image: "raftkv:0.2.0"
+          image: "raftkv:0.3.0"
           imagePullPolicy: IfNotPresent
           command: ["python","/opt/raftkv/image/chart.py"]
           args: ["settle","--replicas=3","--autopilot","raftkv"]

@@ -4,5 +4,5 @@ kind: RaftkvCluster
 metadata:
   name: raftkv
 spec:
-  image: raftkv:0.2.0
+  image: raftkv:0.3.0
   secretName: raftkv

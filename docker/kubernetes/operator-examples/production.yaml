@@ -4,7 +4,7 @@ kind: RaftkvCluster
 metadata:
   name: shop
 spec:
-  image: raftkv:0.2.0
+  image: raftkv:0.3.0
   secretName: shop
   replicas: 5
   shards: 2

@@ -4,7 +4,7 @@ kind: RaftkvCluster
 metadata:
   name: shop-noon
 spec:
-  image: raftkv:0.2.0
+  image: raftkv:0.3.0
   secretName: shop
   shards: 2
   storage: {size: 100Gi}

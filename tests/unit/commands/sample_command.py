@@ -15,7 +15,7 @@ from raftkv.versions import LATEST
     flags="write denyoom",
     keys=(1, 1, 1),
     group="string",
-    since="raftkv 0.2.0",
+    since="raftkv 0.3.0",
     version=LATEST + 1,
     syntax="key value",
     complexity="O(N) for a string of N bytes",
