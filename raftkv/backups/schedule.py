@@ -34,7 +34,7 @@ from raftkv.offline.checked_json import encode_checked
 from raftkv.offline.repository import (
     BACKUP_NAME,
     BACKUPS,
-    FORMAT_VERSION,
+    FIRST_FORMAT,
     LOG,
     RECORD_SUFFIX,
     Record,
@@ -98,7 +98,7 @@ class Schedule:
             self._delete(name)
             raise RaftKVError("another leader has begun a later backup, so this one was given up")
         record = Record(
-            FORMAT_VERSION,
+            FIRST_FORMAT,
             name,
             sharded,
             started_ms,

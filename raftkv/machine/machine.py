@@ -59,6 +59,7 @@ from raftkv.machine.database_use import DATABASE_USE, DatabaseUseState
 from raftkv.machine.digest_verifier import DigestVerifier
 from raftkv.machine.expiry import Expiry
 from raftkv.machine.idempotency import RECEIPTS, IdempotencyCache
+from raftkv.machine.lineage import LINEAGE, LineageState
 from raftkv.machine.memory import MEMORY, MemoryState
 from raftkv.machine.modes import check as modes_of
 from raftkv.machine.modes import make_eventual
@@ -185,6 +186,7 @@ class StateMachine:
         self.components[SESSIONS] = SessionControl(lambda: self.sessions)
         self.components[TRANSACTIONS] = self.transactions = TransactionState(self)  # it is restored after the slots
         self.components[CATALOG] = self.catalog = Catalog(self)
+        self.components[LINEAGE] = self.lineage = LineageState()
         self._group: Group | None = None
         self._ordinal = -1
         """The group being applied, and its position in the entry. Groups nested in a FORWARDED group count too."""

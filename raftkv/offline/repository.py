@@ -8,17 +8,22 @@
         backups/<number>-<time>.backup          a scheduled backup of an unsharded cluster
         backups/<number>-<time>/                one of all shards, below shard 0 (raftkv.offline.manifest)
         backups/<number>-<time>.json            written once that backup is verified (Record)
+        claims/<epoch>-<role>.json              which history a leader writes here, and how far it has come (Claim)
+        restore-test.json                       the last restore test that passed (PassedTest)
+    PREFIX/<cluster id>_<incarnation>_<timeline>/   the same, for a history that has forked from that one
 
 A cluster that is restored or founded again is a new incarnation, so it never touches the files of its predecessor.
+Each directory holds one history (:mod:`raftkv.backups.timeline`), and needs no other to be restored. The shards of a
+cluster have the same timeline ID.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from persistence.backup import SUFFIX
@@ -26,14 +31,20 @@ from persistence.directory import read_file, write_file
 from persistence.files import Files, join
 from persistence.storage import Storage, is_directory
 from raftkv.errors import RaftKVError
+from raftkv.machine.lineage import Epoch
 from raftkv.offline.checked_json import encode_checked, has_valid_checksum
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+FIRST_FORMAT: Final = 1
+"""The format of records and of a first timeline's group, which members of release 0.2.0 must be able to read."""
+CLAIMS: Final = "claims"
+PASSED_TEST: Final = "restore-test.json"
 GROUP: Final = "group.json"
 LOG: Final = "log"
 BACKUPS: Final = "backups"
 RECORD_SUFFIX: Final = ".json"
 BACKUP_NAME: Final = re.compile(r"(\d{8,19})-\d{8}T\d{6}Z", re.ASCII)
+_CLAIM_NAME: Final = re.compile(r"\w+-[a-z]+\.json", re.ASCII)
 _GROUP_NAME: Final = re.compile(r"[\w.-]+_[0-9a-f]+", re.ASCII)
 
 
@@ -48,10 +59,50 @@ class Group(Struct, frozen=True):
     shard: int | None = None
     directory_id: str = ""
     """Identifies the sharded cluster."""
+    timeline: str = ""
+    """Empty for the first timeline, which does not use the next three fields."""
+    parent: str = ""
+    """The timeline that this one has left."""
+    fork_index: int = 0
+    """The last entry that both have, or 0 if that is unknown."""
+    fork_ms: int = 0
+    """Since when this history has run apart from its parent."""
+    encrypted: bool = False
+    """Whether a node with recipients has written here. One without them then must not."""
 
     @property
     def name(self) -> str:
-        return group_name(self.cluster_id, self.incarnation)
+        return group_name(self.cluster_id, self.incarnation, self.timeline)
+
+    def is_named(self, name: str) -> bool:
+        """Return whether a key of :attr:`Record.indexes` means this group."""
+        return name in {self.name, group_name(self.cluster_id, "", self.timeline)}
+
+
+class Progress(Struct, frozen=True, order=True):
+    """Tells an idle archive from one that is no longer written, or that has lost its last files."""
+
+    index: int = 0
+    """The archive has reached this entry."""
+    complete_ms: int = 0
+    """A time at which a leader with a quorum had no later entry, or 0."""
+
+
+class Claim(Struct, frozen=True):
+    """Says that the leader of the last of ``epochs`` may have written its history up to entry ``index``."""
+
+    format: int
+    epochs: Annotated[tuple[Epoch, ...], Meta(min_length=1)]
+    index: int
+    progress: Progress
+
+
+class PassedTest(Struct, frozen=True):
+    """Says that the archive was restored to entry ``index``, and gave the leader's digest."""
+
+    format: int
+    index: int
+    finished_ms: int
 
 
 class Record(Struct, frozen=True):
@@ -81,7 +132,7 @@ class ScheduledBackup(NamedTuple):
     record: Record
 
 
-T = TypeVar("T", Group, Record)
+T = TypeVar("T", Group, Record, Claim, PassedTest)
 
 
 class _Format(Struct):
@@ -92,15 +143,15 @@ class DamagedError(RaftKVError):
     """A file of the repository does not match its checksum."""
 
 
-def group_name(cluster_id: str, incarnation: str) -> str:
-    return f"{cluster_id}_{incarnation}"
+def group_name(cluster_id: str, incarnation: str, timeline: str = "") -> str:
+    return f"{cluster_id}_{incarnation}" + (f"_{timeline}" if timeline else "")
 
 
 def decode(data: bytes, kind: type[T], path: str) -> T:
-    """Decode a :class:`Group` or a :class:`Record`. Raises RaftKVError."""
+    """Decode one of the JSON files. Raises RaftKVError."""
     try:
         if has_valid_checksum(data):
-            if (found := msgspec.json.decode(data, type=_Format).format) != FORMAT_VERSION:
+            if not FIRST_FORMAT <= (found := msgspec.json.decode(data, type=_Format).format) <= FORMAT_VERSION:
                 raise RaftKVError(f"{path} has format {found}, this release reads up to {FORMAT_VERSION}: upgrade it")
             return msgspec.json.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -127,7 +178,9 @@ def groups(prefix: str, files: Files) -> list[Group]:
 
 
 def register(prefix: str, group: Group, storage: Storage) -> str:
-    """Create or update the directory of ``group``, and return its path. A group that was a shard stays one."""
+    """Create or update the directory of ``group``, and return its path. A group that was a shard, or encrypted,
+    stays so.
+    """
     folder = join(prefix, group.name)
     storage.names(folder)  # fails for a missing bucket, which some stores would create at the first write
     try:
@@ -135,12 +188,30 @@ def register(prefix: str, group: Group, storage: Storage) -> str:
     except DamagedError:
         known = None
     if known is not None:
-        group = known if group.shard is None else replace(group, started_ms=known.started_ms)
+        encrypted = known.encrypted or group.encrypted
+        group = replace(known if group.shard is None else group, started_ms=known.started_ms, encrypted=encrypted)
     if group != known:
         storage.make_dir(prefix)
         storage.make_dir(folder)
         write_file(folder, GROUP, encode_checked(group), storage.unencrypted())
     return folder
+
+
+def claims(folder: str, storage: Storage) -> dict[str, Claim | None]:
+    """Return the claims in a group's directory by file name, with None for one that is damaged or has just gone."""
+    found: dict[str, Claim | None] = {}
+    for name in filter(_CLAIM_NAME.fullmatch, storage.names(join(folder, CLAIMS))):
+        path = join(join(folder, CLAIMS), name)
+        try:
+            found[name] = decode(read_file(path, storage), Claim, path)
+        except (DamagedError, FileNotFoundError):
+            found[name] = None
+    return found
+
+
+def progress(folder: str, storage: Storage) -> Progress:
+    """Return how far a group's archive is known to have come. Nothing is known below cluster version 11."""
+    return max((claim.progress for claim in claims(folder, storage).values() if claim), default=Progress())
 
 
 def backup_path(folder: str, name: str, *, sharded: bool) -> str:

@@ -19,7 +19,7 @@ from raftkv.backups.channel import BackUp, Destination, Register, Result
 from raftkv.consensus.node import RaftNode
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
-from raftkv.offline.repository import FORMAT_VERSION, Group, group_name
+from raftkv.offline.repository import FIRST_FORMAT, Group, group_name
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.disk import BackupState, SharedArchiver
 from raftkv.server.offsite.connection import BackupConnection, relay
@@ -88,7 +88,7 @@ class OffsiteCopies(Component):
         elif group is None or group.shard != shards.number:
             cluster_id = self._raft.me.cluster_id
             group = Group(
-                FORMAT_VERSION, cluster_id, incarnation, node.clock.wall_ms(), shards.number, shards.directory.id
+                FIRST_FORMAT, cluster_id, incarnation, node.clock.wall_ms(), shards.number, shards.directory.id
             )
         if group is self._group:
             return

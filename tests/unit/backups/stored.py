@@ -44,7 +44,7 @@ class Stored:
 
     def __init__(self, prefix, cluster_id="shop", incarnation="aa", started=0, storage=None):
         self.prefix, self.storage = str(prefix), storage or Storage()
-        self.group = repository.Group(repository.FORMAT_VERSION, cluster_id, incarnation, at(started))
+        self.group = repository.Group(repository.FIRST_FORMAT, cluster_id, incarnation, at(started))
         self.folder = repository.register(self.prefix, self.group, self.storage)
         self.log = join(self.folder, repository.LOG)
         self.storage.make_dir(self.log)
