@@ -6,7 +6,6 @@ import json
 
 import pytest
 
-from raftkv.config.schema import SETTINGS
 from raftkv.versions import LATEST
 from tests.compatibility import surface
 
@@ -74,12 +73,6 @@ def test_released_settings_keep_their_names_and_defaults():
         str(LATEST),
         f"an integer from 1 to {LATEST}",
     ]
-    # These two accept the numbers of more databases, and `databases` also their count.
-    widened = {"eventual": released["eventual"][-1].replace("15", "255"), "databases": now["databases"][-1]}
-    assert SETTINGS["databases"].kind.read("jobs=0,cache-2=15") == {"jobs": 0, "cache-2": 15}
-    widened["archive_dir"] = "a path, s3://BUCKET/PREFIX, or nothing"
-    assert str(SETTINGS["archive_dir"].kind.read("archives/n1")) == "archives/n1"
-    released |= {name: [*released[name][:-1], allowed] for name, allowed in widened.items()}
     for name, (*names_and_default, allowed) in released.items():
         assert now[name][:-1] == names_and_default, name
         gained_choices = allowed.startswith("one of ") and now[name][-1].startswith(allowed + ", ")

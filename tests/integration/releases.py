@@ -17,9 +17,10 @@ FIRST: Final = "7ed8c9e"
 SECOND: Final = "412f4ba"
 BEFORE_SHARDING: Final = "48e4fec"
 BEFORE_TIERING: Final = "455ef4b"
-PREVIOUS: Final = "61f1494d"
+BEFORE_AUTOPILOT: Final = "61f1494d"
+PREVIOUS: Final = "26f3cce1"
 CURRENT: Final = "current"
-SUPPORTS: Final = {FIRST: 1, SECOND: 3, BEFORE_SHARDING: 6, BEFORE_TIERING: 7, PREVIOUS: 9}
+SUPPORTS: Final = {FIRST: 1, SECOND: 3, BEFORE_SHARDING: 6, BEFORE_TIERING: 7, BEFORE_AUTOPILOT: 9, PREVIOUS: 10}
 """The highest cluster version of each release."""
 
 

@@ -39,7 +39,7 @@ from raftkv.store.value_types.lists import LIST
 from raftkv.store.value_types.sets import SET
 from raftkv.store.value_types.streams import STREAM
 from raftkv.versions import LATEST
-from tests.integration.releases import BEFORE_TIERING, PREVIOUS, SECOND, SUPPORTS, Releases
+from tests.integration.releases import BEFORE_AUTOPILOT, BEFORE_TIERING, PREVIOUS, SECOND, SUPPORTS, Releases
 from tests.repetition import scaled, soak_after
 from tests.simulation.engines import Fuzzer, switch_off
 
@@ -97,7 +97,7 @@ def test_the_other_process_runs_on_the_given_interpreter(tmp_path):
     assert shlex.split(search.replay_command(case))[-2:] == ["--python", str(python)]
 
 
-@pytest.mark.parametrize("release", [SECOND, BEFORE_TIERING, PREVIOUS])
+@pytest.mark.parametrize("release", [SECOND, BEFORE_TIERING, BEFORE_AUTOPILOT, PREVIOUS])
 def test_entries_do_what_they_did_in_their_release(releases, release):
     case = Case("release", 1, LENGTH, releases.tree(release))
     assert {step.version for step in case.steps()} == {SUPPORTS[release]}
@@ -113,6 +113,7 @@ def test_entries_do_what_they_did_in_their_release(releases, release):
         ("extensions", 20_000, None),
         ("process", 4000, None),
         ("release", 4000, SECOND),
+        ("release", 4000, BEFORE_AUTOPILOT),
         ("release", 4000, PREVIOUS),
     ],
 )

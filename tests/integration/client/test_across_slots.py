@@ -15,7 +15,7 @@ from raftkv.cli.shell.repl import Options, Shell
 from raftkv.client import AsyncRaftKV, AuthError, CrossSlotError, RaftKV, ResponseError, WatchError
 from tests.integration.client.lost_replies import LOST, intercept
 from tests.integration.conftest import wait_for_version
-from tests.integration.releases import PREVIOUS, SUPPORTS
+from tests.integration.releases import BEFORE_AUTOPILOT, SUPPORTS
 
 TRANSFER = "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])"
 
@@ -266,8 +266,8 @@ def test_counters_stay_exact_while_coordinators_and_leaders_are_killed(make_shar
 def test_shards_of_the_previous_release_give_crossslot_until_all_are_upgraded(make_sharded, releases):
     cluster = make_sharded(0, fsync="no")
     for shard in [cluster.prepare(), cluster.prepare()]:
-        releases.found(shard, PREVIOUS)
-    version = str(SUPPORTS[PREVIOUS])
+        releases.found(shard, BEFORE_AUTOPILOT)
+    version = str(SUPPORTS[BEFORE_AUTOPILOT])
     wait_until(lambda: all(item.status(0)["cluster_version"] == version for item in cluster.shards), "version 9")
     cluster.add(1)
     a, b = cluster.key_in(0), cluster.key_in(1)

@@ -15,7 +15,7 @@ from raftkv.admin import tls
 from raftkv.client import AsyncRaftKV, RaftKV, nearest
 from raftkv.tls.authority import Authority
 from tests.certificates import node_files
-from tests.integration.releases import PREVIOUS
+from tests.integration.releases import BEFORE_AUTOPILOT
 from tests.ports import free_ports
 
 FAR_MS = 100
@@ -83,7 +83,7 @@ def wait_for_own_writes_at(cluster, node, client, key="k"):
     wait_for_reads_at(cluster, node, read)
 
 
-@pytest.mark.parametrize("release", [None, pytest.param(PREVIOUS, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("release", [None, pytest.param(BEFORE_AUTOPILOT, marks=pytest.mark.soak)])
 def test_reads_leave_the_nearest_node_while_it_is_down_and_stay_fresh(make_cluster, releases, network, release):
     cluster = make_cluster(start=False, fsync="no")
     links = network(cluster)

@@ -10,7 +10,7 @@ from chaos.cluster import wait_until
 from raftkv.client.conversion import report
 from tests.forks import FORKS
 from tests.integration.load_checks import check_load
-from tests.integration.releases import CURRENT, PREVIOUS
+from tests.integration.releases import BEFORE_AUTOPILOT, CURRENT
 
 RETURN_WITHIN_S = 180.0
 """A hiccup of a busy machine restarts the stable period, and an election doubles it."""
@@ -73,7 +73,7 @@ def test_a_chosen_leader_stays_and_leadership_returns_after_restarts_under_load(
 
 @pytest.mark.soak
 def test_an_older_member_has_no_zone_and_keeps_its_links(make_cluster, releases):
-    cluster = releases.found(make_cluster(start=False), PREVIOUS)
+    cluster = releases.found(make_cluster(start=False), BEFORE_AUTOPILOT)
     releases.restart(cluster, 1, CURRENT, "--zone", "b")
     releases.restart(cluster, 2, CURRENT, "--zone", "c", "--leader-priority", "1")
     wait_until(lambda: zones(cluster, 1) == ["", "b", "c"], "the zones are known")
@@ -82,7 +82,7 @@ def test_an_older_member_has_no_zone_and_keeps_its_links(make_cluster, releases)
     wait_leads(cluster, 2)
     wait_until(lambda: "no zone is known for n1" in status(cluster), "the warning")
     assert "bad frame" not in cluster.log(0, 1000)
-    releases.restart(cluster, 1, PREVIOUS)
+    releases.restart(cluster, 1, BEFORE_AUTOPILOT)
     wait_until(lambda: zones(cluster, 2) == ["", "", "c"], "the zone of the downgraded member is forgotten")
 
 

@@ -1,4 +1,4 @@
-"""Data that uses every feature of the previous release, through a downgrade, an upgrade and restores."""
+"""Data that uses every feature of the last two releases, through a downgrade, an upgrade and restores."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tests.integration.conftest import wait_for_version
 from tests.integration.consensus.test_upgrades import lead, version
 from tests.integration.eventual.nodes import wait_served
 from tests.integration.load_checks import check_load
-from tests.integration.releases import CURRENT, PREVIOUS, SUPPORTS
+from tests.integration.releases import BEFORE_AUTOPILOT, CURRENT, PREVIOUS, SUPPORTS
 
 SETTINGS = {"eventual": "1", "databases": "shop=2", "maxmemory": "4mb", "maxmemory_policy": "tier", "fsync": "no"}
-HELD_BACK = ("--max-cluster-version", str(SUPPORTS[PREVIOUS]))
+BOTH = pytest.mark.parametrize("old", [BEFORE_AUTOPILOT, PREVIOUS])
 COLD = [f"cold:{number}" for number in range(120)]
 LIBRARY = """#!lua name=lib
 redis.register_function('count', function(keys) redis.call('INCR', keys[1]:sub(1, 2) .. 'count') end)
@@ -121,10 +121,14 @@ def run(forks, *words):
     return done.stdout
 
 
-def populated(cluster, releases):
-    """Start the previous release, with round ``a`` in the snapshots and round ``b`` in the logs."""
-    releases.found(cluster, PREVIOUS)
-    wait_until(lambda: version(cluster, 0) == SUPPORTS[PREVIOUS], "the release's cluster version")
+def held_back(release):
+    return "--max-cluster-version", str(SUPPORTS[release])
+
+
+def populated(cluster, releases, old):
+    """Start the release ``old``, with round ``a`` in the snapshots and round ``b`` in the logs."""
+    releases.found(cluster, old)
+    wait_until(lambda: version(cluster, 0) == SUPPORTS[old], "the release's cluster version")
     wait_served(cluster)
     with cluster.connect(0) as connection:
         connection.request("FUNCTION", "LOAD", LIBRARY)
@@ -139,22 +143,23 @@ def populated(cluster, releases):
 
 
 @pytest.mark.soak
-def test_every_feature_survives_a_downgrade_and_an_upgrade_under_load(make_cluster, releases, load_on):
-    cluster = populated(make_cluster(start=False, digest_interval=50, **SETTINGS), releases)
+@BOTH
+def test_every_feature_survives_a_downgrade_and_an_upgrade_under_load(make_cluster, releases, load_on, old):
+    cluster = populated(make_cluster(start=False, digest_interval=50, **SETTINGS), releases, old)
     expected = agreed(cluster, "ab")
     load = load_on(cluster, clients=4, idle_pause_s=0.2)
-    releases.restart(cluster, 0, CURRENT, *HELD_BACK)
+    releases.restart(cluster, 0, CURRENT, *held_back(old))
     assert read(cluster, 0, "ab") == expected
     lead(cluster, 1)
     write(cluster, 0, "c")  # a new follower and an old leader
     lead(cluster, 0)
     write(cluster, 1, "d")  # the reverse
     for place in (1, 2):
-        releases.restart(cluster, place, CURRENT, *HELD_BACK)
+        releases.restart(cluster, place, CURRENT, *held_back(old))
     write(cluster, 2, "e")
     expected = agreed(cluster, "abcde")
     save(cluster, 0)
-    for release in (PREVIOUS, CURRENT):
+    for release in (old, CURRENT):
         for place in range(3):
             load.wait_acknowledged(50)
             releases.restart(cluster, place, release)
@@ -165,18 +170,19 @@ def test_every_feature_survives_a_downgrade_and_an_upgrade_under_load(make_clust
     check_load(cluster, load)
 
 
-def test_backups_open_in_both_releases_until_the_version_rises(make_cluster, releases, tmp_path):
-    tools = {PREVIOUS: releases.forks(PREVIOUS), CURRENT: FORKS}
-    cluster = populated(make_cluster(1, start=False, **SETTINGS), releases)
+@BOTH
+def test_backups_open_in_both_releases_until_the_version_rises(make_cluster, releases, tmp_path, old):
+    tools = {old: releases.forks(old), CURRENT: FORKS}
+    cluster = populated(make_cluster(1, start=False, **SETTINGS), releases, old)
     expected = read(cluster, 0, "ab")
-    for source, target in ((PREVIOUS, CURRENT), (CURRENT, PREVIOUS)):
+    for source, target in ((old, CURRENT), (CURRENT, old)):
         run(tools[source], "backup", "-p", cluster.ports[0], "-o", tmp_path / source)
         cluster.kill(0)
         cluster = make_cluster(1, start=False, **SETTINGS)
         cluster.members[0].directory.mkdir(parents=True)
         restored = run(tools[target], "restore", tmp_path / source, "--data", cluster.members[0].data, "--json")
         cluster.env["RAFTKV_CLUSTER_ID"] = json.loads(restored)["cluster_id"]
-        releases.start(cluster, 0, target, *HELD_BACK)
+        releases.start(cluster, 0, target, *held_back(old))
         cluster.wait_ready()
         assert read(cluster, 0, "ab") == expected
 
@@ -188,10 +194,10 @@ def test_backups_open_in_both_releases_until_the_version_rises(make_cluster, rel
     save(cluster, 0)
     assert cluster.stop(0) == 0
     for words in (("restore", tmp_path / "new", "--data", tmp_path / "refused"), ("snapshot", "dump", data)):
-        refused = tools[PREVIOUS].run(*map(str, words))
+        refused = tools[old].run(*map(str, words))
         assert refused.returncode
         assert f"cluster version {LATEST}" in refused.stderr
-    releases.start(cluster, 0, PREVIOUS)
+    releases.start(cluster, 0, old)
     assert cluster.processes[0].wait(30)
     assert "upgrade it" in cluster.log(0, 5)
     cluster.heal()

@@ -13,10 +13,10 @@ from redis.retry import Retry
 
 from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
-from raftkv.versions import LATEST
+from raftkv.versions import LATEST, V8
 from tests.forks import FORKS
 from tests.integration.load_checks import both_paces, check_load
-from tests.integration.releases import BEFORE_TIERING, CURRENT, FIRST, PREVIOUS, SECOND, SUPPORTS
+from tests.integration.releases import BEFORE_AUTOPILOT, BEFORE_TIERING, CURRENT, FIRST, PREVIOUS, SECOND, SUPPORTS
 from tests.integration.web import serving
 
 EXTEND = "a4e8783852e6b949f9ef3a97212805108459a890"
@@ -87,7 +87,7 @@ def check_refusals(db, remedy):
     assert db.exists("in-multi", "bits", "s") == 0
 
 
-@pytest.mark.parametrize("release", [SECOND, BEFORE_TIERING, PREVIOUS])
+@pytest.mark.parametrize("release", [SECOND, BEFORE_TIERING, BEFORE_AUTOPILOT, PREVIOUS])
 @both_paces
 def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, load_on, client, release):
     cluster = releases.found(make_cluster(start=False), release)
@@ -97,7 +97,7 @@ def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, l
     assert client(cluster, 1).execute_command("JSON.SET", "document", "$", "1")
     assert version(cluster, 0) == SUPPORTS[release]
     lead(cluster, 1)
-    if release != PREVIOUS:
+    if SUPPORTS[release] < V8:
         with pytest.raises(redis.ResponseError, match=r"HSETEX needs cluster version 8.*Upgrade n2"):
             client(cluster, 0).execute_command("HSETEX", "hash", "FIELDS", 1, "field", "value")
     client(cluster, 0).save()

@@ -15,7 +15,7 @@ from raftkv.protocol.tokens import parse_token
 from raftkv.server.commands.docs import load_all
 from raftkv.server.commands.introspection import with_subcommands
 from tests.integration.consensus.test_upgrades import version
-from tests.integration.releases import CURRENT, PREVIOUS, SUPPORTS
+from tests.integration.releases import BEFORE_AUTOPILOT, CURRENT, SUPPORTS
 
 COUNT = 20
 VECTOR = "\0\0\0\0"
@@ -199,8 +199,10 @@ def test_a_flush_changes_nothing_while_a_shard_is_down(make_sharded):
 def test_commands_for_all_keys_work_with_shards_of_the_previous_release(make_sharded, releases):
     sharded = make_sharded(shards=0, proxy=True, fsync="no")
     for shard in (sharded.prepare(), sharded.prepare()):
-        releases.found(shard, PREVIOUS)
-    wait_until(lambda: all(version(item, 0) == SUPPORTS[PREVIOUS] for item in sharded.shards), "the release's version")
+        releases.found(shard, BEFORE_AUTOPILOT)
+    wait_until(
+        lambda: all(version(item, 0) == SUPPORTS[BEFORE_AUTOPILOT] for item in sharded.shards), "the release's version"
+    )
     sharded.add(1)
     keys = sorted(sharded.key_in(shard).encode() for shard in (0, 1))
 

@@ -14,7 +14,7 @@ from raftkv.admin.connection import Connection, ReplyError
 from raftkv.util.secret_files import fingerprint
 from tests.integration.conftest import CLUSTERS, SHORT_SEGMENTS, assert_no_internal_errors, kill_cluster
 from tests.integration.grpc_api.calls import connect, failure, with_grpc
-from tests.integration.releases import CURRENT, PREVIOUS
+from tests.integration.releases import BEFORE_AUTOPILOT, CURRENT
 from tests.integration.web import ApiClient
 from tests.ports import free_ports
 
@@ -168,7 +168,7 @@ def test_every_port_follows_the_file_without_being_told(make_cluster):
 def test_the_previous_release_connects_if_its_value_is_an_extra_one(make_cluster, releases, stage):
     cluster = prepare(make_cluster(start=False), stage)
     write_files(cluster, 0, stage[::-1])
-    for place, release in enumerate((PREVIOUS, CURRENT, CURRENT)):
+    for place, release in enumerate((BEFORE_AUTOPILOT, CURRENT, CURRENT)):
         releases.start(cluster, place, release)
     cluster.password = f"{stage[1]}-password"
     wait_linked(cluster)
@@ -179,7 +179,7 @@ def test_a_shard_of_the_previous_release_opens_tunnels_with_an_extra_value(tmp_p
     old, new = prepare(sharded.prepare()), prepare(sharded.prepare())
     request.node.stash.setdefault(CLUSTERS, []).extend(sharded.shards)
     try:
-        releases.start(old, 0, PREVIOUS)
+        releases.start(old, 0, BEFORE_AUTOPILOT)
         sharded.start(1, spares=1)
         write_files(new, 0, SWAPPED)
         wait_for_stage(new, 0, SWAPPED)

@@ -12,9 +12,9 @@ from chaos.cluster import wait_until
 from raftkv.admin.children import search_path
 from raftkv.client import RaftKV
 from tests.integration.conftest import wait_for_version
-from tests.integration.consensus.test_previous_release import HELD_BACK, LIBRARY, save
+from tests.integration.consensus.test_previous_release import LIBRARY, held_back, save
 from tests.integration.consensus.test_upgrades import lead, version
-from tests.integration.releases import CURRENT, PREVIOUS, SUPPORTS
+from tests.integration.releases import BEFORE_AUTOPILOT, CURRENT, SUPPORTS
 from tests.integration.shards.test_shard_backup import run
 
 OLD_CLIENT = """
@@ -48,9 +48,9 @@ def check_every_route(sharded):
 
 def test_schemas_users_and_backups_reach_a_shard_that_is_not_upgraded_yet(make_sharded, releases, tmp_path):
     sharded = make_sharded(shards=1, fsync="no")
-    old = releases.found(sharded.prepare(), PREVIOUS)
+    old = releases.found(sharded.prepare(), BEFORE_AUTOPILOT)
     wait_for_version(sharded[0])
-    wait_until(lambda: version(old, 0) == SUPPORTS[PREVIOUS], "the release's version")
+    wait_until(lambda: version(old, 0) == SUPPORTS[BEFORE_AUTOPILOT], "the release's version")
     sharded.add(1)
     only_version_9 = ("SCHEMA.SET", "letters", "key*", r'{"type":"string","pattern":"\\pL"}')
     with sharded.connect(0) as home:
@@ -84,13 +84,15 @@ def test_a_leader_whose_proxy_was_used_stops_without_an_internal_error(make_shar
 def test_shards_are_upgraded_in_either_order(make_sharded, releases, first):
     sharded = make_sharded(shards=0, nodes=2, proxy=True, fsync="no", segment_bytes="8mb", digest_interval=50)
     for shard in (sharded.prepare(), sharded.prepare()):
-        releases.found(shard, PREVIOUS)
-    wait_until(lambda: all(version(item, 0) == SUPPORTS[PREVIOUS] for item in sharded.shards), "the release's version")
+        releases.found(shard, BEFORE_AUTOPILOT)
+    wait_until(
+        lambda: all(version(item, 0) == SUPPORTS[BEFORE_AUTOPILOT] for item in sharded.shards), "the release's version"
+    )
     with sharded.connect() as connection:
         connection.request("FUNCTION", "LOAD", LIBRARY)
         connection.request("SCHEMA.SET", "numbers", "n:*", '{"type":"integer"}')
     sharded.add(1)
-    tree, early, late = releases.tree(PREVIOUS), sharded[first], sharded[1 - first]
+    tree, early, late = releases.tree(BEFORE_AUTOPILOT), sharded[first], sharded[1 - first]
     command, env = [sys.executable, "-c", OLD_CLIENT, *sharded.addresses], os.environ | search_path(tree)
     with subprocess.Popen(command, cwd=tree, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as old_client:
         releases.restart(early, 0, CURRENT)
@@ -99,14 +101,14 @@ def test_shards_are_upgraded_in_either_order(make_sharded, releases, first):
         releases.restart(early, 1, CURRENT)
         wait_for_version(early)
         check_every_route(sharded)
-        releases.restart(late, 0, CURRENT, *HELD_BACK)
+        releases.restart(late, 0, CURRENT, *held_back(BEFORE_AUTOPILOT))
         for leader in (1, 0):  # slots move between the cluster versions, in both directions
             lead(late, leader)
             for key in "ab":
                 sharded.move_key(key, 1 - sharded.owner(key))
             check_every_route(sharded)
         save(late, 0)
-        releases.restart(late, 0, PREVIOUS)
+        releases.restart(late, 0, BEFORE_AUTOPILOT)
         for node in (1, 0):
             check_every_route(sharded)
             releases.restart(late, node, CURRENT)
