@@ -6,19 +6,19 @@ failure StorageError.
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
 from persistence.errors import StorageError
 from persistence.pipe import Pipe
+from persistence.s3_errors import RefusalError, explained
 
 SCHEME: Final = "s3://"
 PART_BYTES: Final = 16 << 20
@@ -42,19 +42,9 @@ _ROLES: Final = (
     ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"),
 )
 """The sets of variables with which obstore obtains temporary keys. Without any, it asks for instance metadata."""
-_REMEDIES: Final = (
-    (
-        "SignatureDoesNotMatch|InvalidAccessKeyId|AccessDenied|ExpiredToken|403 Forbidden|401 Unauthorized",
-        "access is denied ({}); check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their permissions",
-    ),
-    ("NoSuchBucket", "the bucket does not exist; create it, or check its name and AWS_ENDPOINT_URL"),
-    ("AuthorizationHeaderMalformed|PermanentRedirect|redirect", "the bucket is in another region; set AWS_REGION"),
-    ("412 Precondition", "it was replaced while it was being read"),
-    ("TimedOut|timed out", "the store does not answer in time; check it, or raise AWS_TIMEOUT"),
-    ("No CA certificates", "this system has no CA certificates; install them, or name a file in SSL_CERT_FILE"),
-    ("InvalidCertificate", "the store's certificate is not trusted; name its CA in SSL_CERT_FILE"),
-    ("kind: Connect", "the store cannot be reached; check that it runs, and check AWS_ENDPOINT_URL"),
-)
+_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[\da-fA-F:.]+\])(:\d{1,5})?(/[\w.~%!$&'()*+,;=:@/-]*)?", re.ASCII)
+_CHECKSUM_CODES: Final = frozenset({"InvalidRequest", "InvalidDigest", "MissingContentMD5"})
+"""The codes with which a bucket with Object Lock refuses an upload that has no checksum."""
 
 
 def is_url(path: str) -> bool:
@@ -76,6 +66,8 @@ def configuration(environment: Mapping[str, str]) -> dict[str, str]:
     names = {
         "access_key_id": environment.get("AWS_ACCESS_KEY_ID"),
         "secret_access_key": environment.get("AWS_SECRET_ACCESS_KEY"),
+        "session_token": environment.get("AWS_SESSION_TOKEN"),
+        "region": environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION"),
         "endpoint": environment.get("AWS_ENDPOINT_URL_S3") or environment.get("AWS_ENDPOINT_URL"),
     }
     found = {name: value.strip() for name, value in names.items() if value and value.strip()}
@@ -87,30 +79,59 @@ def configuration(environment: Mapping[str, str]) -> dict[str, str]:
             "S3 needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. For a role, configure web identity "
             "or container credentials, or set AWS_EC2_METADATA_DISABLED=false to use that of the EC2 instance"
         )
-    if not all(key.isascii() and key.isprintable() for key in keys):
-        raise StorageError("AWS_ACCESS_KEY_ID or AWS_SECRET_ACCESS_KEY has a character that no key has")
-    if not re.fullmatch(r"https?://[\w.:\[\]-]+(/[!-~]*)?", found.get("endpoint", "https://default"), re.ASCII):
+    if not all(key.isascii() and key.isprintable() for key in (*keys, found.get("session_token", ""))):
+        raise StorageError(
+            "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY or AWS_SESSION_TOKEN has a character that no key has"
+        )
+    if not re.fullmatch(r"[\w.:-]*", found.get("region", ""), re.ASCII):
+        raise StorageError("AWS_REGION must look like eu-west-1")
+    if not _ENDPOINT.fullmatch(found.get("endpoint", "https://default")):
         raise StorageError("AWS_ENDPOINT_URL must look like https://HOST:PORT or http://HOST:PORT")
     return found
 
 
-@contextmanager
-def _explained(url: str) -> Iterator[None]:
-    from obstore.exceptions import BaseError
+class _Rewindable:
+    """The pieces of an upload, which can be read again until the store must have accepted a part."""
 
+    def __init__(self, pieces: Iterator[bytes]) -> None:
+        self._pieces = pieces
+        self._kept: list[bytes] = []
+        self._bytes = 0
+        self.can_rewind = True
+
+    def __iter__(self) -> Iterator[bytes]:
+        yield from self._kept
+        for piece in self._pieces:
+            self._kept.append(piece)
+            yield piece
+            # obstore asks for more only after it has waited for room for this piece, behind the earlier ones.
+            if self._bytes > (PARTS_IN_FLIGHT + 1) * PART_BYTES:
+                self.can_rewind = False
+                self._kept.clear()
+            self._bytes += len(piece)
+
+
+def _connect(url: str, **more: str) -> Any:
+    """Return an obstore client for the bucket of ``url``. It deletes without DeleteObjects, which some stores lack."""
+    options: Any = configuration(os.environ) | more
     try:
-        yield
-    except (BaseError, OSError, ValueError) as error:
-        text = str(error)
-        if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text:
-            raise FileNotFoundError(errno.ENOENT, "No such object", url) from None
-        # The body of a response may repeat the request's credentials.
-        reason = text.partition("\n")[0].partition("<")[0]
-        for pattern, remedy in _REMEDIES:
-            if found := re.search(pattern, text):
-                reason = remedy.format(found[0])
-                break
-        raise StorageError(f"cannot use {url}: {reason}") from None
+        from obstore.store import S3Store
+    except ImportError:
+        raise StorageError("S3 addresses need obstore: pip install 'raftkv[s3]'") from None
+    options["client_options"] = {
+        "allow_http": options.get("endpoint", "").startswith("http://"),
+        "timeout": os.environ.get("AWS_TIMEOUT") or TIMEOUT,
+    }
+    options["retry_config"] = _RETRIES
+    with explained(url):
+        return S3Store(split_url(url)[0], disable_bulk_delete=True, **options)
+
+
+def _put(client: Any, url: str, source: bytes | _Rewindable) -> None:
+    key, in_parts = split_url(url)[1], not isinstance(source, bytes)
+    content = iter(source) if in_parts else source
+    with explained(url):
+        client.put(key, content, use_multipart=in_parts, chunk_size=PART_BYTES, max_concurrency=PARTS_IN_FLIGHT)
 
 
 class _Block(NamedTuple):
@@ -131,33 +152,26 @@ class S3:
     def _locate(self, url: str) -> tuple[Any, str]:
         bucket, key = split_url(url)
         if bucket not in self._clients:
-            options: Any = configuration(os.environ)
-            try:
-                from obstore.store import S3Store
-            except ImportError:
-                raise StorageError("S3 addresses need obstore: pip install 'raftkv[s3]'") from None
-            client: Any = {
-                "allow_http": options.get("endpoint", "").startswith("http://"),
-                "timeout": os.environ.get("AWS_TIMEOUT") or TIMEOUT,
-            }
-            retries: Any = _RETRIES
-            with _explained(url):
-                self._clients[bucket] = S3Store(bucket, client_options=client, retry_config=retries, **options)
+            self._clients[bucket] = _connect(url)
         return self._clients[bucket], key
 
     def size(self, url: str) -> int | None:
         """Return the size of an object, or None if there is none."""
         client, key = self._locate(url)
         try:
-            with _explained(url):
+            with explained(url):
                 return int(client.head(key)["size"]) if key else None
         except FileNotFoundError:
             return None
+        except RefusalError as refusal:
+            with suppress(FileNotFoundError), explained(url):  # a reply to HEAD has no body, and so no error code
+                client.get(key, options={"range": (0, 1)})
+            raise refusal from None
 
     def children(self, url: str) -> dict[str, int | None]:
         """Return the size of each object directly below ``url`` by name, and None for each prefix."""
         client, key = self._locate(url)
-        with _explained(url):
+        with explained(url):
             found = client.list_with_delimiter(key or None)
         sizes: dict[str, int | None] = dict.fromkeys(found["common_prefixes"])
         sizes |= {item["path"]: item["size"] for item in found["objects"] if item["path"] != key}
@@ -166,21 +180,30 @@ class S3:
     def has_children(self, url: str) -> bool:
         """Return whether any object lies below ``url``."""
         client, key = self._locate(url)
-        with _explained(url):
+        with explained(url):
             return bool(next(iter(client.list(key or None, chunk_size=1)), None))
 
     def delete(self, url: str) -> None:
+        """Delete an object, if it exists."""
         client, key = self._locate(url)
-        with _explained(url):
+        with suppress(FileNotFoundError), explained(url):
             client.delete(key)
         self.forget(url)
 
     def put(self, url: str, content: bytes | Iterator[bytes]) -> None:
-        """Store an object. An iterator is uploaded in parts, which are discarded if it raises."""
-        client, key = self._locate(url)
-        in_parts = not isinstance(content, bytes)
-        with _explained(url):
-            client.put(key, content, use_multipart=in_parts, chunk_size=PART_BYTES, max_concurrency=PARTS_IN_FLIGHT)
+        """Store an object. An iterator is uploaded in parts, which are discarded if it raises.
+
+        Object Lock requires checksums, and some stores reject them. So a bucket gets them once it has asked for them.
+        """
+        source = content if isinstance(content, bytes) else _Rewindable(content)
+        try:
+            _put(self._locate(url)[0], url, source)
+        except RefusalError as refusal:
+            if refusal.code not in _CHECKSUM_CODES or not (isinstance(source, bytes) or source.can_rewind):
+                raise
+            client = _connect(url, checksum_algorithm="SHA256")
+            _put(client, url, source)
+            self._clients[split_url(url)[0]] = client
         self.forget(url)
 
     def block(self, url: str, number: int, tag: str | None = None) -> Future[_Block]:
@@ -198,12 +221,12 @@ class S3:
     def _fetch(self, client: Any, url: str, key: str, number: int, tag: str | None) -> _Block:
         options = {"range": (number * BLOCK_BYTES, (number + 1) * BLOCK_BYTES)} | ({"if_match": tag} if tag else {})
         try:
-            with _explained(url):
+            with explained(url):
                 found = client.get(key, options=options)
                 meta = found.meta
                 return _Block(found.bytes().to_bytes(), meta["size"], meta["e_tag"])
-        except StorageError as error:
-            if not number and " 416 " in str(error):  # an empty object has no range
+        except RefusalError as refusal:
+            if not number and refusal.status == 416:  # an empty object has no range
                 return _Block(b"", 0, None)
             raise
 

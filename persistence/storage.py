@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import os
 import posixpath
+import re
 import tempfile
 import threading
 from collections import OrderedDict
@@ -25,7 +26,7 @@ from typing import IO, Any, Final, cast
 
 from persistence import age
 from persistence.backup import PART_SUFFIX
-from persistence.errors import CorruptionError
+from persistence.errors import CorruptionError, StorageError
 from persistence.files import Buffer, DiskSpace, File, FileLock, Files, OsFiles, Readable, join
 from persistence.pipe import Sink
 from persistence.s3 import BLOCK_BYTES, READ_AHEAD, S3, SCHEME, Download, Upload, is_url
@@ -33,6 +34,9 @@ from persistence.s3 import BLOCK_BYTES, READ_AHEAD, S3, SCHEME, Download, Upload
 IN_MEMORY_BYTES_MAX: Final = 16 << 20
 DECRYPTED_FILES_KEPT: Final = 2
 """A restore opens a backup several times, so the last large ones stay decrypted."""
+_URL_WITH_SECRET: Final = re.compile(
+    r"^\w+:/+[^/]*(@|:.*@)|[?&](X-Amz-(Credential|Security-Token|Signature)|AWSAccessKeyId)=", re.IGNORECASE
+)
 
 Progress = Callable[[str, int, int], None]
 """Receives a path, the bytes transferred, and their total."""
@@ -40,6 +44,14 @@ Progress = Callable[[str, int, int], None]
 
 def no_progress(_path: str, _done: int, _total: int) -> None:
     """Ignore progress."""
+
+
+def reject_secret(path: str) -> None:
+    """Raise StorageError if a secret was given in place of a path, because any later error would repeat it."""
+    if "AGE-SECRET-KEY-1" in path:
+        raise StorageError("an age secret key was given in place of a path; put it in a file, and pass --identity FILE")
+    if _URL_WITH_SECRET.search(path):
+        raise StorageError("an address has credentials; use s3://BUCKET/PREFIX, and put the keys in AWS_* variables")
 
 
 def parent_of(path: str) -> str:
@@ -212,7 +224,7 @@ class Storage:
         return cast("File", plaintext)
 
     def _open_stored(self, path: str) -> File:
-        if not is_url(path):
+        if not _is_remote(path):
             return self._local.open_read(path)
         file, following = Download(self._s3, path, lambda done, total: self.progress(path, done, total)), path
         for _ in range(READ_AHEAD):  # an archive has thousands of small files, which are read in order
@@ -236,15 +248,25 @@ class Storage:
                 self._decrypted.popitem(last=False)
         return plaintext
 
+    def is_encrypted(self, path: str) -> bool:
+        """Return whether a file is stored encrypted, which needs no identity."""
+        with closing(self._open_stored(path)) as file:
+            return age.is_encrypted(file)
+
+    def forget(self, path: str) -> None:
+        """Make the next read of a file come from the store, because another writer may have replaced it."""
+        self._s3.forget(path)
+        self._decrypted.pop(path, None)
+
     def exists(self, path: str) -> bool:
-        if not is_url(path):
+        if not _is_remote(path):
             return self._local.exists(path)
         if path in self._parts or path.rstrip("/") in self._listings:
             return True
         return self._s3.size(path) is not None or self._s3.has_children(path)
 
     def listdir(self, path: str) -> list[str]:
-        if not is_url(path):
+        if not _is_remote(path):
             return self._local.listdir(path)
         if (known := self._listings.get(path.rstrip("/"))) is not None:
             return sorted(known)
@@ -262,7 +284,7 @@ class Storage:
 
     def stored_bytes(self, path: str) -> int:
         """Return the size of a file as it is stored, without reading it."""
-        if not is_url(path):
+        if not _is_remote(path):
             return Path(path).stat().st_size
         return self._listings.get(parent_of(path), {}).get(path.rpartition("/")[2]) or self._s3.size(path) or 0
 
@@ -297,7 +319,9 @@ class Storage:
         if not (create and path.endswith(PART_SUFFIX)):
             return self._local.open(_local(path), create=create)
         target = path.removesuffix(PART_SUFFIX)
-        stored = _Hashing(Upload(self._s3, target) if is_url(path) else _LocalSink(self._local.open(path, create=True)))
+        stored = _Hashing(
+            Upload(self._s3, target) if _is_remote(path) else _LocalSink(self._local.open(path, create=True))
+        )
         self._parts[path] = _Part(path, stored, self.encrypting(stored))
         return cast("File", self._parts[path])
 
@@ -326,7 +350,7 @@ class Storage:
         part = self._parts.pop(path, None)
         if part is not None:
             part.sink.abort()
-        if not is_url(path):
+        if not _is_remote(path):
             self._local.unlink(path)
         elif part is None:
             self._s3.delete(path)
@@ -334,18 +358,18 @@ class Storage:
     def remove(self, path: str) -> None:
         """Durably delete a file or an empty directory, if it exists. A directory with files stays."""
         with suppress(FileNotFoundError):
-            if is_url(path) or not is_directory(path, self._local):
+            if _is_remote(path) or not is_directory(path, self._local):
                 self.unlink(path)
             elif not self.listdir(path):
                 Path(path).rmdir()
             self.fsync_dir(parent_of(path))
 
     def make_dir(self, path: str) -> None:
-        if not is_url(path):
+        if not _is_remote(path):
             self._local.make_dir(path)
 
     def fsync_dir(self, path: str) -> None:
-        if not is_url(path):
+        if not _is_remote(path):
             self._local.fsync_dir(path)
 
     def space(self, path: str) -> DiskSpace:
@@ -355,7 +379,12 @@ class Storage:
         return self._local.lock(_local(path), note)
 
 
+def _is_remote(path: str) -> bool:
+    reject_secret(path)
+    return is_url(path)
+
+
 def _local(path: str) -> str:
-    if is_url(path):
+    if _is_remote(path):
         raise OSError(errno.EOPNOTSUPP, "S3 holds only backups and archives", path)
     return path

@@ -85,7 +85,7 @@ def _derive(settings: Settings) -> None:
 
 def invalid_value_error(setting: Setting, value: object, source: str, error: ValueError) -> ConfigError:
     """Build the error for a setting that has an invalid value."""
-    is_misplaced_secret = re.search(r"AGE-SECRET-KEY|://[^/]*:.*@", str(value), re.IGNORECASE)
+    is_misplaced_secret = re.search(r"AGE-SECRET-KEY|://[^/]*(@|:.*@)|://.*\?", str(value), re.IGNORECASE)
     shown = "***" if setting.secret or is_misplaced_secret else repr(str(value))
     where = f" ({source})" if source else ""
     return ConfigError(f"setting {setting.name} = {shown}{where} is invalid: {error}; allowed: {setting.kind.allowed}")

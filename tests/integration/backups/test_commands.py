@@ -54,6 +54,7 @@ def test_wrong_keys_and_addresses_get_a_quick_and_clear_error(store, monkeypatch
     assert "not a valid address" in refusal(store.url("a//b"))
     assert "hunter2" not in refusal("s3://key:hunter2@bucket/x")
     assert "access is denied" in (denied := refusal(AWS_SECRET_ACCESS_KEY="hunter2"))
+    assert "SignatureDoesNotMatch" in denied
     assert "hunter2" not in denied
     assert "cannot be reached" in refusal(AWS_ENDPOINT_URL=f"http://127.0.0.1:{free_ports(1)[0]}")
     with store.frozen():

@@ -77,6 +77,25 @@ def test_settings_and_commands_refuse_the_same_addresses(url):
     assert "hunter2" not in f"{by_command.value} {by_setting.value}"
 
 
+@pytest.mark.parametrize(
+    "path",
+    [
+        "https://id:hunter2/x@host/b",
+        "S3://hunter2@b/x",
+        "https://b/x?X-Amz-Signature=hunter2",
+        "AGE-SECRET-KEY-1hunter2",
+    ],
+)
+def test_a_secret_in_place_of_a_path_is_refused_and_not_repeated(path):
+    for method in (Storage.open_read, Storage.exists, Storage.listdir, Storage.make_dir, Storage.remove):
+        with pytest.raises(StorageError) as refusal:
+            method(Storage(), path)
+        assert "hunter2" not in str(refusal.value)
+    with pytest.raises(ConfigError) as refusal:
+        Settings(**{"backup_to" if "://" in path else "backup_recipients": path})
+    assert "hunter2" not in str(refusal.value)
+
+
 def test_the_settings_say_which_archive_is_shared():
     assert Settings(archive_dir="s3://b/é x/").shared_archive == "s3://b/é x"
     assert Settings(archive_dir="/mnt/a/", backup_to="/mnt/a").own_archive is None
