@@ -1,177 +1,313 @@
-"""Finds the restore points of an archive and the base backup for each. Also verifies and prunes archives."""
+"""Derives which points an archive can restore. Also verifies and prunes archives.
+
+A point can be restored if a base at or before it, or the empty state before entry 1, is joined to it by entries. Restores,
+listings, verification and the server's status all take that from :func:`coverage`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from persistence.archive import BaseFile, LogPosition, Run, base_info, entries_after, header_of, runs
+from crc32c import crc32c
+
+from persistence.archive import BaseFile, EntriesFile, Run, base_info, header_of, runs
+from persistence.archive_reader import shortest_path
 from persistence.backup import Backup, BackupInfo, format_timestamp
-from persistence.errors import (
-    ArchiveError,
-    CorruptArchiveError,
-    CorruptBackupError,
-    CorruptionError,
-    CorruptSnapshotError,
-)
+from persistence.entries import read_entries, read_header
+from persistence.errors import ArchiveError, CorruptArchiveError, CorruptionError
 from persistence.exhaustion import exhausted
 from persistence.files import Files
-
-DAMAGED_BASE_ADVICE = "move it out of the archive; the previous base, or entry 1, is then used if there is one"
-"""The advice appended to the error about a corrupt base backup."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestoreRange:
-    """The range of points that can be restored from one gapless sequence of archived entries. Timestamps are Unix
-    milliseconds.
-    """
+    """Consecutive points that can be restored, and their files. Timestamps are Unix milliseconds."""
 
     run: Run
     cluster_id: str
+    """Empty if only the content of the files would tell."""
     first: int
     first_stamp_ms: int
     last: int
     last_stamp_ms: int
+    """The range lacks no entry up to this time, which is later than its last entry if the cluster was idle."""
 
     def __str__(self) -> str:
         return f"entries {self.first} to {self.last} ({format_timestamp(self.first_stamp_ms)} to {format_timestamp(self.last_stamp_ms)})"
 
+    def begins_by(self, time_ms: int) -> bool:
+        """Return whether the range may begin by that time. Names do not say when a shared archive's first file does."""
+        return self.first_stamp_ms <= time_ms or any(
+            file.first == 1 and file.last_term for file in self.run.entries[:1]
+        )
+
+    def holds(self, index: int | None, time_ms: int | None) -> bool:
+        if index is not None:
+            return self.first <= index <= self.last
+        return time_ms is None or (self.begins_by(time_ms) and time_ms <= self.last_stamp_ms)
+
+
+class Gap(NamedTuple):
+    """Entries that an archive lacks, although it has gone on beyond them."""
+
+    first: int
+    last: int
+    is_loss: bool
+    """Whether files are gone. A writer that skips entries continues with a base, and here none follows."""
+
+    def __str__(self) -> str:
+        return f"entries {self.first} to {self.last} are missing"
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """What an archive can restore if the files that it lists are intact."""
+
+    path: str
+    runs: tuple[Run, ...]
+    """All files, split at every gap. A run may lack a base."""
+    ranges: tuple[RestoreRange, ...]
+    """Oldest first."""
+    gaps: tuple[Gap, ...]
+
+    def __str__(self) -> str:
+        return "; ".join(map(str, (*(self.ranges or ["nothing"]), *self.gaps)))
+
+    @property
+    def first_ms(self) -> int:
+        """The first restorable time, or 0."""
+        return self.ranges[0].first_stamp_ms if self.ranges else 0
+
+    @property
+    def last_ms(self) -> int:
+        """The last restorable time, or 0."""
+        return self.ranges[-1].last_stamp_ms if self.ranges else 0
+
+    def gap_after(self, held: RestoreRange) -> Gap | None:
+        return next((gap for gap in self.gaps if gap.first <= held.last + 1 <= gap.last), None)
+
+    def find(self, index: int | None = None, time_ms: int | None = None) -> list[RestoreRange]:
+        """Return the ranges that hold an entry, a time or else the newest point. Raises ArchiveError if none does.
+
+        Only the runs of a node's own archive can overlap.
+        """
+        if not self.ranges:
+            raise ArchiveError(f"{self.path} has no restore point: neither a base nor entry 1")
+        _require_one_cluster(self.path, self.ranges)
+        if index is not None or time_ms is not None:
+            if found := [held for held in self.ranges if held.holds(index, time_ms)]:
+                return found
+            wanted = f"entry {index}" if index is not None else format_timestamp(time_ms or 0)
+            raise ArchiveError(f"{wanted} is not in {self.path}, which holds {self}")
+        if not (newest := self.runs[-1]).first:
+            raise ArchiveError(
+                f"run {newest.number} of {self.path} has entries {newest.entries[0].first} to {newest.last} and no base: "
+                f"specify a restore point. The archive holds {self}"
+            )
+        if (gap := self.gap_after(self.ranges[-1])) and gap.is_loss:
+            raise ArchiveError(f"{self.path} has lost its newest entries: specify a restore point. It holds {self}")
+        return [self.ranges[-1]]
+
+
+def coverage(
+    path: str, found: Sequence[Run], files: Files, backups: Sequence[BaseFile] = (), mark: tuple[int, int] = (0, 0)
+) -> Coverage:
+    """Return what the runs ``found`` in ``path`` can restore. It opens no file of a shared archive.
+
+    ``backups`` are further bases of the same history, whose term is 0 if it is not known. ``mark`` is an index that was
+    archived, and a time up to which no entry followed it.
+    """
+    own = [run for run in found if run.path != path]
+    pieces = [piece for run in own for piece in _split([run], backups, run.path, run.number)]
+    pieces = pieces if own else _split(found, backups, path, 0)
+    ranges = [_range(piece, files, mark) for piece in pieces if piece.first]
+    return Coverage(path, tuple(pieces), tuple(ranges), tuple(_gaps(pieces, backups, mark[0])))
+
+
+def _bounds(file: BaseFile | EntriesFile) -> tuple[int, int]:
+    """Return the index of the state that a file continues or holds, and that of the state at its end."""
+    return (file.index, file.index) if isinstance(file, BaseFile) else (file.first - 1, file.last)
+
+
+def _files_of(run: Run) -> list[BaseFile | EntriesFile]:
+    return [*run.bases, *run.entries, *run.redundant]
+
+
+def _split(found: Iterable[Run], backups: Sequence[BaseFile], path: str, number: int) -> list[Run]:
+    """Regroup the files of one history into gapless runs, which are numbered from 1 unless ``number`` is given."""
+    groups: list[list[BaseFile | EntriesFile]] = []
+    reached = -1
+    for file in sorted([*backups, *(file for run in found for file in _files_of(run))], key=_bounds):
+        start, end = _bounds(file)
+        if start > reached:
+            groups.append([])
+        groups[-1].append(file)
+        reached = max(reached, end)
+    pieces = []
+    for count, group in enumerate(groups, 1):
+        bases = tuple(file for file in group if isinstance(file, BaseFile))
+        entries = [file for file in group if isinstance(file, EntriesFile)]
+        needed = shortest_path(entries, _bounds(group[0])[0])
+        pieces.append(Run(number or count, path, bases, tuple(needed), tuple(sorted({*entries} - {*needed}))))
+    return pieces
+
+
+def _gaps(pieces: Sequence[Run], backups: Sequence[BaseFile], marked: int) -> Iterator[Gap]:
+    """Yield the gaps between archived files. Backups from before or after the archive make none."""
+    reached = None
+    for piece in pieces:
+        if piece.entries or any(base not in backups for base in piece.bases):
+            start = min(map(_bounds, _files_of(piece)))[0]
+            is_loss = start > 0 and all(base.index != start for base in piece.bases)
+            if start > (reached or 0) and (reached is not None or not piece.first):
+                yield Gap((reached or 0) + 1, start, is_loss)
+            reached = piece.last
+    if marked > (reached or 0):
+        yield Gap((reached or 0) + 1, marked, is_loss=True)
+
+
+class _Facts(NamedTuple):
+    cluster_id: str
+    first_stamp_ms: int
+    last_stamp_ms: int
+
+
+def _facts(candidates: Iterable[BaseFile | EntriesFile], files: Files) -> Iterator[_Facts]:
+    """Describe each file by its name if that has a time, or else by its header. Damaged ones are left out."""
+    for file in candidates:
+        try:
+            if isinstance(file, BaseFile) and file.stamp_ms is not None:
+                yield _Facts("", file.stamp_ms, file.stamp_ms)
+            elif isinstance(file, BaseFile):
+                info = base_info(files, file.path)
+                yield _Facts(info.origin.cluster_id, info.facts.stamp_ms, info.facts.stamp_ms)
+            elif not file.last_term:
+                header = header_of(files, file.path)
+                yield _Facts(header.cluster_id, header.first_stamp_ms, header.last_stamp_ms)
+            elif file.last_stamp_ms:
+                yield _Facts("", file.last_stamp_ms, file.last_stamp_ms)
+        except (CorruptionError, FileNotFoundError):
+            continue
+
+
+def _range(run: Run, files: Files, mark: tuple[int, int]) -> RestoreRange:
+    unknown = _Facts("", 0, 0)
+    begin = next(_facts((*run.entries, *run.bases) if run.first == 1 else run.bases, files), unknown)
+    end = next(_facts(reversed(run.entries), files), unknown)
+    ends = [facts.last_stamp_ms for facts in _facts((base for base in run.bases if base.index == run.last), files)]
+    last_ms = max(end.last_stamp_ms, *ends, mark[1] if run.first <= mark[0] <= run.last else 0)
+    first_ms = min([begin.first_stamp_ms, *(base.stamp_ms for base in run.bases if base.stamp_ms)])
+    return RestoreRange(run, end.cluster_id or begin.cluster_id, run.first, first_ms, run.last, max(first_ms, last_ms))
+
+
+def restore_ranges(path: str, files: Files) -> list[RestoreRange]:
+    """Return the ranges that an archive can restore by itself, oldest first. Raises ArchiveError, OSError."""
+    return list(coverage(path, runs(path, files), files).ranges)
+
+
+def _require_one_cluster(path: str, found: Sequence[RestoreRange]) -> None:
+    known = [held for held in found if held.cluster_id]
+    for held in known:
+        if held.cluster_id != known[0].cluster_id:
+            raise ArchiveError(
+                f"{path} holds two archives: run {known[0].run.number} belongs to cluster {known[0].cluster_id!r}, run {held.run.number} "
+                f"to {held.cluster_id!r}: keep them apart"
+            )
+
+
+# ------------------------------------------------------------------ bases
+def bases_before(run: Run, files: Files, index: int | None, time_ms: int | None) -> Iterator[BaseFile]:
+    """Yield the bases at or before a point, newest first."""
+    for base in reversed(run.bases):
+        if index is not None and base.index > index:
+            continue
+        if time_ms is None or any(facts.last_stamp_ms <= time_ms for facts in _facts([base], files)):
+            yield base
+
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """A plan for a point-in-time restore: load the base backup ``base``, then apply the archived log entries in ``run``
-    that follow it.
-
-    If ``base`` is None, the restore starts from an empty state.
-    """
+    """The run that holds a point, and its newest base before that, or None for the empty state."""
 
     run: Run
     cluster_id: str
     base: BaseFile | None
 
 
-def restore_ranges(path: str, files: Files) -> list[RestoreRange]:
-    """Return the restorable range of each gapless sequence of entries in the archive, oldest first.
-
-    Raises ArchiveError, CorruptionError, OSError.
-    """
-    return [found for run in runs(path, files) if (found := _range(run, files)) is not None]
-
-
-def _range(run: Run, files: Files) -> RestoreRange | None:
-    if not run.first:
-        return None
-    bases = [(file.index, _stamp_ms(files, file)) for file in (*run.bases[:1], *run.bases[-1:])]
-    headers = [header_of(files, file.path) for file in (run.entries[0], run.entries[-1])] if run.entries else []
-    ends = bases + [(header.last, header.last_stamp_ms) for header in headers]
-    begin = (1, headers[0].first_stamp_ms) if headers and run.first == 1 else bases[0]
-    cluster_id = headers[0].cluster_id if headers else _info(files, run.bases[0].path).origin.cluster_id
-    last, last_stamp_ms = max(ends)
-    return RestoreRange(run, cluster_id, *begin, last, last_stamp_ms)
-
-
-def _stamp_ms(files: Files, base: BaseFile) -> int:
-    return _info(files, base.path).facts.stamp_ms if base.stamp_ms is None else base.stamp_ms
-
-
-def _info(files: Files, path: str) -> BackupInfo:
-    try:
-        return base_info(files, path)
-    except (CorruptBackupError, CorruptSnapshotError) as error:
-        raise CorruptBackupError(error.path, error.offset, f"{error.reason}; {DAMAGED_BASE_ADVICE}") from error
-
-
 def plan_restore(path: str, files: Files, *, to_index: int | None = None, to_ms: int | None = None) -> RestorePlan:
-    """Plan a restore to entry ``to_index``, to the last entry at or before ``to_ms``, or to the newest point.
-
-    If two runs (gapless sequences of archived entries) contain the point, use the newer run, because the cluster
-    continued with that run's entries. If no run contains it, raise an ArchiveError that lists the available ranges.
-    """
-    found = restore_ranges(path, files)
-    if not found:
-        raise ArchiveError(f"{path} has no restore point: neither a base nor entry 1")
-    _require_one_cluster(path, found)
-    if to_index is None and to_ms is None:
-        _reject_run_without_base(path, found, runs(path, files)[-1])
-    for restore_range in reversed(found):
-        at_index = to_index is None or restore_range.first <= to_index <= restore_range.last
-        at_time = to_ms is None or restore_range.first_stamp_ms <= to_ms <= restore_range.last_stamp_ms
-        if at_index and at_time:
-            return RestorePlan(
-                restore_range.run, restore_range.cluster_id, _base(restore_range.run, files, to_index, to_ms)
-            )
-    wanted = f"entry {to_index}" if to_index is not None else format_timestamp(to_ms or 0)
-    raise ArchiveError(f"{wanted} is not in {path}, which holds {'; '.join(map(str, found))}")
+    """Find a point of a node's current history in its own archive, so of two runs the newer. Raises ArchiveError."""
+    held = coverage(path, runs(path, files), files).find(to_index, to_ms)[-1]
+    return RestorePlan(held.run, held.cluster_id, next(bases_before(held.run, files, to_index, to_ms), None))
 
 
-def _require_one_cluster(path: str, found: list[RestoreRange]) -> None:
-    for restore_range in found:
-        if restore_range.cluster_id != found[0].cluster_id:
-            raise ArchiveError(
-                f"{path} holds two archives: run {found[0].run.number} belongs to cluster {found[0].cluster_id!r}, run {restore_range.run.number} "
-                f"to {restore_range.cluster_id!r}: keep them apart"
-            )
-
-
-def _reject_run_without_base(path: str, found: list[RestoreRange], newest: Run) -> None:
-    """Raise ArchiveError if the archive's newest sequence of entries has no base backup to restore from.
-
-    A restore to the newest point would otherwise fall back to an older sequence and return stale data.
-    """
-    if newest.number > found[-1].run.number and newest.entries:
-        raise ArchiveError(
-            f"run {newest.number} of {path} has entries {newest.entries[0].first} to {newest.last} and no base: specify "
-            f"a restore point. The archive holds {'; '.join(map(str, found))}"
-        )
-
-
-def _base(run: Run, files: Files, to_index: int | None, to_ms: int | None) -> BaseFile | None:
-    """Return the newest base backup at or before the requested point."""
-    for file in reversed(run.bases):
-        if to_index is not None and file.index > to_index:
-            continue
-        if to_ms is not None and _stamp_ms(files, file) > to_ms:
-            continue
-        return file
-    return None
-
-
+# ------------------------------------------------------------------ verifying
 def verify(path: str, files: Files) -> Iterator[tuple[str, str]]:
-    """Verify the whole archive, and yield (path, description) for each problem."""
+    """Yield (path, description) for each file of an archive that is damaged, lost or out of place."""
+    found = coverage(path, runs(path, files), files)
+    yield from ((path, str(gap)) for gap in found.gaps if gap.is_loss)
+    yield from verify_files(found, files)
+
+
+def verify_files(found: Coverage, files: Files) -> Iterator[tuple[str, str]]:
+    """Read every file, and yield (path, description) for each that is damaged or does not fit the others."""
     cluster_id = ""
-    for run in runs(path, files):
-        start = LogPosition(0, 0)
-        for base in run.bases:
+    for run in found.runs:
+        check = _RunCheck(run, files)
+        for file in _files_of(run):
             try:
-                found = _verify_base(base, files)
-            except (CorruptionError, OSError) as error:
+                owner = check.base(file) if isinstance(file, BaseFile) else check.entries(file)
+            except (ArchiveError, CorruptionError, OSError) as error:
                 if exhausted(error):
                     raise
-                yield base.path, str(error)
-            else:
-                cluster_id = cluster_id or found
-                if found != cluster_id:
-                    yield base.path, f"it belongs to cluster {found!r}, not {cluster_id!r}"
-        if run.bases and not (run.entries and run.entries[0].first == 1):
-            start = LogPosition(run.bases[0].index, run.bases[0].term)
-        if run.entries:
-            cluster_id = cluster_id or _cluster_of(run, files)
-            yield from _verify_entries(run, start, cluster_id, files)
+                yield file.path, str(error)
+                continue
+            cluster_id = cluster_id or owner
+            if owner != cluster_id:
+                yield file.path, f"it belongs to cluster {owner!r}, not {cluster_id!r}"
 
 
-def _cluster_of(run: Run, files: Files) -> str:
-    """Return the cluster id of ``run``, a gapless sequence of archived log entries.
+class _RunCheck:
+    """Checks that the files of a run agree wherever one of them ends. Its methods return a file's cluster id."""
 
-    The id is read from the first file of entries. Return an empty string if that file is corrupt or unreadable.
-    """
-    try:
-        return header_of(files, run.entries[0].path).cluster_id
-    except (CorruptionError, OSError):
-        return ""
+    def __init__(self, run: Run, files: Files) -> None:
+        self._files = files
+        self._ends = {index for file in _files_of(run) for index in _bounds(file)}
+        self._bases: dict[int, BackupInfo] = {}
+        self._terms: dict[int, int] = {}
+        self._checksums: dict[int, int] = {}
+        self._chains: dict[int, bytes] = {}
+
+    def base(self, file: BaseFile) -> str:
+        self._bases[file.index] = info = _verify_base(file, self._files)
+        return info.origin.cluster_id
+
+    def entries(self, file: EntriesFile) -> str:
+        with closing(self._files.open_read(file.path)) as opened:
+            header, before = read_header(opened), file.first - 1
+            if (header.first, header.last) != (file.first, file.last):
+                raise CorruptArchiveError(file.path, 0, f"it holds the entries {header.first} to {header.last}")
+            if not file.last_term and self._chains.get(before, header.chain) != header.chain:
+                raise ArchiveError(f"it does not continue the file that ends with entry {before}: a file was replaced")
+            self._chains[file.last] = header.digest
+            self._compare(before, header.previous_term, header.first_stamp_ms)
+            for entry in (entry for entry in read_entries(opened) if entry.index in self._ends):
+                self._compare(entry.index, entry.term, entry.stamp_ms)
+                if self._checksums.setdefault(entry.index, checksum := crc32c(entry.payload)) != checksum:
+                    raise ArchiveError(f"another file has a different entry {entry.index}: the histories diverge")
+        return header.cluster_id
+
+    def _compare(self, index: int, term: int, latest_ms: int) -> None:
+        base = self._bases.get(index)
+        if base is not None and (base.origin.term != term or base.facts.stamp_ms > latest_ms):
+            raise ArchiveError(f"the base of entry {index} has a different term or time: the histories diverge")
+        if self._terms.setdefault(index, term) != term:
+            raise ArchiveError(f"entry {index} has a different term in another file: the histories diverge")
 
 
-def _verify_base(base: BaseFile, files: Files) -> str:
+def _verify_base(base: BaseFile, files: Files) -> BackupInfo:
     file = files.open_read(base.path)
     try:
         backup = Backup(file)
@@ -179,26 +315,12 @@ def _verify_base(base: BaseFile, files: Files) -> str:
             pass
     finally:
         file.close()
-    if (backup.origin.index, backup.origin.term) != (base.index, base.term):
+    if backup.origin.index != base.index or base.term not in (0, backup.origin.term):
         raise CorruptArchiveError(base.path, 0, f"it holds the state after entry {backup.origin.index}")
-    return backup.origin.cluster_id
+    return backup.info
 
 
-def _verify_entries(run: Run, start: LogPosition, cluster_id: str, files: Files) -> Iterator[tuple[str, str]]:
-    try:
-        terms = {base.index: base.term for base in run.bases}
-        for entry in entries_after(files, run, start, cluster_id):
-            if terms.get(entry.index, entry.term) != entry.term:
-                yield (
-                    run.path,
-                    f"the base of entry {entry.index} has a different term than the entry: the histories diverge",
-                )
-    except (ArchiveError, CorruptionError, OSError) as error:
-        if exhausted(error):
-            raise
-        yield run.path, str(error)
-
-
+# ------------------------------------------------------------------ pruning
 def prune(path: str, files: Files, *, from_index: int | None = None, from_ms: int | None = None) -> list[str]:
     """Delete the files not needed to restore points from ``from_index`` or ``from_ms`` on, and return their paths.
 
@@ -216,7 +338,7 @@ def prune(path: str, files: Files, *, from_index: int | None = None, from_ms: in
     if not needed:
         return []
     oldest = needed[0].run
-    base = _base(oldest, files, from_index, from_ms)
+    base = next(bases_before(oldest, files, from_index, from_ms), None)
     if base is not None:
         _verify_base(base, files)
     return delete_before(runs(path, files), oldest, base, files)

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import zip_longest
-from typing import Final
+from typing import Final, NamedTuple
 
-from persistence.directory import IDENTITY
 from persistence.files import Files, join
 from persistence.storage import is_directory, relative, resolve
 from raftkv.errors import RaftKVError
 from raftkv.offline import backup
 from raftkv.offline.backup import format_timestamp, translate_errors
-from raftkv.offline.cuts import Timeline, latest_consistent
+from raftkv.offline.cuts import Trace, latest_consistent
 from raftkv.offline.manifest import (
     MANIFEST,
     Candidate,
@@ -25,7 +25,8 @@ from raftkv.offline.manifest import (
     inconsistencies,
     slots_of,
 )
-from raftkv.offline.points import RestoredState, from_archive_observed, load_point, split_source
+from raftkv.offline.points import RestoredState, RestoreTarget, from_archive, is_archive, load_point, split_source
+from raftkv.offline.restorable import restorable
 from raftkv.offline.restore_shard import load_source
 
 LOOKBACK_MS: Final = 60_000
@@ -40,21 +41,34 @@ class UnfitSourcesError(RaftKVError):
         self.problem = problem
 
 
+class Combination(NamedTuple):
+    """A manifest, and how it came about."""
+
+    manifest: Manifest
+    stamps: dict[int, int]
+    """The time of each shard's last entry."""
+    lowered: set[int]
+    """The shards that went back to fit the others."""
+    warnings: list[str]
+
+
 def combine(
     folder: str,
     sources: Sequence[str],
     files: Files,
-    warn: Callable[[str], None],
     *,
     accept_lost: bool = False,
     accept_partial: bool = False,
     numbers: Sequence[int] = (),
-) -> Manifest:
+) -> Combination:
     """Return a manifest for ``folder`` that refers to existing sources. Raises RaftKVError.
 
     If ``numbers`` gives the shard of each source, starting with 0, those that did not exist at its point are left out.
     """
-    candidates = _load_candidates(folder, sources, files, warn, numbers)
+    loaded = _Sources(folder, sources, files, numbers, 0)
+    if loaded.has_archive and not _fit(loaded.candidates):  # only then are the files before the newest bases needed
+        loaded = _Sources(folder, sources, files, numbers, LOOKBACK_MS)
+    candidates, warn = loaded.candidates, loaded.warnings.append
     try:
         manifest, lost = assemble(candidates, accept_lost=accept_lost)
     except OwnershipError as error:
@@ -65,9 +79,9 @@ def combine(
             "keys",
         ) from None
     found = inconsistencies(candidates)
-    if not accept_partial and (partial := [str(item) for item in found if item.transactions]):
+    if not accept_partial and (halves := [str(item) for item in found if item.transactions]):
         raise UnfitSourcesError(
-            f"the sources hold parts of transactions that cannot be finished: {'; '.join(partial)}",
+            f"the sources hold parts of transactions that cannot be finished: {'; '.join(halves)}",
             "Give sources from one time, such as ARCHIVE@TIME for each shard; --accept-partial-transactions restores "
             "them as they are",
         )
@@ -79,7 +93,12 @@ def combine(
         warn(
             f"the slots {format_slots(slots_of(part))} come from {part.source}; their later writes are lost, including their parts of transactions"
         )
-    return manifest
+    return Combination(manifest, loaded.stamps, loaded.lowered, list(dict.fromkeys(loaded.warnings)))
+
+
+def _fit(candidates: Sequence[Candidate]) -> bool:
+    manifest, lost = assemble(candidates, accept_lost=True)
+    return not (lost or inconsistencies(candidates) or any(part.older for part in manifest.shards))
 
 
 def verify_sources(folder: str, manifest: Manifest, files: Files) -> None:
@@ -100,67 +119,73 @@ def verify_sources(folder: str, manifest: Manifest, files: Files) -> None:
         raise RaftKVError(f"{join(folder, MANIFEST)} does not match its sources: one of them was replaced")
 
 
-def _load_candidates(
-    folder: str, sources: Sequence[str], files: Files, warn: Callable[[str], None], numbers: Sequence[int]
-) -> list[Candidate]:
-    """Describe sources for a manifest in ``folder``. Raises RaftKVError.
+class _Sources:
+    """Describes sources for a manifest in ``folder``. Raises RaftKVError.
 
-    Archives whose point is not an index go back to the latest consistent cut, if there is one within LOOKBACK_MS.
+    Archives whose point is not an index go back to the latest consistent cut, if their replay has passed one within
+    LOOKBACK_MS. It starts from a base that is ``lookback_ms`` before the point.
     """
-    found: list[tuple[str, Candidate, Timeline]] = []
-    live = {0}
-    for source, expected in zip_longest(sources, numbers):
-        if numbers and expected not in live:
-            continue
-        path, point, timeline = _load(source, files)
-        if expected == 0:
+
+    def __init__(
+        self, folder: str, sources: Sequence[str], files: Files, numbers: Sequence[int], lookback_ms: int
+    ) -> None:
+        self._folder, self._files, self._lookback_ms = folder, files, lookback_ms
+        self.has_archive = False
+        self.warnings: list[str] = []
+        self.lowered: set[int] = set()
+        self.candidates: list[Candidate] = []
+        found = list(self._load_all(sources, numbers))
+        # A shard's other sources are fallbacks.
+        newest = {item.part.number: trace for _, item, trace in sorted(found, key=lambda row: row[1].part.index)}
+        cut = latest_consistent(newest) or {number: trace.stretches[-1] for number, trace in newest.items()}
+        self.stamps = {number: stretch.stamp_ms for number, stretch in cut.items()}
+        for path, item, trace in found:
+            number, index, stretch = item.part.number, item.part.index, cut[item.part.number]
+            if trace is not newest[number] or stretch.position == index:
+                self.candidates.append(item)
+                continue
+            self.lowered.add(number)
+            self.warnings.append(
+                f"shard {number} goes back from entry {index} to {stretch.position} ({format_timestamp(stretch.stamp_ms)}), "
+                "so that no transaction or move is cut in half"
+            )
+            if (earlier := self._candidate(path, load_point(f"{path}@{stretch.position}", files))) is not None:
+                self.candidates.append(earlier)
+
+    def _load_all(self, sources: Sequence[str], numbers: Sequence[int]) -> Iterator[tuple[str, Candidate, Trace]]:
+        live = {0}
+        for source, expected in zip_longest(sources, numbers):
+            if numbers and expected not in live:
+                continue
+            path, point, trace = self._load(source)
+            if expected == 0:
+                if point.machine.shards.number is None:
+                    raise RaftKVError("the cluster is not sharded at that point; pass --peers instead of --shard")
+                live = {shard.number for shard in point.machine.shards.directory.live_shards}
+            if (item := self._candidate(path, point)) is not None:
+                yield path, item, trace
+
+    def _load(self, source: str) -> tuple[str, RestoredState, Trace]:
+        """Return the path of a source, its state, and the points that it may go back to."""
+        files, trace = self._files, Trace()
+        path, target = split_source(source, files)
+        if target.index is not None or not is_archive(path, files):
+            point = load_point(source, files)
+            trace.observe(point.machine, point.index, 0)
+            return path, point, trace
+        self.has_archive = True
+        if target.stamp_ms is None:
+            with translate_errors(path):
+                target = RestoreTarget(stamp_ms=restorable(path, files).find()[-1].last_stamp_ms)
+        observe = partial(trace.observe, since_ms=(target.stamp_ms or 0) - LOOKBACK_MS)
+        return path, from_archive(path, target, files, observe=observe, lookback_ms=self._lookback_ms), trace
+
+    def _candidate(self, path: str, point: RestoredState) -> Candidate | None:
+        self.warnings += point.warnings
+        name = relative(path, self._folder)
+        if is_archive(path, self._files):
             if point.machine.shards.number is None:
-                raise RaftKVError("the cluster is not sharded at that point; pass --peers instead of --shard")
-            live = {shard.number for shard in point.machine.shards.directory.live_shards}
-        if point.note:
-            warn(point.note)
-        if (item := _candidate(folder, path, point, files, warn)) is not None:
-            found.append((path, item, timeline))
-    # A shard's other sources are fallbacks.
-    newest = {item.part.number: timeline for _, item, timeline in sorted(found, key=lambda row: row[1].part.index)}
-    cut = latest_consistent(newest) or {}
-    candidates: list[Candidate | None] = []
-    for path, item, timeline in found:
-        number, index = item.part.number, item.part.index
-        if (stretch := cut.get(number)) is None or timeline is not newest[number] or stretch.position == index:
-            candidates.append(item)
-            continue
-        warn(
-            f"shard {number} goes back from entry {index} to {stretch.position} ({format_timestamp(stretch.stamp_ms)}), "
-            "so that no transaction or move is cut in half"
-        )
-        candidates.append(_candidate(folder, path, load_point(f"{path}@{stretch.position}", files), files, warn))
-    return [item for item in candidates if item is not None]
-
-
-def _load(source: str, files: Files) -> tuple[str, RestoredState, Timeline]:
-    """Return the path of a source, its state, and the points that it may go back to."""
-    path, target = split_source(source, files)
-    timeline = Timeline()
-    if _is_archive(path, files) and target.index is None:
-        return path, from_archive_observed(path, target, LOOKBACK_MS, timeline.observe, files), timeline
-    point = load_point(source, files)
-    timeline.observe(point.machine, point.index, 0)
-    return path, point, timeline
-
-
-def _is_archive(path: str, files: Files) -> bool:
-    with translate_errors(path):
-        return is_directory(path, files) and not {IDENTITY, MANIFEST} & set(files.listdir(path))
-
-
-def _candidate(
-    folder: str, path: str, point: RestoredState, files: Files, warn: Callable[[str], None]
-) -> Candidate | None:
-    name = relative(path, folder)
-    if _is_archive(path, files):
-        if point.machine.shards.number is None:
-            warn(f"{path} is left out: its group was not a shard at entry {point.index}")
-            return None
-        name += f"@{point.index}"
-    return candidate(name, point.cluster_id, point.index, point.term, point.machine)
+                self.warnings.append(f"{path} is left out: its group was not a shard at entry {point.index}")
+                return None
+            name += f"@{point.index}"
+        return candidate(name, point.cluster_id, point.index, point.term, point.machine)

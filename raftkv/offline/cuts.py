@@ -99,7 +99,7 @@ class Stretch(NamedTuple):
     stamp_ms: int
 
 
-class Timeline:
+class Trace:
     """The recent progress of one shard, which a replay reports after every entry."""
 
     def __init__(self) -> None:
@@ -108,18 +108,20 @@ class Timeline:
     def observe(self, machine: StateMachine, index: int, since_ms: int) -> None:
         """Add the state after entry ``index``. Of the states before ``since_ms``, only the last is kept."""
         stretches = self.stretches
+        if stretches and index < stretches[-1].position:  # the replay has started again
+            stretches.clear()
         progress = progress_of(machine, stretches[-1].progress.given if stretches else {})
         if stretches and (machine.stamp_ms < since_ms or progress == stretches[-1].progress):
             stretches.pop()
         stretches.append(Stretch(progress, index, machine.stamp_ms))
 
 
-def latest_consistent(timelines: Mapping[int, Timeline]) -> dict[int, Stretch] | None:
-    """Return the latest consistent cut within the timelines, or None if there is none.
+def latest_consistent(traces: Mapping[int, Trace]) -> dict[int, Stretch] | None:
+    """Return the latest consistent cut within the traces, or None if there is none.
 
     Only an earlier point of the shard that is ahead can resolve a conflict, so no step goes back too far.
     """
-    left = {number: [*timeline.stretches] for number, timeline in timelines.items()}
+    left = {number: [*trace.stretches] for number, trace in traces.items()}
     while conflict := next(conflicts({number: items[-1].progress for number, items in left.items()}), None):
         left[conflict.ahead].pop()
         if not left[conflict.ahead]:

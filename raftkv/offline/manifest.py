@@ -233,7 +233,11 @@ def write_manifest(directory: str | Path, manifest: Manifest, files: Files | Non
 def read_manifest(path: str | Path, files: Files | None = None) -> Manifest:
     """Read a manifest file, and check its checksum and that each slot has one owner. Raises RaftKVError."""
     with translate_errors(str(path)):
-        data = read_file(str(path), files or OsFiles())
+        return decode_manifest(read_file(str(path), files or OsFiles()), str(path))
+
+
+def decode_manifest(data: bytes, path: str) -> Manifest:
+    """Like :func:`read_manifest`, for the content of the file."""
     try:
         if (found := msgspec.json.decode(data, type=_Format).format) not in range(1, FORMAT_VERSION + 1):
             raise RaftKVError(f"{path} has format {found}, this release reads up to {FORMAT_VERSION}: upgrade it")

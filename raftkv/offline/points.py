@@ -8,22 +8,24 @@ to a temporary tier (:mod:`raftkv.offline.tier`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from persistence.archive import BaseFile, LogPosition, Run, entries_after, header_of, runs
+from persistence.archive import BaseFile, LogPosition, header_of
+from persistence.archive_reader import UNREADABLE, RunReader
 from persistence.backup import Backup, format_timestamp, is_backup
 from persistence.directory import IDENTITY, DataDirectory
 from persistence.entries import ArchivedEntry
-from persistence.errors import PersistenceError, StorageError
+from persistence.errors import ArchiveError
+from persistence.exhaustion import exhausted
 from persistence.files import Files, OsFiles, join
 from persistence.overlay import OverlayFiles
-from persistence.points import DAMAGED_BASE_ADVICE, RestoreRange, plan_restore, restore_ranges
+from persistence.points import Coverage, RestoreRange, bases_before
 from persistence.snapshots import SnapshotStore
 from persistence.storage import is_directory
 from persistence.wal import Log
@@ -32,9 +34,11 @@ from raftkv.consensus.membership.survivor import examine
 from raftkv.consensus.repair.aborts import ABORT, Aborts
 from raftkv.errors import ApplyFailedError, InvariantError, RaftKVError
 from raftkv.machine.batch import timestamp_of
+from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
-from raftkv.offline.backup import open_backup, translate_errors
+from raftkv.offline.backup import info, open_backup, translate_errors
 from raftkv.offline.manifest import MANIFEST
+from raftkv.offline.restorable import is_log, restorable
 from raftkv.offline.state import load_snapshot
 from raftkv.offline.tier import bounded_machine, within_memory
 from raftkv.store.keyspace import Database
@@ -48,6 +52,14 @@ INDEX_DIGITS_MAX = 20
 """The digits of a 64-bit index, as in file names."""
 READ_ENTRIES = 256
 """The number of entries read from a log at a time."""
+SMALL_FILE_BYTES = 4096
+"""The lowest ``archive_file_bytes``, which counts RECORD_BYTES for each entry besides its payload."""
+RECORD_BYTES = 28
+LOOKAHEAD_MS = 60_000
+"""How far beyond a point abort records are sought, unless an entry fails to apply."""
+
+Observe = Callable[[StateMachine, int], None]
+"""Gets the state and its index at the base of a replay, and after each entry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +99,8 @@ class RestoredState:
     index: int
     term: int
     machine: StateMachine
-    note: str = ""
-    """A caveat about this state to show to the user."""
+    warnings: list[str] = field(default_factory=list)
+    """Caveats about this state to show to the user."""
     eventual: Store | None = None
     """The eventual databases of a stopped node or a backup; archives and snapshot files do not hold them."""
     eventual_id: str = ""
@@ -166,7 +178,7 @@ def load_point(text: str, files: Files | None = None) -> RestoredState:
             return _reject_target(_from_node(path, files), target)
         if files.exists(join(path, MANIFEST)):
             raise RaftKVError(f"{path} is the backup of a sharded cluster; name one of the sources in its {MANIFEST}")
-        if is_directory(path, files):
+        if is_archive(path, files):
             return from_archive(path, target, files)
         file = files.open_read(path)
         try:
@@ -186,19 +198,19 @@ def _reject_target(found: RestoredState, target: RestoreTarget) -> RestoredState
 
 
 # ------------------------------------------------------------------ backups and archives
-def from_backup(path: str, files: Files | None = None, *, into: StateMachine | None = None) -> RestoredState:
+def from_backup(path: str, files: Files | None = None) -> RestoredState:
     """Load the state in a backup. Raises RaftKVError."""
     files = files or OsFiles()
     with translate_errors(path):
         file = files.open_read(path)
         try:
-            return _from_open_backup(Backup(file), path, into)
+            return _from_open_backup(Backup(file), path)
         finally:
             file.close()
 
 
-def _from_open_backup(backup: Backup, path: str, into: StateMachine | None = None) -> RestoredState:
-    machine, origin = into or bounded_machine(), backup.origin
+def _from_open_backup(backup: Backup, path: str) -> RestoredState:
+    machine, origin = bounded_machine(), backup.origin
     point = RestoredState(path, origin.cluster_id, origin.index, origin.term, machine)
     try:
         machine.load(within_memory(backup))
@@ -226,57 +238,42 @@ def _load_eventual(point: RestoredState, backup: Backup, path: str) -> None:
         point.eventual_id = f"{origin.node_id} {origin.taken_ms}"
 
 
+def is_archive(path: str, files: Files) -> bool:
+    """Return whether ``path`` is to be read as an archive. Raises RaftKVError."""
+    with translate_errors(path):
+        return is_log(path) or (is_directory(path, files) and not {IDENTITY, MANIFEST} & set(files.listdir(path)))
+
+
 def from_archive(
     path: str,
     target: RestoreTarget = NEWEST,
     files: Files | None = None,
-    aborts: Aborts | None = None,
     *,
-    into: StateMachine | None = None,
+    observe: Observe | None = None,
+    lookback_ms: int = 0,
 ) -> RestoredState:
-    """Load the state at ``target`` from an archive, starting at the nearest base backup. Raises RaftKVError.
+    """Load the state at ``target`` from an archive, through any intact files that lead there. Raises RaftKVError.
 
-    An abort record makes replicas skip a command of an earlier log entry. ``aborts`` supplies such records that may not
-    be archived yet. The abort records found in the archive are added to ``aborts``.
+    The replay starts ``lookback_ms`` before a time or the newest point, if it can.
     """
     files = files or OsFiles()
     with translate_errors(path):
-        plan = plan_restore(path, files, to_index=target.index, to_ms=target.stamp_ms)
-        start = _load_base(plan.base, plan.cluster_id, path, files, into or bounded_machine())
-        return _replay_run(start, path, plan.run, target, files, aborts)
+        *older, held = restorable(path, files).find(target.index, target.stamp_ms)
+    states = {_identify(Replay(path, other, target, files).load()) for other in older}
+    point = Replay(path, held, target, files, observe).load(lookback_ms)
+    if states and states != {_identify(point)}:
+        choices = "".join(f"\n  {item.run.path}  {item}" for item in (*older, held))
+        raise RaftKVError(f"{path} holds several histories at {target}; pass one of these instead:{choices}")
+    return point
 
 
-def from_archive_observed(
-    path: str, target: RestoreTarget, lookback_ms: int, observe: Callable[[StateMachine, int, int], None], files: Files
-) -> RestoredState:
-    """Like :func:`from_archive`, but start from a base that is ``lookback_ms`` before a time or the newest point, if the
-    archive has one. ``observe`` gets the state at the base and after each entry, its index, and that earlier time.
-    """
-    with translate_errors(path):
-        plan = plan_restore(path, files, to_ms=target.stamp_ms)
-        held = next(item for item in restore_ranges(path, files) if item.run.number == plan.run.number)
-        since_ms = max(held.first_stamp_ms, (target.stamp_ms or held.last_stamp_ms) - lookback_ms)
-        early = plan_restore(path, files, to_ms=since_ms)
-        base = early.base if early.run.number == plan.run.number else plan.base
-        start = _load_base(base, plan.cluster_id, path, files, bounded_machine())
-    observe(start.machine, start.index, since_ms)
-    return _replay_run(start, path, plan.run, target, files, None, lambda at: observe(start.machine, at, since_ms))
+def _identify(point: RestoredState) -> tuple[int, int, str]:
+    return point.index, point.term, point.machine.digest()[0]
 
 
-def _load_base(base: BaseFile | None, cluster_id: str, path: str, files: Files, into: StateMachine) -> RestoredState:
-    if base is None:
-        return RestoredState(path, cluster_id, 0, 0, into)
-    try:
-        found = from_backup(base.path, files, into=into)
-    except RaftKVError as error:
-        if isinstance(error.__cause__, StorageError):
-            raise
-        raise RaftKVError(f"{error.message}; {DAMAGED_BASE_ADVICE}") from error
-    if found.cluster_id != cluster_id:
-        raise RaftKVError(
-            f"{base.path} belongs to cluster {found.cluster_id!r}, but the archived entries belong to {cluster_id!r}"
-        )
-    return found
+def restored_digest(path: str, index: int, files: Files) -> int:
+    """Return the digest of the state that a restore of an archive has after entry ``index``. Raises RaftKVError."""
+    return full_digest(from_archive(path, RestoreTarget(index), files).machine)[0]
 
 
 def from_backup_and_archive(
@@ -284,91 +281,209 @@ def from_backup_and_archive(
 ) -> RestoredState:
     """Load a backup and apply the archived entries that follow it. Raises RaftKVError."""
     files = files or OsFiles()
+    taken = info(backup, files)
+    cluster_id, index, stamp_ms = taken.origin.cluster_id, taken.origin.index, taken.facts.stamp_ms
+    base = BaseFile(backup, index, taken.origin.term, stamp_ms)
     with translate_errors(archive):
-        found = restore_ranges(archive, files)
-    start = from_backup(backup, files)
-    for restore_range in found:
-        if restore_range.cluster_id != start.cluster_id:
-            raise RaftKVError(
-                f"{backup} belongs to cluster {start.cluster_id!r}, {archive} to {restore_range.cluster_id!r}: they cannot be combined"
-            )
-    early = target.index is not None and target.index < start.index
-    early = early or (target.stamp_ms is not None and target.stamp_ms < start.machine.stamp_ms)
-    if early:
+        found = restorable(archive, files, [base])
+    if other := next((item.cluster_id for item in found.ranges if item.cluster_id not in {"", cluster_id}), ""):
         raise RaftKVError(
-            f"{target} is before {backup}, which was taken at entry {start.index} ({format_timestamp(start.machine.stamp_ms)}); take an older "
+            f"{backup} belongs to cluster {cluster_id!r}, {archive} to {other!r}: they cannot be combined"
+        )
+    if not target.includes(ArchivedEntry(index, base.term, stamp_ms, b"")):
+        raise RaftKVError(
+            f"{target} is before {backup}, which was taken at entry {index} ({format_timestamp(stamp_ms)}); take an older "
             "backup, or the archive alone"
         )
-    if target.index == start.index:
-        return start
-    return _replay_run(start, archive, _run_after(start, archive, found, target, files), target, files)
+    if target.index == index:
+        return from_backup(backup, files)
+    point = Replay(archive, _range_after(base, found, target), target, files).load_from([base])
+    add_eventual(point, backup, files)
+    return point
 
 
-def _run_after(
-    start: RestoredState, archive: str, found: list[RestoreRange], target: RestoreTarget, files: Files
-) -> Run:
-    """Find the archived entries that lead from the state ``start`` to ``target``.
+def _range_after(base: BaseFile, found: Coverage, target: RestoreTarget) -> RestoreRange:
+    """Return the newest range that leads from a backup to ``target``. Raises RaftKVError if there is none."""
+    for held in reversed(found.ranges):
+        if base in held.run.bases and held.last > base.index and held.holds(target.index, target.stamp_ms):
+            if target == NEWEST and (found.gap_after(held) or found.runs[-1].last > held.last):
+                raise RaftKVError(
+                    f"{found.path} has a gap after entry {held.last}, which {base.path} does not bridge; it holds {found}. "
+                    f"--to-index {held.last} stops before the gap; {found.path} without {base.path} may reach the newest point"
+                )
+            return held
+    newer = f"; {base.path} is at least as recent as the whole archive: restore it without --archive"
+    hint = newer if all(run.last <= base.index for run in found.runs) else ""
+    raise RaftKVError(
+        f"{found.path} does not cover the range from entry {base.index} to {target}; it holds {found}{hint}"
+    )
 
-    Return the newest run (gapless sequence of entries) that covers this range. Raises RaftKVError if there is none.
-    """
-    known = {restore_range.run.number: restore_range for restore_range in found}
-    held = "; ".join(map(str, found)) or "nothing"
-    everything = runs(archive, files)
-    for run in reversed(everything):
-        if not run.entries or not run.entries[0].first <= start.index + 1 <= run.last:
-            continue
-        if target.index is not None and target.index > run.last:
-            continue
-        if target.stamp_ms is not None:
-            one = known.get(run.number) or header_of(files, run.entries[-1].path)  # a run without a base has no range
-            if target.stamp_ms > one.last_stamp_ms:
+
+class _BlockedError(RaftKVError):
+    """No intact file holds the entry after ``index``, so only a later base can help."""
+
+    def __init__(self, message: str, index: int) -> None:
+        super().__init__(message)
+        self.index = index
+
+
+class Replay:
+    """Reaches one point of a range. A file that cannot be read changes the path, and never the point."""
+
+    def __init__(
+        self,
+        source: str,
+        held: RestoreRange,
+        target: RestoreTarget,
+        files: Files,
+        observe: Observe | None = None,
+        *,
+        into: tuple[StateMachine, Aborts] | None = None,
+    ) -> None:
+        """``into`` is for a caller that replays on from the point: an empty machine, and the abort records that it
+        knows. All those of the range are added to them.
+        """
+        self._source, self._held, self._target, self._files, self._observe = source, held, target, files, observe
+        self._machine = into[0] if into else None
+        self._aborts = into[1] if into else Aborts()
+        self._scans_to_end = into is not None
+        self._reader = RunReader(held.run, files)
+
+    def load(self, lookback_ms: int = 0) -> RestoredState:
+        """Start from the newest usable base that is ``lookback_ms`` before the point, or else from a later one."""
+        run, target = self._held.run, self._target
+        empty = [None] if run.entries and run.entries[0].first == 1 else []
+        bases = chain(bases_before(run, self._files, target.index, target.stamp_ms), empty)
+        with translate_errors(self._source):
+            if not lookback_ms:
+                return self.load_from(bases)
+            since_ms = (target.stamp_ms or self._held.last_stamp_ms) - lookback_ms
+            early = [*bases_before(run, self._files, target.index, since_ms), *empty]
+            return self.load_from([*early, *reversed([base for base in bases if base not in early])])
+
+    def load_from(self, bases: Iterable[BaseFile | None]) -> RestoredState:
+        """Start from the first of ``bases`` that leads to the point. None is the empty state. Raises RaftKVError."""
+        problems: list[str] = []
+        blocked = -1
+        for base in bases:
+            if (base.index if base else 0) <= blocked:
                 continue
-        if target == NEWEST and any(later.last > run.last for later in everything if later.number > run.number):
-            raise RaftKVError(
-                f"{archive} has a gap after entry {run.last}, which {start.source} does not bridge; it holds {held}. "
-                f"--to-index {run.last} stops before the gap; {archive} without {start.source} reaches the newest point"
-            )
-        return run
-    newer = f"; {start.source} is at least as recent as the whole archive: restore it without --archive"
-    hint = newer if all(run.last <= start.index for run in everything) else ""
-    raise RaftKVError(f"{archive} does not cover the range from entry {start.index} to {target}; it holds {held}{hint}")
+            try:
+                point = self._replay(base)
+            except _BlockedError as error:
+                blocked = error.index
+                problems.append(error.message)
+            except (*UNREADABLE, InvariantError) as error:
+                if exhausted(error):
+                    raise
+                problems.append(
+                    f"{base and base.path}: {error.message}" if isinstance(error, InvariantError) else str(error)
+                )
+            else:
+                problems += map(str, self._reader.unreadable.values())
+                point.warnings += [f"a file was passed over: {problem}" for problem in dict.fromkeys(problems)]
+                return point
+        reasons = "; ".join(dict.fromkeys([*problems[:1], *problems[-1:]])) or "its bases are damaged"
+        raise RaftKVError(f"no intact files lead to {self._target}: {reasons}")
 
+    def _replay(self, base: BaseFile | None) -> RestoredState:
+        start = self._load_base(base)
+        position = LogPosition(start.index, start.term)
+        last = self._scan(start, max(start.machine.stamp_ms, (base and base.stamp_ms) or 0))
+        entries = islice(self._reader.entries_after(position, start.cluster_id), last - start.index)
+        if self._observe is not None:
+            self._observe(start.machine, start.index)
+        try:
+            with translate_errors(self._source):
+                return _apply(start, entries, self._aborts, self._observe)
+        except RaftKVError as error:
+            if self._scans_to_end or not isinstance(error.__cause__, ApplyFailedError):
+                raise
+        self._scans_to_end = True
+        del start
+        return self._replay(base)
 
-def _replay_run(
-    start: RestoredState,
-    path: str,
-    run: Run,
-    target: RestoreTarget,
-    files: Files,
-    aborts: Aborts | None = None,
-    on_entry: Callable[[int], None] | None = None,
-) -> RestoredState:
-    aborts, position = aborts or Aborts(), LogPosition(start.index, start.term)
-    with translate_errors(path):
-        # Collect abort records first, including those beyond the target entry. Ignore corruption here: it matters only
-        # before the target, where the second pass reports it.
-        with suppress(PersistenceError):
-            for entry in entries_after(files, run, position, start.cluster_id):
-                aborts.add(entry.index, entry.payload)
-        return _apply(start, path, entries_after(files, run, position, start.cluster_id), target, aborts, on_entry)
+    def _load_base(self, base: BaseFile | None) -> RestoredState:
+        machine, expected = self._machine or bounded_machine(), self._held.cluster_id
+        if base is None:
+            if machine.index:
+                raise ArchiveError("the bases do not fit the entries")
+            cluster_id = expected or header_of(self._files, self._held.run.entries[0].path).cluster_id
+            return RestoredState(self._source, cluster_id, 0, 0, machine)
+        with closing(self._files.open_read(base.path)) as file:
+            origin = (backup := Backup(file)).origin
+            if expected not in {"", origin.cluster_id}:
+                raise ArchiveError(
+                    f"{base.path} belongs to cluster {origin.cluster_id!r}, but the archived entries belong to {expected!r}"
+                )
+            if origin.index != base.index:
+                raise ArchiveError(f"{base.path} holds the state after entry {origin.index}, not {base.index}")
+            machine.load(within_memory(backup))
+        return RestoredState(self._source, origin.cluster_id, origin.index, origin.term, machine)
+
+    def _scan(self, start: RestoredState, reached_ms: int) -> int:
+        """Return the index of the point, and collect the abort records for the entries up to it."""
+        target, index = self._target, start.index
+        if target.index == index and not self._scans_to_end:
+            return index
+        entries = self._reader.entries_after(LogPosition(index, start.term), start.cluster_id)
+        try:
+            for entry in entries:
+                if entry.stamp_ms < start.machine.stamp_ms:
+                    raise ArchiveError(f"entry {entry.index} is older than the base before it: the histories diverge")
+                self._aborts.add(entry.index, entry.payload)
+                if target.includes(entry):
+                    index, reached_ms = entry.index, entry.stamp_ms
+                    continue
+                if not reached_ms and target.stamp_ms is not None:
+                    first = format_timestamp(entry.stamp_ms)
+                    raise RaftKVError(f"{target} is before {self._source}, whose first timestamp is {first}")
+                if index > start.index or self._scans_to_end:
+                    self._look_ahead(entry, entries)
+                break
+        except UNREADABLE as error:
+            if exhausted(error) or (isinstance(error, ArchiveError) and index == start.index):
+                self._reader.unreadable.clear()  # the base is to blame
+                raise
+            if not self._ends_at(index, reached_ms):
+                before = f". The last point before that is entry {index}, of {format_timestamp(reached_ms)}"
+                raise _BlockedError(f"{error}{before if reached_ms else ''}", index) from error
+        return index
+
+    def _ends_at(self, index: int, reached_ms: int) -> bool:
+        """Return whether entry ``index`` is the point, although the next one cannot be read."""
+        wanted_ms = self._target.stamp_ms
+        if wanted_ms is None or not reached_ms:
+            return index == self._target.index
+        return wanted_ms <= (self._reader.stamp_after(index) or reached_ms + 1) - 1
+
+    def _look_ahead(self, since: ArchivedEntry, entries: Iterator[ArchivedEntry]) -> None:
+        """Collect the abort records that may follow the point.
+
+        An entry is archived once it is applied, which is after its abort record is committed. So the search ends with
+        a later file that was closed by time, because that holds all that was applied. Larger files need a time limit.
+        """
+        size = 0 if self._reader.at_end_of_file else SMALL_FILE_BYTES
+        try:
+            for entry in entries:
+                self._aborts.add(entry.index, entry.payload)
+                size += len(entry.payload) + RECORD_BYTES
+                if entry.term != since.term or entry.payload[:1] == bytes([ABORT]):
+                    since, size = entry, SMALL_FILE_BYTES
+                if self._reader.at_end_of_file and not self._scans_to_end:
+                    if size < SMALL_FILE_BYTES or entry.stamp_ms > since.stamp_ms + LOOKAHEAD_MS:
+                        return
+                    size = 0
+        except UNREADABLE as error:
+            if exhausted(error):
+                raise
 
 
 def _apply(
-    start: RestoredState,
-    source: str,
-    entries: Iterator[ArchivedEntry],
-    target: RestoreTarget,
-    aborts: Aborts,
-    on_entry: Callable[[int], None] | None = None,
+    start: RestoredState, entries: Iterable[ArchivedEntry], aborts: Aborts, observe: Observe | None = None
 ) -> RestoredState:
-    machine, index, term = start.machine, start.index, start.term
+    source, machine, index, term = start.source, start.machine, start.index, start.term
     for entry in entries:
-        if not target.includes(entry):
-            if not machine.stamp_ms and target.stamp_ms is not None:
-                raise RaftKVError(
-                    f"{target} is before {source}, whose first timestamp is {format_timestamp(entry.stamp_ms)}"
-                )
-            break
         index, term = entry.index, entry.term
         try:
             aborts.replay(machine, index, entry.payload)
@@ -379,11 +494,9 @@ def _apply(
                 f"{source}: {error.message}, and no abort record follows it. The last point that can be reached is "
                 f"entry {index - 1}; a node started on this log recovers by itself"
             ) from error
-        if on_entry is not None:
-            on_entry(index)
-    if not index or (target.index is not None and index != target.index):
-        raise RaftKVError(f"{source} ends with entry {index}, before the requested {target}")
-    return replace(start, source=source, index=index, term=term)
+        if observe is not None:
+            observe(machine, index)
+    return replace(start, index=index, term=term)
 
 
 # ------------------------------------------------------------------ a stopped node
@@ -410,13 +523,13 @@ def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
                 machine.load(within_memory(store.read(newest)))
                 start.index, start.term = newest.index, newest.term
             if holding.last_index > start.index:
-                start.note = (
+                start.warnings.append(
                     f"entries {start.index + 1} to {holding.last_index} of {path} are replayed from its log: the "
                     "last ones may never have been committed"
                 )
                 aborts = Aborts()
                 aborts.add_all(log.beginning_with(ABORT, start.index + 1))
-                start = _apply(start, path, _log_entries(log, start.index + 1), NEWEST, aborts)
+                start = _apply(start, _log_entries(log, start.index + 1), aborts)
             if not start.index:
                 raise RaftKVError(f"{path} holds no entry and no snapshot")
             if machine.eventual:

@@ -34,7 +34,8 @@ from raftkv.machine.changes import ChangeCollector, Entry, Interest, InterestInd
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import translate_errors
 from raftkv.offline.past import PastBatch, past_keys
-from raftkv.offline.points import RestoreTarget, from_archive
+from raftkv.offline.points import Replay, RestoreTarget
+from raftkv.offline.restorable import restorable
 from raftkv.offline.state import load_snapshot
 from raftkv.offline.tier import TIERED_RESIDENT_BYTES, bounded_machine
 from raftkv.serialization import encode_msgpack
@@ -160,7 +161,10 @@ def _load_base(machine: StateMachine, base: ReplayBase, first: int, aborts: Abor
     """
     if base.archive:
         # Entry 1 changes nothing, so the state after it also serves as the state before it.
-        point = from_archive(base.archive, RestoreTarget(index=max(1, first - 1)), aborts=aborts, into=machine)
+        files, target = OsFiles(), RestoreTarget(index=max(1, first - 1))
+        with translate_errors(base.archive):
+            held = restorable(base.archive, files).find(target.index)[-1]  # this node's history is the newest
+        point = Replay(base.archive, held, target, files, into=(machine, aborts)).load()
         return _archived_entries(base, LogPosition(point.index, point.term))
     if base.snapshot:
         load_snapshot(base.snapshot, into=machine)

@@ -31,20 +31,28 @@ def _fail(error: RaftKVError) -> NoReturn:
 def _ls(directory: Directory, identity: Identity = None, as_json: AsJson = False) -> None:
     """List the archive's runs (contiguous ranges of log entries) and their base snapshots.
 
-    Any point within a run can be restored; a point between two runs cannot.
+    Any point within a run can be restored; a point between two runs cannot. For a prefix, the last lines
+    give each cluster and timeline, with its first and last restorable time.
     """
-    from raftkv.offline.archive import archives_in, list_runs
+    from raftkv.offline.archive import Inventory, list_runs
 
     try:
         storage = open_storage(identity)
-        found = {path: list_runs(path, storage) for path in archives_in(directory, storage)}
+        inventory = Inventory(directory, storage)
+        found = [
+            (archive, [row | about for row in list_runs(archive, storage)]) for archive, about in inventory.archives
+        ]
     except RaftKVError as error:
         _fail(error)
+    for archive, rows in found:
+        for gap in archive.gaps:
+            warn(f"{archive.path}: {gap}")
+        if not as_json:
+            _print_runs(rows, "" if archive.path == directory else f", in {archive.path}")
     if as_json:
-        print(json.dumps([row | {"path": path} for path, rows in found.items() for row in rows]))
-        return
-    for path, rows in found.items():
-        _print_runs(rows, "" if path == directory else f", in {path}")
+        print(json.dumps([row for _, rows in found for row in rows]))
+    elif inventory.clusters:
+        print("", *inventory.clusters, sep="\n")
 
 
 def _print_runs(found: list[dict[str, Any]], where: str) -> None:
@@ -69,17 +77,18 @@ def _print_runs(found: list[dict[str, Any]], where: str) -> None:
 
 @app.command("verify")
 def _verify(directory: Directory, identity: Identity = None, as_json: AsJson = False) -> None:
-    """Read and check every file. Exit code 1 if a file is damaged or missing, or does not belong to its run."""
-    from raftkv.offline.archive import archives_in, verify_archive
+    """Read and check every file. Exit code 1 if a file is damaged, missing or out of place, or there is a gap."""
+    from raftkv.offline.archive import Inventory
 
     try:
-        storage = open_storage(identity)
-        problems = [item for path in archives_in(directory, storage) for item in verify_archive(path, storage)]
+        inventory = Inventory(directory, open_storage(identity))
+        problems = inventory.verify()
     except RaftKVError as error:
         _fail(error)
     if as_json:
         print(json.dumps(problems))
     else:
+        print(*inventory.summary(), sep="\n")
         for problem in problems:
             print(f"{problem['path']}: {problem['reason']}")
         print(

@@ -187,14 +187,15 @@ def combine(
     try:
         storage = open_storage(identity)
         with new_directory(output, storage):
-            manifest = make_manifest(
+            manifest, _, _, warnings = make_manifest(
                 output,
                 sources,
                 storage,
-                warn,
                 accept_lost=accept_lost_slots,
                 accept_partial=accept_partial_transactions,
             )
+            for warning in warnings:
+                warn(warning)
             write_manifest(output, manifest, storage)
     except RaftKVError as error:
         _fail(error)
@@ -206,24 +207,30 @@ def list_scheduled(
     prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="The value of backup_to.", show_default=False)],
     as_json: Annotated[bool, typer.Option("--json", help="JSON instead of a table.")] = False,
 ) -> None:
-    """List the scheduled backups of every cluster in a prefix, oldest first."""
+    """List the scheduled backups of every cluster and timeline in a prefix, and the times that each can restore."""
     import msgspec
 
+    from raftkv.offline.archive import history_fields
     from raftkv.offline.backup import format_timestamp
-    from raftkv.offline.recovery_point import stored_clusters
+    from raftkv.offline.restorable import stored_clusters
 
     try:
         storage = open_storage()
         if not (clusters := stored_clusters(prefix, storage)):
             raise RaftKVError(f"no cluster has written to {prefix}; pass the value of backup_to")
-        found = [item for cluster in clusters for item in cluster.backups(storage)]
+        found = [(cluster, history_fields(cluster)) for cluster in clusters]
+        for path, problem in (item for cluster in clusters for item in cluster.problems()):
+            warn(f"{path}: {problem}")
     except RaftKVError as error:
         _fail(error)
+    backups = [(path, record, about) for cluster, about in found for path, record in cluster.backups]
     if as_json:
-        print(json.dumps([msgspec.to_builtins(record) | {"path": path} for path, record in found]))
+        print(json.dumps([msgspec.to_builtins(record) | {"path": path} | about for path, record, about in backups]))
         return
-    rows = [[format_timestamp(item.started_ms), f"{item.keys:,}", f"{item.size_bytes:,}", path] for path, item in found]
-    print(table(("taken", "keys", "bytes", "backup"), rows, {"keys", "bytes"}))
+    rows = [
+        [format_timestamp(item.started_ms), f"{item.keys:,}", f"{item.size_bytes:,}", path] for path, item, _ in backups
+    ]
+    print(table(("taken", "keys", "bytes", "backup"), rows, {"keys", "bytes"}), "", *clusters, sep="\n")
 
 
 @app.command("info")
@@ -241,8 +248,8 @@ def verify(file: File, identity: Identity = None, as_json: AsJson = False) -> No
 def _print(file: str, identity: Path | None, *, check: bool, as_json: bool) -> None:
     from raftkv.offline import backup as files
     from raftkv.offline.combine import verify_sources
+    from raftkv.offline.histories import single_backup
     from raftkv.offline.manifest import MANIFEST, is_sharded_backup, read_manifest
-    from raftkv.offline.recovery_point import single_backup
 
     try:
         storage = open_storage(identity)

@@ -69,7 +69,7 @@ def _describe_point(point: RestoredState) -> str:
     from raftkv.offline.backup import format_timestamp
 
     cluster = f", cluster {point.cluster_id}" if point.cluster_id else ""
-    note = f"\n  {point.note}" if point.note else ""
+    note = "".join(f"\n  {warning}" for warning in point.warnings)
     return f"{point.source}: entry {point.index}, {format_timestamp(point.machine.stamp_ms)}{cluster}{note}"
 
 

@@ -6,10 +6,10 @@ import json
 import secrets
 import sys
 from collections.abc import Iterable
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from raftkv.offline.backup import Storage
     from raftkv.offline.manifest import Manifest
     from raftkv.offline.points import RestoredState, RestoreTarget
-    from raftkv.offline.recovery_point import RecoveryPoint
+    from raftkv.offline.recovery_point import Pin
+    from raftkv.offline.restorable import StoredCluster
     from raftkv.offline.restore import RestoreResult
 
 EXIT_REFUSED: Final = 2
@@ -75,6 +76,15 @@ def restore(
             show_default=False,
         ),
     ] = "",
+    pinned: Annotated[
+        str,
+        typer.Option(
+            "--point",
+            metavar="TOKEN",
+            help="The point that the first node's restore from this prefix printed. It overrides --to-time.",
+            show_default=False,
+        ),
+    ] = "",
     cluster_id: Annotated[
         str,
         typer.Option(
@@ -96,57 +106,171 @@ def restore(
         members = _members(node_id, peers)
         _check("cluster_id", cluster_id, "--cluster-id")
         _check("node_id", node_id, "--id")
-        from raftkv.offline.manifest import MANIFEST, is_sharded_backup, read_manifest
         from raftkv.offline.restore import check_destination, new_cluster_id
         from raftkv.offline.restore import restore as make
 
         check_destination(str(data))
-        chosen, storage, target, layout = "", open_storage(identity), _target(to_index, to_time), _layout(shard or [])
-        if (stored := _find_point(source, target, cluster_id, storage)) is not None:
-            if archive or (peers and shard):
-                raise RaftKVError("a prefix takes no --archive, and either --peers or --shard")
-            if shard:
-                point, members, chosen = _shard_point(*stored.manifest(), storage, layout, node_id, cluster_id)
-            else:
-                point = stored.load()
-            if not no_eventual:
-                stored.add_eventual(point)
-        elif is_sharded_backup(source, storage):
-            if peers or archive or to_time or to_index is not None:
-                raise RaftKVError(
-                    "a sharded backup takes --shard instead of --peers, and holds one point; for another point, pass "
-                    "ARCHIVE@TIME for each shard to raftkv backup combine"
-                )
-            manifest = read_manifest(f"{source.rstrip('/')}/{MANIFEST}", storage)
-            point, members, chosen = _shard_point(source, manifest, storage, layout, node_id, cluster_id)
-        elif shard:
-            raise RaftKVError(f"--shard needs a sharded backup, and {source} has no manifest")
-        else:
-            point = _point(source, archive, target, storage)
+        job = _Job(
+            source,
+            open_storage(identity),
+            _target(to_index, to_time),
+            node_id,
+            members,
+            _layout(shard or []),
+            cluster_id,
+        )
+        point = job.load(archive, pinned, has_peers=bool(peers), eventual=not no_eventual)
         print(f"entry {point.index}, term {point.term}, of cluster {point.cluster_id} is loaded", file=sys.stderr)
-        if no_eventual:
-            point.eventual, point.eventual_id = None, ""
-        elif point.missing_databases:
-            numbers = ",".join(map(str, point.missing_databases))
-            print(
-                f"warning: eventual databases ({numbers}) will be empty: {source} does not hold them", file=sys.stderr
-            )
-        elif point.eventual is not None and archive is not None:
-            print("warning: eventual databases are as of the backup: an archive does not hold them", file=sys.stderr)
-        chosen = chosen or new_cluster_id(cluster_id, secrets.token_hex(8), point, members)
+        chosen = job.shard_id or new_cluster_id(cluster_id, secrets.token_hex(8), point, members)
         _check("cluster_id", chosen, "--cluster-id")
         restored = make(
-            point, str(data), node_id=node_id, members=members, cluster_id=chosen, disk_id=secrets.token_hex(8)
+            point, str(data), node_id=node_id, members=job.members, cluster_id=chosen, disk_id=secrets.token_hex(8)
         )
     except RaftKVError as error:
         print(f"raftkv restore: {error.message}", file=sys.stderr)
         raise typer.Exit(EXIT_REFUSED) from None
     if as_json:
-        about = {"node": node_id, "index": point.index, "term": point.term, "stamp_ms": point.machine.stamp_ms}
-        print(json.dumps(asdict(restored) | about | {"from_cluster": point.cluster_id}))
+        print(json.dumps(asdict(restored) | job.report(point)))
         return
-    for line in next_steps(restored, point, node_id, members, data):
-        print(line)
+    print(*next_steps(restored, point, node_id, job.members, data), *job.reach(), sep="\n")
+
+
+@dataclass(slots=True)
+class _Job:
+    """Loads the state of one new node, and keeps what the user is told about it. Methods raise RaftKVError."""
+
+    source: str
+    storage: Storage
+    target: RestoreTarget
+    node_id: str
+    members: dict[str, str]
+    layout: dict[int, dict[str, str]]
+    name: str
+    shard_id: str = ""
+    """The cluster id of the node's new shard."""
+    pin: Pin | None = None
+    warnings: list[str] = field(default_factory=list)
+
+    def warn(self, text: str) -> None:
+        if text not in self.warnings:
+            self.warnings.append(text)
+            warn(text)
+
+    def load(self, archive: str | None, token: str, *, has_peers: bool, eventual: bool) -> RestoredState:
+        from raftkv.offline.restorable import stored_clusters
+
+        if clusters := stored_clusters(self.source, self.storage):
+            if archive or (has_peers and self.layout):
+                raise RaftKVError("a prefix takes no --archive, and either --peers or --shard")
+            point = self._from_prefix(clusters, token, eventual=eventual)
+        elif token:
+            raise RaftKVError(
+                f"--point needs the prefix that the first node was restored from, and {self.source} is none"
+            )
+        else:
+            point = self._from_files(archive, has_peers=has_peers)
+        for warning in point.warnings:
+            self.warn(warning)
+        if not eventual:
+            point.eventual, point.eventual_id = None, ""
+        elif point.missing_databases:
+            numbers = ",".join(map(str, point.missing_databases))
+            self.warn(f"eventual databases ({numbers}) will be empty: {self.source} does not hold them")
+        elif point.eventual is not None and archive is not None:
+            self.warn("eventual databases are as of the backup: an archive does not hold them")
+        return point
+
+    def _from_prefix(self, clusters: list[StoredCluster], token: str, *, eventual: bool) -> RestoredState:
+        from raftkv.offline.histories import choose_cluster
+        from raftkv.offline.recovery_point import Pin, RecoveryPoint, add_latest_eventual, load_pinned, wrong_kind
+
+        if self.target.index is not None:
+            raise RaftKVError(
+                "a prefix takes --to-time; for --to-index, name one of the logs that raftkv archive ls lists"
+            )
+        at_ms, pin = self.target.stamp_ms, Pin.decode(token) if token else None
+        cluster = pin.cluster_among(clusters) if pin else choose_cluster(clusters, at_ms, self.name, self.warn)
+        if self.layout:
+            pin = pin or RecoveryPoint(cluster, at_ms, self.warn).find_cut()
+            if pin.manifest is None:
+                raise wrong_kind(cluster, sharded=False)
+            point = self._own_shard(f"{cluster.prefix.rstrip('/')}/{pin.folder}".rstrip("/"), pin.manifest)
+        elif pin:
+            point = load_pinned(cluster, pin)
+        else:
+            point, pin = RecoveryPoint(cluster, at_ms, self.warn).load()
+        if eventual:
+            add_latest_eventual(point, cluster, pin, self.warn)
+        self.source, self.pin = cluster.path, pin
+        return point
+
+    def _from_files(self, archive: str | None, *, has_peers: bool) -> RestoredState:
+        from raftkv.offline.manifest import MANIFEST, is_sharded_backup, read_manifest
+        from raftkv.offline.points import NEWEST
+        from raftkv.offline.restorable import is_log
+
+        source = self.source
+        if is_log(source) or not is_sharded_backup(source, self.storage):
+            if self.layout:
+                raise RaftKVError(f"--shard needs a sharded backup, and {source} has no manifest")
+            return _point(source, archive, self.target, self.storage)
+        if has_peers or archive or self.target != NEWEST:
+            raise RaftKVError(
+                "a sharded backup takes --shard instead of --peers, and holds one point; for another point, pass "
+                "ARCHIVE@TIME for each shard to raftkv backup combine"
+            )
+        return self._own_shard(source, read_manifest(f"{source.rstrip('/')}/{MANIFEST}", self.storage))
+
+    def _own_shard(self, folder: str, manifest: Manifest) -> RestoredState:
+        from raftkv.offline.restore_shard import load_part, new_directory, settle
+
+        directory = new_directory(manifest, self.layout, self.name)
+        for part, shard in zip(manifest.shards, directory.shards, strict=True):
+            if self.node_id in self.layout[part.number]:
+                point = load_part(folder, part, self.storage)
+                settle(point, manifest, part, directory)
+                self.members, self.shard_id = self.layout[part.number], shard.cluster_id
+                return point
+        raise RaftKVError(f"--id is {self.node_id}, which no --shard lists")
+
+    def report(self, point: RestoredState) -> dict[str, Any]:
+        """Return the fields of ``--json`` that describe the source and the point."""
+        import msgspec
+
+        from raftkv.offline.backup import format_timestamp
+        from raftkv.offline.recovery_point import Reached
+
+        pin, stamp_ms = self.pin, point.machine.stamp_ms
+        own = Reached(point.machine.shards.number, point.index, stamp_ms, self.target.stamp_ms or stamp_ms)
+        shards = pin.shards if pin else (own,)
+        return {
+            "node": self.node_id,
+            "index": point.index,
+            "term": point.term,
+            "stamp_ms": stamp_ms,
+            "from_cluster": point.cluster_id,
+            "source": self.source,
+            "point": pin.encode() if pin else "",
+            "time": format_timestamp(min(item.until_ms for item in shards)),
+            "complete": pin is None or pin.is_complete,
+            "shards": msgspec.to_builtins(shards),
+            "warnings": self.warnings,
+        }
+
+    def reach(self) -> Iterable[str]:
+        """Yield the lines that say how far a restore from a prefix got."""
+        from raftkv.offline.backup import format_timestamp
+
+        if self.pin is None:
+            return
+        if self.layout or len(self.members) > 1:
+            yield f"point        pass this to the other nodes: --point {self.pin.encode()}"
+        yield f"source       {self.source}"
+        for item in self.pin.shards:
+            name = "reached" if item.shard is None else f"shard {item.shard}"
+            yield f"{name:<12} entry {item.index}, with every write up to {format_timestamp(item.until_ms)}"
+        if not self.pin.is_complete:
+            yield "INCOMPLETE   that is earlier than was asked for"
 
 
 def _target(index: int | None, time: str) -> RestoreTarget:
@@ -155,24 +279,13 @@ def _target(index: int | None, time: str) -> RestoreTarget:
     return RestoreTarget(index, parse_time(time) if time else None)
 
 
-def _find_point(source: str, target: RestoreTarget, name: str, storage: Storage) -> RecoveryPoint | None:
-    """Return the point to restore, or None if ``source`` is not the prefix of backup_to or archive_dir."""
-    from raftkv.offline.recovery_point import RecoveryPoint, choose_cluster, stored_clusters
-
-    if not (clusters := stored_clusters(source, storage)):
-        return None
-    if target.index is not None:
-        raise RaftKVError("a prefix takes --to-time; for --to-index, name one of the logs that raftkv archive ls lists")
-    return RecoveryPoint(choose_cluster(clusters, target.stamp_ms, name, storage, warn), target.stamp_ms, storage, warn)
-
-
 def _point(source: str, archive: str | None, target: RestoreTarget, storage: Storage) -> RestoredState:
     from raftkv.offline import points
-    from raftkv.offline.archive import archives_in
     from raftkv.offline.backup import is_directory, translate_errors
+    from raftkv.offline.restorable import is_log, stored_clusters
 
     with translate_errors(source):
-        is_archive = is_directory(source, storage)
+        is_archive = is_log(source) or is_directory(source, storage)
     if is_archive:
         if archive is not None:
             raise RaftKVError(
@@ -180,9 +293,13 @@ def _point(source: str, archive: str | None, target: RestoreTarget, storage: Sto
             )
         return points.from_archive(source, target, storage)
     if archive is not None:
-        first, *others = archives_in(archive, storage)
+        logs = [cluster.log(group) for cluster in stored_clusters(archive, storage) for group in cluster.groups]
+        with translate_errors(archive):
+            first, *others = [log for log in logs if storage.exists(log)] or [archive]
         if others:
-            raise RaftKVError(f"{archive} holds several logs; pass one of those that raftkv archive ls lists")
+            raise RaftKVError(
+                "\n  ".join([f"{archive} holds several logs; pass one of these instead:", first, *others])
+            )
         return points.from_backup_and_archive(source, first, target, storage)
     if target != points.NEWEST:
         raise RaftKVError(
@@ -200,21 +317,6 @@ def _layout(shards: list[str]) -> dict[int, dict[str, str]]:
         _check("peers", peers, "--shard")
         layout[int(number)] = SETTINGS["peers"].kind.read(peers)
     return layout
-
-
-def _shard_point(
-    folder: str, manifest: Manifest, storage: Storage, layout: dict[int, dict[str, str]], node_id: str, name: str
-) -> tuple[RestoredState, dict[str, str], str]:
-    """Return the state, the members and the cluster id of the new shard that ``node_id`` belongs to."""
-    from raftkv.offline.restore_shard import load_part, new_directory, settle
-
-    directory = new_directory(manifest, layout, name)
-    for part, shard in zip(manifest.shards, directory.shards, strict=True):
-        if node_id in layout[part.number]:
-            point = load_part(folder, part, storage)
-            settle(point, manifest, part, directory)
-            return point, layout[part.number], shard.cluster_id
-    raise RaftKVError(f"--id is {node_id}, which no --shard lists")
 
 
 def _members(node_id: str, peers: str) -> dict[str, str]:

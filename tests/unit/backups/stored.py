@@ -16,7 +16,9 @@ from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.summary import StateSummary
 from raftkv.offline import backup as files
 from raftkv.offline import repository
-from raftkv.offline.recovery_point import RecoveryPoint, choose_cluster, stored_clusters
+from raftkv.offline.histories import choose_cluster
+from raftkv.offline.recovery_point import RecoveryPoint
+from raftkv.offline.restorable import stored_clusters
 from raftkv.protocol.encoder import encode_command
 from tests.unit.offline.test_points import raw_snapshot
 
@@ -86,6 +88,6 @@ class Stored:
 def restore(source, index=None, name="", storage=None, warn=lambda _text: None):
     """Return the cluster id and the value of ``k`` that a restore to the time of entry ``index`` gives."""
     storage, at_ms = storage or Storage(), None if index is None else at(index)
-    cluster = choose_cluster(stored_clusters(str(source), storage), at_ms, name, storage, warn)
-    point = RecoveryPoint(cluster, at_ms, storage, warn).load()
+    cluster = choose_cluster(stored_clusters(str(source), storage), at_ms, name, warn)
+    point, _ = RecoveryPoint(cluster, at_ms, warn).load()
     return point.cluster_id, int(dict(point.machine.keyspace[0].items())[b"k"])

@@ -51,7 +51,7 @@ def test_a_time_without_a_point_gets_the_latest_before_it_and_a_warning(tmp_path
     assert [restore(tmp_path, index, warn=warnings.append)[1] for index in (7, 10, 99)] == [5, 8, 15]
     assert ["no entry from" in text for text in warnings] == [True, False, True]
     assert "using the backup" in warnings[1]
-    with pytest.raises(RaftKVError, match="holds no point at or before"):
+    with pytest.raises(RaftKVError, match=r"is before .* whose first timestamp"):
         restore(tmp_path, 0)
 
 
@@ -71,7 +71,7 @@ def test_a_missing_or_damaged_file_is_an_error_and_not_an_earlier_state(tmp_path
     assert "no base follows" in stored.leader().unusable
 
 
-def test_the_cluster_that_wrote_last_is_restored(tmp_path):
+def test_a_successor_is_restored_and_a_finished_drill_is_not(tmp_path):
     drill, successor, warnings = "drill.0123456789ab", "shop2.0123456789ab", []
     Stored(tmp_path).archive(20)
     Stored(tmp_path, drill, started=5).archive(8)

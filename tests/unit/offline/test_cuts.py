@@ -7,7 +7,7 @@ import pytest
 from raftkv.errors import RaftKVError
 from raftkv.machine.blocked_clients import block_group
 from raftkv.machine.shards import transaction_orders as orders
-from raftkv.offline.cuts import Conflict, Timeline, conflicts, latest_consistent, progress_of
+from raftkv.offline.cuts import Conflict, Trace, conflicts, latest_consistent, progress_of
 from raftkv.offline.manifest import Part, assemble, candidate, inconsistencies
 from raftkv.offline.restore_shard import finish_transactions
 from raftkv.store.slots import key_slot
@@ -24,7 +24,7 @@ class Run:
         self.shards = [ShardMachine(number) for number in range(3)]
         self.shards[A].run("SET a 100", "SET b 100")
         self.shards[A].move(self.shards[B], key_slot(b"b"))
-        self.snapshots, self.timelines, self.sequence = [[], [], []], [Timeline() for _ in range(3)], 0
+        self.snapshots, self.traces, self.sequence = [[], [], []], [Trace() for _ in range(3)], 0
         for number, shard in enumerate(self.shards):
             self.record(number)
             shard.apply = self.recording(number, shard.apply)
@@ -40,7 +40,7 @@ class Run:
     def record(self, number):
         machine = self.shards[number].machine
         self.snapshots[number].append([*machine.dump()])
-        self.timelines[number].observe(machine, len(self.snapshots[number]) - 1, 0)
+        self.traces[number].observe(machine, len(self.snapshots[number]) - 1, 0)
 
     def send(self, number, order):
         self.shards[number].apply(orders.transaction_group(order))
@@ -103,11 +103,11 @@ def test_lowering_finds_the_latest_consistent_cut_before_any_other(transfers):
     ]
     consistent = [cut for cut in cuts if not [*conflicts({at: progress_of(machines[at][cut[at]]) for at in (A, B)})]]
     for cut in cuts:
-        timelines = {A: Timeline(), B: Timeline()}
-        for number, timeline in timelines.items():
+        traces = {A: Trace(), B: Trace()}
+        for number, trace in traces.items():
             for at in range(cut[number] + 1):
-                timeline.observe(machines[number][at], at, 0)
-        found = latest_consistent(timelines)
+                trace.observe(machines[number][at], at, 0)
+        found = latest_consistent(traces)
         below = [item for item in consistent if item[A] <= cut[A] and item[B] <= cut[B]]
         assert (found[A].position, found[B].position) == tuple(map(max, zip(*below, strict=True)))
 
@@ -125,17 +125,17 @@ def test_a_source_goes_back_until_its_slots_are_in_some_shard(target, source):
     """The target is idle, staged or has taken. The source is then frozen, has given, or is done."""
     run = Run()
     run.shards[A].move(run.shards[2], key_slot(b"a"))
-    del run.timelines[2].stretches[target + 1 :]
-    cut = latest_consistent(dict(enumerate(run.timelines)))
+    del run.traces[2].stretches[target + 1 :]
+    cut = latest_consistent(dict(enumerate(run.traces)))
     assert [item.position for item in cut.values()] == [source, 0, target]
     assert assemble(run.load((source, 0, target))[1])[1] == []
 
 
 def test_without_a_consistent_cut_nothing_is_lowered(transfers):
-    (early, late), timelines = transfers.load((0, -1))[0], {A: Timeline(), B: Timeline()}
-    timelines[A].observe(early.machine, 1, 0)
-    timelines[B].observe(late.machine, 1, 0)
-    assert latest_consistent(timelines) is None
+    (early, late), traces = transfers.load((0, -1))[0], {A: Trace(), B: Trace()}
+    traces[A].observe(early.machine, 1, 0)
+    traces[B].observe(late.machine, 1, 0)
+    assert latest_consistent(traces) is None
     assert progress_of(late.machine).decided == {A: 2}
 
 

@@ -183,7 +183,7 @@ def test_a_missing_point_is_refused_with_the_available_ranges():
     with pytest.raises(RaftKVError, match="does not cover the range"):
         from_backup_and_archive("/b.backup", "/archive", RestoreTarget(stamp_ms=entries[-1].stamp_ms + 1), disk)
     disk.unlink("/archive/00000001/00000000000000000009-00000000000000000020.entries")
-    with pytest.raises(RaftKVError, match="entries 11 to 20 are missing"):
+    with pytest.raises(RaftKVError, match="entries 9 to 15 are missing; entries 16 to 20 are missing"):
         from_backup_and_archive("/b.backup", "/archive", RestoreTarget(25), disk)
     with pytest.raises(RaftKVError, match="entries 16 to 20 are missing"):
         from_archive("/archive", RestoreTarget(25), disk)
@@ -242,14 +242,29 @@ def test_a_backup_as_new_as_the_archive_does_not_need_it():
 
 
 @pytest.mark.parametrize("offset", [5, -150, -2])
-def test_a_damaged_base_can_be_removed(offset):
+def test_a_damaged_base_is_passed_over(offset):
     disk, entries = small()
     (base,) = [name for name in disk.names if name.startswith("/archive") and name.endswith(".backup")]
     disk.flip(base, offset % len(disk.names[base].content))
-    with pytest.raises(RaftKVError, match=rf"{base} is damaged at offset .*; move it out of the archive"):
+    point = from_archive("/archive", NEWEST, disk)
+    assert dumped_state(point.machine) == dumped_state(replayed(entries))
+    assert [f"{base} is damaged at offset" in text for text in point.warnings] == [True]
+    disk.unlink("/archive/00000001/00000000000000000001-00000000000000000008.entries")
+    with pytest.raises(RaftKVError, match=rf"no intact files lead to the newest point: {base} is damaged"):
         from_archive("/archive", NEWEST, disk)
-    disk.rename(base, "/elsewhere")
-    assert dumped_state(from_archive("/archive", NEWEST, disk).machine) == dumped_state(replayed(entries))
+
+
+def test_runs_that_differ_at_a_point_are_listed():
+    disk, entries = small()
+    other = history([(10, [encode_group(Group(TICK, 0, 0, b""))])] * 25)
+    with ArchiveWriter.open("/archive", cluster_id="c-old", files=disk) as writer:
+        writer.begin_run(*raw_snapshot(entries[:18], disk), StateSummary())
+        writer.add([*entries[18:20], *other[20:]])
+        writer.flush()
+    assert [from_archive("/archive", target, disk).index for target in (RestoreTarget(20), NEWEST)] == [20, 25]
+    with pytest.raises(RaftKVError, match=r"several histories .*\n  /archive/00000001 .*\n  /archive/00000002 "):
+        from_archive("/archive", RestoreTarget(22), disk)
+    assert [load_point(f"/archive/0000000{run}@22", disk).databases[0].size for run in (1, 2)] == [22, 20]
 
 
 def test_a_time_before_the_first_timestamp_is_refused():

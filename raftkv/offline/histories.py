@@ -1,0 +1,129 @@
+"""Decides which of the clusters and timelines in a prefix a restore means, or refuses to guess.
+
+A history is meant if every other one had not begun at that time, or had clearly ended. The choice depends only on the
+files and the arguments, so members that are restored separately agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from persistence.storage import Storage, is_directory
+from raftkv.errors import RaftKVError
+from raftkv.offline.backup import format_timestamp, translate_errors
+from raftkv.offline.manifest import MANIFEST, is_sharded_backup
+from raftkv.offline.repository import group_name
+from raftkv.offline.restorable import StoredCluster, stored_clusters
+from raftkv.offline.restore import is_restored_id
+
+Warn = Callable[[str], None]
+
+BACKUP_INTERVAL_MS: Final = 86_400_000
+"""The interval that is assumed for a cluster with a single backup."""
+DRILL_SILENCE_MS_MIN: Final = 10_000
+"""The default of ``archive_file_s``: a running cluster may be silent for that long."""
+
+
+class AmbiguousError(RaftKVError):
+    """Several histories fit. The message lists their addresses."""
+
+
+class _Life(NamedTuple):
+    """The period in which a cluster is known to have run."""
+
+    cluster: StoredCluster
+    start_ms: int
+    end_ms: int
+    ancestors: tuple[_Life, ...]
+    """The timelines that it descends from."""
+
+    def is_succeeded_by(self, other: _Life) -> bool:
+        """Return whether ``other`` began after this one had ended. Without an archive, only a missed backup shows that."""
+        rivals = (life for life in other.ancestors if life.cluster is not self.cluster)
+        if any(life.start_ms <= self.end_ms and self.start_ms <= life.end_ms for life in rivals):
+            return False  # a copy does not become the successor by forking again
+        due_ms = self.end_ms
+        if not self.cluster.archives:
+            starts = [record.started_ms for _, record in self.cluster.backups]
+            due_ms += starts[-1] - starts[-2] if len(starts) > 1 else BACKUP_INTERVAL_MS
+        return self.end_ms < other.start_ms and due_ms < other.end_ms
+
+    def was_drill_beside(self, other: _Life, at_ms: int) -> bool:
+        """Return whether this one was over by ``at_ms``, and an older cluster has outlived it by more than it ran.
+
+        That says nothing about timelines, because the first may belong to the copy.
+        """
+        silence_ms = other.end_ms - self.end_ms
+        return (
+            other.start_ms < self.start_ms <= self.end_ms < at_ms
+            and bool(self.cluster.archives)
+            and not self.cluster.groups[0].timeline
+            and silence_ms > max(self.end_ms - self.start_ms, DRILL_SILENCE_MS_MIN)
+        )
+
+
+def _signs_of_life(cluster: StoredCluster) -> Iterator[int]:
+    yield from (record.stamp_ms for _, record in cluster.backups)
+    for found in cluster.coverages.values():
+        yield found.last_ms
+        for run in found.runs:
+            yield from (file.last_stamp_ms for file in run.entries)
+            yield from (base.taken_ms for base in run.bases)
+
+
+def _lives(clusters: Sequence[StoredCluster]) -> list[_Life]:
+    lives: list[_Life] = []
+    for cluster in clusters:
+        if times := [*filter(None, _signs_of_life(cluster))]:
+            head = cluster.groups[0]
+            start_ms = head.fork_ms or head.started_ms or min(times)
+            parent = group_name(head.cluster_id, head.incarnation, head.parent)
+            ancestors = next(((life, *life.ancestors) for life in lives if life.cluster.groups[0].name == parent), ())
+            lives.append(_Life(cluster, start_ms, max(start_ms, *times), ancestors))
+    return sorted(lives, key=lambda life: life.start_ms)
+
+
+def choose_cluster(clusters: Sequence[StoredCluster], at_ms: int | None, new_name: str, warn: Warn) -> StoredCluster:
+    """Return the only history that can be meant at ``at_ms``, or now. Raises RaftKVError.
+
+    Without a time, a cluster that was restored as ``new_name`` is passed over: its first members may already be writing
+    to the prefix while the last one is restored.
+    """
+    others = [item for item in clusters if at_ms is not None or not is_restored_id(item.groups[0].cluster_id, new_name)]
+    if not (lives := _lives(others)):
+        but = f", except of a cluster restored as {new_name}; choose a new --cluster-id"
+        raise RaftKVError(
+            f"{clusters[0].prefix} holds no backup and no archived entry{' yet' if len(others) == len(clusters) else but}"
+        )
+    limit_ms = max(life.end_ms for life in lives) if at_ms is None else at_ms
+    begun = [life for life in lives if life.start_ms <= limit_ms] or lives[:1]
+    chosen, *rivals = (
+        life.cluster
+        for life in begun
+        if not any(life.is_succeeded_by(other) or life.was_drill_beside(other, limit_ms) for other in begun)
+    )
+    if rivals:
+        when = "the newest" if at_ms is None else f"meant at {format_timestamp(at_ms)}"
+        choices = "".join(f"\n  {cluster}" for cluster in (chosen, *rivals))
+        raise AmbiguousError(
+            f"several histories in {chosen.prefix} could be {when}; pass one of these instead:{choices}"
+        )
+    for other in clusters:
+        if other is not chosen:
+            since = format_timestamp(other.groups[0].fork_ms or other.groups[0].started_ms)
+            warn(f"using {chosen.path}; to use the history that began at {since} instead, name {other.path}")
+    return chosen
+
+
+def single_backup(source: str, storage: Storage, warn: Warn) -> str:
+    """Return ``source`` if it is a backup, or else the newest backup in that repository. Raises RaftKVError."""
+    if clusters := stored_clusters(source, storage):
+        cluster = choose_cluster(clusters, None, "", warn)
+        if not cluster.backups:
+            raise RaftKVError(f"{cluster.path} holds no scheduled backup; raftkv archive verify checks its log")
+        return cluster.backups[-1].path
+    with translate_errors(source):
+        if is_directory(source, storage) and not is_sharded_backup(source, storage):
+            raise RaftKVError(f"{source} has no {MANIFEST}: it is not a backup, or an incomplete one")
+    return source

@@ -1,0 +1,220 @@
+"""What a repository (:mod:`raftkv.offline.repository`) can restore. It reads names and JSON files, so it needs no key."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Final
+
+from persistence.archive import BaseFile, runs
+from persistence.files import Files, join
+from persistence.points import Coverage, coverage
+from persistence.storage import Storage, is_directory, parent_of
+from raftkv.errors import RaftKVError
+from raftkv.offline import repository
+from raftkv.offline.backup import format_timestamp, translate_errors
+from raftkv.offline.repository import BACKUP_NAME, BACKUPS, GROUP, LOG, RECORD_SUFFIX, Group, ScheduledBackup
+
+_FOLDER: Final = re.compile(r"([\w.-]+)_([0-9a-f]+)", re.ASCII)
+_UNKNOWN_FORMAT: Final = 0
+"""Marks a group that is known only by the name of its directory."""
+
+
+@dataclass(frozen=True)
+class StoredCluster:
+    """One timeline of one cluster. The first group is shard 0, or the unsharded cluster. Methods raise RaftKVError."""
+
+    prefix: str
+    groups: tuple[Group, ...]
+    storage: Storage
+
+    def __str__(self) -> str:
+        head, times = self.groups[0], self.restorable_times()
+        began = f"began at {format_timestamp(head.started_ms)}"
+        if head.timeline:
+            parent = f"timeline {head.parent}" if head.parent else "the first timeline"
+            began = f"timeline {head.timeline}, left {parent} at {format_timestamp(head.fork_ms)}"
+        held = (
+            "nothing is restorable"
+            if times is None
+            else "restorable from {} to {}".format(*map(format_timestamp, times))
+        )
+        return f"{self.path}  {began}; {held}"
+
+    @property
+    def path(self) -> str:
+        """The address that selects this cluster and timeline."""
+        return join(self.prefix, self.groups[0].name)
+
+    def log(self, group: Group) -> str:
+        return join(join(self.prefix, group.name), LOG)
+
+    @cached_property
+    def backups(self) -> list[ScheduledBackup]:
+        """The backups that have a record, oldest first."""
+        with translate_errors(self.path):
+            return repository.scheduled_backups(self.path, self.storage)
+
+    @cached_property
+    def coverages(self) -> dict[Group, Coverage]:
+        return {group: self.coverage_of(group) for group in self.groups}
+
+    @property
+    def archives(self) -> list[Coverage]:
+        """The coverages of the groups that have archived anything."""
+        with translate_errors(self.path):
+            return [found for found in self.coverages.values() if found.gaps or self.storage.names(found.path)]
+
+    def coverage_of(self, group: Group, more: Sequence[BaseFile] = ()) -> Coverage:
+        """Return what a group can restore from its archive, the scheduled backups and the bases ``more``."""
+        log, storage = self.log(group), self.storage
+        with translate_errors(log):
+            # Read before the log is listed, or a file that is written in between would look lost.
+            progress = repository.progress(parent_of(log), storage)
+            bases = [*(base for base, is_there in self._bases(group) if is_there), *more]
+            archived = runs(log, storage) if storage.names(log) else []
+            found = coverage(log, archived, storage, bases, (progress.index, progress.complete_ms))
+        if group.format == _UNKNOWN_FORMAT:
+            return found
+        return replace(found, ranges=tuple(replace(held, cluster_id=group.cluster_id) for held in found.ranges))
+
+    def _bases(self, group: Group) -> Iterator[tuple[BaseFile, bool]]:
+        """Yield the group's file of each scheduled backup, and whether it exists."""
+        names = set(self.storage.names(join(self.path, BACKUPS)))
+        for path, record in self.backups:
+            for index in (index for name, index in record.indexes.items() if group.is_named(name)):
+                file = backup_file(ScheduledBackup(path, record), group.shard or 0)
+                is_there = _name_of(file) in (self.storage.names(path) if record.sharded else names)
+                yield BaseFile(file, index, 0, record.stamp_ms, record.started_ms), is_there
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (path, description) for each file outside the archives that is known to be damaged or missing."""
+        folder, known = join(self.path, BACKUPS), {record.name for _, record in self.backups}
+        with translate_errors(self.path):
+            for group in self.groups:
+                if group.format == _UNKNOWN_FORMAT:
+                    yield join(join(self.prefix, group.name), GROUP), "it is damaged or missing"
+                for base, is_there in self._bases(group):
+                    if not is_there:
+                        yield base.path, f"the backup of {format_timestamp(base.taken_ms)} is missing"
+            for file in self.storage.names(folder):
+                name = file.removesuffix(RECORD_SUFFIX)
+                is_unread = name != file and BACKUP_NAME.fullmatch(name) and name not in known
+                if is_unread and self.storage.exists(join(folder, file)):  # retention may be at work
+                    yield join(folder, file), "the record is damaged, so its backup is used only if you name it"
+
+    def restorable_times(self, shards: Collection[int] | None = None) -> tuple[int, int] | None:
+        """Return the first and the last time that all shards can restore, or None. Gaps may lie between them.
+
+        ``shards`` has the numbers of the current shards. Without it, a removed one counts until the next backup.
+        """
+        if shards is not None and not {*shards} <= {group.shard or 0 for group in self.groups}:
+            return None
+        head = self.coverages[self.groups[0]]
+        spans = [(held.first_stamp_ms, held.last_stamp_ms) for held in head.ranges if held.last_stamp_ms]
+        for group in self.groups[1:]:
+            theirs = [*self._spans(group, head.last_ms, shards)]
+            common = ((max(one[0], other[0]), min(one[1], other[1])) for one in spans for other in theirs)
+            spans = [(first, last) for first, last in common if first <= last]
+        return (min(spans)[0], max(last for _, last in spans)) if spans else None
+
+    def _spans(self, group: Group, end_ms: int, shards: Collection[int] | None) -> Iterator[tuple[int, int]]:
+        """Yield the periods that a further shard can restore, or in which it was no part of the cluster."""
+        found = self.coverages[group]
+        without = [record.stamp_ms for _, record in self.backups if not any(map(group.is_named, record.indexes))]
+        yield from ((stamp_ms, stamp_ms) for stamp_ms in without)
+        yield from ((0 if held.first == 1 else held.first_stamp_ms, held.last_stamp_ms) for held in found.ranges)
+        last_seen_ms = max(found.last_ms, group.started_ms)
+        if max(without, default=0) > last_seen_ms if shards is None else group.shard not in shards:
+            yield last_seen_ms, end_ms
+
+
+def backup_file(backup: ScheduledBackup, shard: int) -> str:
+    """Return the file of a scheduled backup that holds a shard, or the whole of an unsharded cluster."""
+    if not backup.record.sharded:
+        return backup.path
+    from raftkv.offline.manifest import shard_file  # it doubles the size of the archiver's process
+
+    return join(backup.path, shard_file(shard))
+
+
+def _name_of(path: str) -> str:
+    return path.rstrip("/").rpartition("/")[2]
+
+
+def is_log(path: str) -> bool:
+    """Return whether ``path`` is named like the archive of a group in a repository."""
+    return _name_of(path) == LOG and _FOLDER.fullmatch(_name_of(parent_of(path))) is not None
+
+
+def _read_group(folder: str, storage: Storage) -> Group | None:
+    """Return the group in ``folder``. Without an intact ``group.json``, it is taken for an unsharded cluster."""
+    named = _FOLDER.fullmatch(_name_of(folder))
+    try:
+        if (group := repository.read_group(folder, storage)) is not None:
+            return group
+    except repository.DamagedError:
+        if named is None:
+            raise
+    if named is None or not is_directory(folder, storage) or not {LOG, BACKUPS} & {*storage.names(folder)}:
+        return None
+    return Group(_UNKNOWN_FORMAT, named[1], named[2], 0)
+
+
+def _clusters(prefix: str, storage: Storage) -> list[StoredCluster]:
+    names = storage.listdir(prefix) if is_directory(prefix, storage) else []
+    read = {name: _read_group(join(prefix, name), storage) for name in names if _FOLDER.fullmatch(name)}
+    groups = [group for name, group in read.items() if group is not None and group.name == name]
+    shards = sorted((group for group in groups if group.shard), key=lambda group: (group.shard, group.started_ms))
+    found = []
+    for head in sorted(
+        (group for group in groups if not group.shard), key=lambda group: (group.started_ms, group.name)
+    ):
+        own = (item for item in shards if (item.directory_id, item.timeline) == (head.directory_id, head.timeline))
+        found.append(StoredCluster(prefix, (head, *own), storage))
+    return found
+
+
+def _cluster_of(group: Group, prefix: str, storage: Storage) -> StoredCluster:
+    others = [] if group.shard is None else _clusters(prefix, storage)
+    return next((item for item in others if group in item.groups), StoredCluster(prefix, (group,), storage))
+
+
+def stored_clusters(source: str, storage: Storage) -> list[StoredCluster]:
+    """Return the clusters in a prefix, oldest first, or the one whose directory ``source`` is. Raises RaftKVError.
+
+    The list is empty if ``source`` is neither.
+    """
+    if is_log(source):
+        return []
+    with translate_errors(source):
+        named, prefix = _read_group(source, storage), parent_of(source)
+        if named is None or named.format == _UNKNOWN_FORMAT:
+            found = _clusters(source, storage)
+            return found if found or named is None else [StoredCluster(prefix, (named,), storage)]
+        if named.shard:
+            raise RaftKVError(f"{source} holds only shard {named.shard}; name the directory of shard 0, or {prefix}")
+        return [_cluster_of(named, prefix, storage)]
+
+
+def restorable(path: str, files: Files, more: Sequence[BaseFile] = ()) -> Coverage:
+    """Return what a log of a repository, a node's own archive or one of its runs can restore, with the bases ``more``.
+
+    Raises RaftKVError.
+    """
+    with translate_errors(path):
+        storage, folder = files if isinstance(files, Storage) else Storage(local=files), parent_of(path)
+        if is_log(path) and (group := _read_group(folder, storage)) is not None and group.name == _name_of(folder):
+            return _cluster_of(group, parent_of(folder), storage).coverage_of(group, more)
+        if (found := runs(path, files)) or not _name_of(path).isdecimal():
+            return coverage(path, found, files, more)
+        return coverage(
+            folder, [run for run in runs(folder, files) if _name_of(run.path) == _name_of(path)], files, more
+        )
+
+
+def restorable_times(folder: str, storage: Storage, shards: Collection[int] | None = None) -> tuple[int, int] | None:
+    """Return :meth:`StoredCluster.restorable_times` for the directory of shard 0 or of an unsharded cluster."""
+    return next((cluster.restorable_times(shards) for cluster in stored_clusters(folder, storage)), None)
