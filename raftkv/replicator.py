@@ -103,6 +103,8 @@ class PeerStatus:
     leader_priority: int = 0
     round_trip_s: float = -1.0
     """The network's round-trip time to the peer, or -1 if it is unknown."""
+    problem: str = ""
+    """The kind of its most serious known problem (:mod:`raftkv.health`); empty if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +170,10 @@ class ReplicationStatus:
     """Whether the latest configuration is still uncommitted."""
     cut: tuple[str, ...] = ()
     """The peers that this node blocks to simulate a partition."""
+    stalled: bool = False
+    """Whether the log or apply has waited too long for the disk."""
+    problem: str = ""
+    """The kind of problem that this node reports to its peers."""
     zone: str = ""
     leader_priority: int = 0
     quorum_round_trip_s: float = 0.0

@@ -29,7 +29,7 @@ from raftkv.admin.endpoint import Endpoint
 from raftkv.admin.shards import ShardAdmin
 from raftkv.client.conversion import report
 from raftkv.errors import BusyError, RaftKVError
-from raftkv.util.quorum import restart_refusal
+from raftkv.health import restart_refusal
 from raftkv.util.secret_files import fingerprint, read_secret_files
 from raftkv.versions import V10
 
@@ -122,13 +122,13 @@ def rollout_problem(pods: Sequence[str], voters: Sequence[str], ready: Iterable[
 
     A StatefulSet replaces its pods from the highest ordinal down, and waits only for those that it has replaced.
     """
-    healthy = set(ready)
+    healthy = dict.fromkeys(ready, "")
     if not healthy:
         return ""
     for pod in reversed(pods):
         if pod in healthy and pod in voters and (refusal := restart_refusal(pod, voters, healthy, is_growing=False)):
             return f"{pod} must not restart: {refusal}. Repair or delete those pods first"
-        healthy.add(pod)
+        healthy[pod] = ""
     return ""
 
 

@@ -6,16 +6,17 @@ Every function takes the client ports of some of the group's nodes, of which any
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.reports import read_report
 from raftkv.client.conversion import report
-from raftkv.errors import AuthError, BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.util.quorum import LAG_MAX, SILENT_MS, restart_refusal
-from raftkv.versions import V10
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.health import Health, Report, assess, restart_refusal
+from raftkv.versions import V10, V11
 
 PROBE_S: Final = 3.0
 """How long a node may take to report its state."""
@@ -58,6 +59,7 @@ class ShardState:
     """The nodes that answered, by id."""
     errors: dict[str, str] = field(default_factory=dict)
     """Why the other nodes did not, by address."""
+    health: Health = field(default_factory=Health)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,11 +67,12 @@ class _Report:
     endpoint: Endpoint
     status: Fields
     membership: Fields
+    info: Fields
     autopilot: Fields
 
     @property
     def members(self) -> list[Fields]:
-        return [item for item in map(report, self.membership["members"]) if item["role"] != "none"]
+        return [item for item in self.membership["members"] if item["role"] != "none"]
 
     @property
     def is_leader(self) -> bool:
@@ -86,6 +89,19 @@ class _Survey:
         leaders = [item for item in self.reports if item.is_leader]
         return max(leaders, key=lambda item: item.status["term"], default=None)
 
+    @property
+    def view(self) -> _Report:
+        return self.leader or max(self.reports, key=lambda item: item.status["configuration_index"])
+
+    @property
+    def health(self) -> Health:
+        return assess(
+            [
+                Report(item.status["node"], item.endpoint.address, item.membership, item.status, item.info, None)
+                for item in self.reports
+            ]
+        )
+
     def require_leader(self) -> _Report:
         if (leader := self.leader) is not None:
             return leader
@@ -96,13 +112,13 @@ class _Survey:
 def _read(node: Endpoint) -> _Report | Exception:
     try:
         with replace(node, timeout_s=min(node.timeout_s, PROBE_S), retry=False).connect(PROBE_S) as connection:
-            status = report(connection.request("RAFT.STATUS"))
-            membership = report(connection.request("RAFT.MEMBERS"))
+            own = read_report(connection, node.address)
+            status = own.status or report(connection.request("RAFT.STATUS"))  # raises the user's NOPERM
             has_autopilot = status.get("cluster_version", 0) >= V10
             autopilot = report(connection.request("RAFT.AUTOPILOT", "STATUS")) if has_autopilot else {}
     except (OSError, RaftKVError, ValueError) as error:
         return error
-    return _Report(node, status, membership, autopilot)
+    return _Report(node, status, own.membership, own.info, autopilot)
 
 
 def _survey(nodes: Sequence[Endpoint]) -> _Survey:
@@ -128,9 +144,8 @@ def observe(nodes: Sequence[Endpoint]) -> ShardState:
     survey = _survey(nodes)
     errors = {address: str(error) for address, error in survey.errors.items()}
     if not survey.reports:
-        return ShardState(errors=errors)
-    leader = survey.leader
-    view = leader or max(survey.reports, key=lambda item: item.status["configuration_index"])
+        return ShardState(errors=errors, health=survey.health)
+    leader, view = survey.leader, survey.view
     return ShardState(
         leader=leader.status["node"] if leader else "",
         cluster_version=view.status.get("cluster_version", 0),
@@ -143,6 +158,7 @@ def observe(nodes: Sequence[Endpoint]) -> ShardState:
         client_addresses=tuple(filter(None, (item["client_address"] for item in view.members))),
         nodes={item.status["node"]: _node_state(item.status) for item in survey.reports},
         errors=errors,
+        health=survey.health,
     )
 
 
@@ -162,9 +178,13 @@ def _send(leader: _Report, *words: str) -> None:
     """Send a request that is safe to repeat."""
     if (version := leader.status.get("supported_version", 0)) < V10:
         raise RaftKVError(f"autopilot needs cluster version {V10}, and the leader supports {version}: upgrade it")
+    _request(leader, "RAFT.AUTOPILOT", *words)
+
+
+def _request(leader: _Report, *words: str) -> None:
     try:
         with leader.endpoint.connect(leader.endpoint.timeout_s) as connection:
-            connection.request("RAFT.AUTOPILOT", *words)
+            connection.request(*words)
     except OSError as error:
         raise UnknownOutcomeError(f"the leader at {leader.endpoint.address} did not answer: {error}") from error
 
@@ -188,42 +208,44 @@ def _send_members(leader: _Report, members: Mapping[str, str]) -> None:
     _send(leader, *(["MEMBERS", *listed] if listed else ["OFF"]))
 
 
-def request_restart(nodes: Sequence[Endpoint], node_id: str) -> None:
+def request_restart(nodes: Sequence[Endpoint], node_id: str, stopped: Collection[str] = ()) -> None:
     """Return if the member may restart now. Otherwise raise RaftKVError with the reason.
 
-    ``nodes`` should include the member. It may also restart if some nodes answer and none of them knows a leader,
-    because there is then no quorum to protect.
+    ``nodes`` should include the member, and ``stopped`` names the members that are known not to run. Without a leader,
+    the member may restart only if it cannot be part of a quorum that the caller does not reach.
     """
     deadline = time.monotonic() + LEADERLESS_S
-    while _is_leaderless(survey := _survey(nodes), node_id):
+    while _is_leaderless(survey := _survey(nodes), node_id, stopped):
         if time.monotonic() >= deadline:
             return
         time.sleep(POLL_S)
     leader = survey.require_leader()
-    if leader.status.get("cluster_version", 0) >= V10:
+    if (version := leader.status.get("cluster_version", 0)) < V11:
+        _check_restart(leader, survey.health, node_id)
+    if version >= V10:
         _send(leader, "RESTART", node_id)
     else:
-        _check_restart(leader, node_id)
+        _request(leader, "RAFT.TOKEN")  # a leader that is cut off takes the members of the majority to be down
 
 
-def _is_leaderless(survey: _Survey, node_id: str) -> bool:
-    """Return whether ``node_id`` seems to have no leader. A node that refuses the caller may well have one."""
+def _is_leaderless(survey: _Survey, node_id: str, stopped: Collection[str]) -> bool:
+    """Return whether ``node_id`` has no leader: it says so, or too few voters are unaccounted for to have one."""
     if not survey.reports or any(item.membership["leader_id"] for item in survey.reports):
         return False
-    if any(item.status["node"] == node_id for item in survey.reports):
-        return True
-    return bool(survey.errors) and not any(isinstance(error, AuthError) for error in survey.errors.values())
+    known = {*stopped, *(item.status["node"] for item in survey.reports)}
+    voters = {item["node"] for item in survey.view.members if item["voter"]}
+    # The nodes that answer may have missed new voters, so the caller's nodes are counted as well.
+    is_minority = bool(voters) and 2 * len(voters - known) <= len(voters) and len(survey.errors) <= len(known)
+    return node_id in known or is_minority
 
 
-def _check_restart(leader: _Report, node_id: str) -> None:
-    """Apply the leader's rule for a cluster that cannot record permits, so the caller must be the only one to ask."""
+def _check_restart(leader: _Report, health: Health, node_id: str) -> None:
+    """Apply the leader's rule for older releases, whose members do not tell the leader their problems."""
     members = {item["node"]: item for item in leader.members}
     if node_id not in members:
         raise RaftKVError(f"{node_id} is not a member; the members are: {', '.join(members)}")
-    running = {name for name, item in members.items() if item["connected"] and 0 <= item["last_contact_ms"] < SILENT_MS}
-    running.add(leader.status["node"])
-    healthy = [name for name in running if members[name]["match_index"] and members[name]["lag"] <= LAG_MAX]
     voters = [name for name, item in members.items() if item["voter"]]
     is_growing = any(item["promote"] for item in members.values())
-    if node_id in running and (refusal := restart_refusal(node_id, voters, healthy, is_growing=is_growing)):
+    refusal = restart_refusal(node_id, voters, health.running, is_growing=is_growing)
+    if refusal and node_id in health.running:
         raise BusyError(f"{node_id} must not restart now: {refusal}")

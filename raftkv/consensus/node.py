@@ -174,6 +174,7 @@ class RaftNode:
         self.replica.snapshots.receiver.on_end = self._on_received
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
         self.replica.state_repair.on_repaired.append(self._on_repaired)
+        self.replica.autopilot.reported_problem = lambda member: self.replica.placement.problem_of(member, strict=True)
         self.replica.placement.understands = self._understands_placement
         self.replica.placement.on_transfer = self._on_preferred_transfer
 
@@ -311,6 +312,7 @@ class RaftNode:
                 self.replica.placement.forget(peer)
         else:
             self.replica.replication.link_down(peer)
+            self.replica.placement.link_down(peer)
         self._notify_link(peer, up)
         self._schedule_tick()
 
@@ -545,6 +547,8 @@ class RaftNode:
             configuration_index=configuration.index,
             changing=replica.membership.busy,
             cut=self.links.severed,
+            stalled=replica.stall.stalled or replica.stall.apply_stalled,
+            problem=replica.placement.problem_of(self.me.node_id),
             zone=replica.placement.zone,
             leader_priority=replica.placement.priority,
             quorum_round_trip_s=core.quorum_round_trip_s,
@@ -609,6 +613,7 @@ class RaftNode:
             zone=replica.placement.zone_of(peer),
             leader_priority=replica.placement.priority_of(peer),
             round_trip_s=replica.core.round_trips.get(peer, -1.0),
+            problem=replica.placement.problem_of(peer),
         )
 
     def transfer_leadership(self, node_id: str | None, done: Callable[[RaftKVError | None], None]) -> None:

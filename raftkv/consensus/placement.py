@@ -1,7 +1,7 @@
-"""Moves leadership to the healthy voter with the highest ``leader_priority``.
+"""Exchanges the members' health, and moves leadership to the healthy voter with the highest ``leader_priority``.
 
-Zones and priorities are settings, not replicated state. Once any member has either, all members send each other a
-:class:`PlacementReport` every second, and whenever their health changes. Elections ignore priorities, so that a
+Zones and priorities are settings, not replicated state. Members send each other a :class:`PlacementReport` every
+second, and whenever their most serious problem (:mod:`raftkv.health`) changes. Elections ignore priorities, so that a
 preferred member can never delay one. Instead, whoever was elected later transfers leadership
 (:mod:`raftkv.consensus.leadership`), and safety depends on nothing in this module.
 
@@ -32,6 +32,7 @@ from raftkv.consensus.replication import Replication
 from raftkv.consensus.stall import StallGuard
 from raftkv.consensus.transport.messages import PlacementReport
 from raftkv.errors import RaftKVError
+from raftkv.health import KINDS, is_healthy
 
 REPORT_S: Final = 1.0
 STABLE_S: Final = 10.0
@@ -42,16 +43,14 @@ PROBATION_S: Final = 600.0
 """Losing leadership within this time is a failure. Leading for longer clears a member's failures."""
 AFTER_STALL_S: Final = 60.0
 """How long a member counts as unhealthy after its disk has stalled. A follower's idle disk proves little."""
+MISSES_MAX: Final = 3
+"""A member is reported as lagging once it has been behind in this many reports in a row."""
 
-HEALTHY, DRAINING, NOT_APPLYING, STALLED, DISK_FULL, CUT_OFF = range(6)
-"""The values of :attr:`PlacementReport.health`."""
-_PROBLEMS: Final = {
-    DRAINING: "it is shutting down",
-    NOT_APPLYING: "it is paused or under repair",
-    STALLED: "its disk has stalled recently",
-    DISK_FULL: "its disk is full",
-    CUT_OFF: "it cannot reach the leader or a majority",
-}
+HEALTHY, STALLED, CUT_OFF = 0, 3, 5
+"""The values of :attr:`PlacementReport.health` that are not the code of a problem."""
+DRAINING: Final = KINDS["stopping"].code
+_CANNOT_LEAD: Final = {STALLED: "its disk has stalled recently", CUT_OFF: "it cannot reach the leader or a majority"}
+_KIND_OF: Final = dict.fromkeys([HEALTHY, *_CANNOT_LEAD], "") | {kind.code: name for name, kind in KINDS.items()}
 
 
 @dataclass(slots=True)
@@ -65,12 +64,24 @@ class Peer:
     reported_at: float = -math.inf
     keeps_up: bool = False
     """Whether it had applied ``due_index`` in time, at the last check."""
+    misses: int = 0
+    """The number of checks in a row at which it had not."""
     due_index: int = 0
     """This node's commit index at ``checked_at``."""
     checked_at: float = -math.inf
     ready_since: float = math.inf
     """Maintained only on the leader."""
     failures: int = 0
+
+    @property
+    def problem(self) -> str:
+        return _KIND_OF.get(self.health, "unknown")
+
+    def why_not_ready(self) -> str:
+        """Return why it should not lead according to its last report, or an empty string."""
+        if not is_healthy(self.problem):
+            return KINDS[self.problem].summary
+        return _CANNOT_LEAD.get(self.health) or ("" if self.keeps_up else KINDS["lagging"].summary)
 
 
 _UNKNOWN: Final = Peer()
@@ -98,14 +109,14 @@ class Placement:
         self.stable_s = max(STABLE_S, 4 * core.timing.election_max_s)
         self.understands: Callable[[str], bool] = lambda _peer: True
         """Returns whether a peer's release can decode a :class:`PlacementReport`."""
-        self.is_disk_full: Callable[[], bool] = lambda: False
         self.on_transfer: Callable[[str], object] = lambda _target: None
         self.is_active = False
-        """Whether any member has had a zone or a priority. Until then, nothing is sent and :meth:`tick` is not needed."""
+        """Whether any member has had a zone, a priority or its health to report. Until then, nothing is sent."""
         self._peers: dict[str, Peer] = {}
         # A resting member ticks once per second, or twice per election timeout if that is less often.
         self._fresh_s = 3 * REPORT_S + core.timing.election_min_s
         self._health = HEALTHY
+        self._own_problem = ""
         self._is_draining = False
         self._report_due = self._stalled_until = -math.inf
         self._leader, self._leader_since = "", 0.0
@@ -119,6 +130,18 @@ class Placement:
         if (zone, priority) != (self.zone, self.priority):
             self.zone, self.priority, self.is_active = zone, priority, True
             self.announce()
+
+    def set_problem(self, kind: str) -> None:
+        """Set the kind of this node's most serious problem, which is empty if it has none."""
+        if kind != self._own_problem or not self.is_active:
+            self._own_problem, self.is_active = kind, True
+            self.announce()
+
+    def link_down(self, name: str) -> None:
+        """Stop trusting a peer's last report, because the peer may return as a new process with less data."""
+        if (peer := self._peers.get(name)) is not None:
+            peer.reported_at = peer.checked_at = -math.inf
+            peer.misses = 0
 
     def announce(self) -> None:
         """Send reports at the next tick."""
@@ -158,8 +181,9 @@ class Placement:
         if now - peer.checked_at >= REPORT_S / 2:  # reports that arrive together left it no time to apply
             is_recent = now - peer.checked_at < self._fresh_s
             peer.keeps_up = report.applied >= (peer.due_index if is_recent else core.committed)
+            peer.misses = 0 if peer.keeps_up else peer.misses + 1
             peer.due_index, peer.checked_at = core.committed, now
-        if peer.health != HEALTHY or not peer.keeps_up:
+        if peer.why_not_ready():
             peer.ready_since = math.inf
 
     def _pin(self, term: int) -> None:
@@ -182,6 +206,19 @@ class Placement:
 
     def priority_of(self, name: str) -> int:
         return self.priority if name == self._core.node_id else self._peers.get(name, _UNKNOWN).priority
+
+    def problem_of(self, name: str, *, strict: bool = False) -> str:
+        """Return the kind of a member's most serious known problem, or an empty string.
+
+        With ``strict``, a peer is lagging unless a recent report shows that it keeps up.
+        """
+        if name == self._core.node_id:
+            return "stopping" if self._is_draining else self._own_problem
+        peer = self._peers.get(name, _UNKNOWN)
+        if not self._is_fresh(peer):
+            return "lagging" if strict and self.is_active and self.understands(name) else ""
+        is_behind = peer.misses >= (1 if strict else MISSES_MAX)
+        return "lagging" if is_behind and (is_healthy(peer.problem) or peer.problem == "disk_full") else peer.problem
 
     def rank(self, name: str) -> int:
         """Rank a voter as the successor of this leader, which has to give up leadership now.
@@ -223,9 +260,7 @@ class Placement:
         """Return why a peer is not ready to lead, or an empty string."""
         if not (self._is_fresh(peer) and self._replication.is_alive(name)):
             return "it does not respond"
-        if peer.health != HEALTHY:
-            return _PROBLEMS.get(peer.health, "it is unhealthy")
-        return "" if peer.keeps_up else "it is catching up"
+        return peer.why_not_ready()
 
     def _period_s(self, peer: Peer) -> float:
         return self.stable_s * (1 << peer.failures)
@@ -253,17 +288,18 @@ class Placement:
 
     def _own_health(self, now: float) -> int:
         core = self._core
-        if self._is_draining:
-            return DRAINING
+        problem = self.problem_of(core.node_id)
+        if not is_healthy(problem):
+            return KINDS[problem].code
         if core.apply_paused or core.state_invalid or self._membership.repairing:
-            return NOT_APPLYING
+            return KINDS["paused"].code  # at once, before the server has noticed
         if now < self._stalled_until:
             return STALLED
-        if self.is_disk_full():
-            return DISK_FULL
         linked = sum(peer.hears_us and self._is_fresh(peer) for name, peer in self._peers.items() if name in core.peers)
         has_leader = core.is_leader or self._election.has_leader_contact
-        return HEALTHY if has_leader and core.is_majority(linked) else CUT_OFF
+        if not (has_leader and core.is_majority(linked)):
+            return CUT_OFF
+        return KINDS[problem].code if problem else HEALTHY
 
     def _send_reports(self) -> None:
         core = self._core

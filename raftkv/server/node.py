@@ -20,6 +20,7 @@ from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.replicator import Applied
 from raftkv.server.access import AccessControl, BootstrapUsers
 from raftkv.server.client_state import Accounting, ClientRegistry
+from raftkv.server.commands.own_health import HEALTH_CHECK_S, group_health, own_problems
 from raftkv.server.commands.sentinel import publish_switch_master
 from raftkv.server.connections import (
     BatchReader,
@@ -110,6 +111,7 @@ class ServerNode:
         )
         self.batch_reader: SocketReader = BatchReader(self, group.input_round)
         group.shards.control.participant.check_caller = partial(check_caller, self)
+        group.shards.control.health = partial(group_health, self)
         self.proxy = Proxy(self)
         self.plugins = PluginService(self)
         offsite = OffsiteCopies(self, group.raft)
@@ -129,6 +131,7 @@ class ServerNode:
             self.supervisor,  # after access and routing, which connections consult when the settings change
             self.plugins,
             offsite,
+            Periodic(self._report_health),
             group,  # after the supervisor, so that clients are closed before the group stops
             YoungGenerationLimit(thread_cpu_clock()),
             LazyFreeing(self.clock.monotonic),
@@ -137,7 +140,15 @@ class ServerNode:
         self._components.apply_settings(settings)
         self._has_tiered = False
         self._adapt_to_tiering()
+        self._health_due = self.now
+        self._report_health()
         self._housekeeper = Housekeeper(asyncio.get_running_loop(), self._step)
+
+    def _report_health(self) -> None:
+        """Let the other members know this node's most serious problem."""
+        if self.now >= self._health_due:
+            self._health_due = self.now + HEALTH_CHECK_S
+            self.group.raft.replica.placement.set_problem(next((item.kind for item in own_problems(self)), ""))
 
     def _expose(self, group: RaftGroup) -> None:
         """Make commands and connections use the components of this Raft group.

@@ -106,7 +106,7 @@ def _deterministic():
         yield
 
 
-def test_without_zones_and_priorities_nothing_is_sent():
+def test_without_anything_to_report_nothing_is_sent():
     world = World(0, 0, 0)
     world.run(3)
     assert world.leader_id
@@ -240,7 +240,7 @@ def test_a_member_that_does_not_apply_is_not_chosen():
     [
         (lambda replica: replica.placement.drain(), "it is shutting down"),
         (lambda replica: replica.core.halt("a test"), "it does not respond"),
-        (lambda replica: setattr(replica.placement, "is_disk_full", lambda: True), "its disk is full"),
+        (lambda replica: replica.placement.set_problem("disk_full"), "its disk is full"),
         (lambda replica: setattr(replica.core, "state_invalid", True), "it is paused or under repair"),
     ],
 )

@@ -23,6 +23,7 @@ MAY_IMPORT: Final = {
     "raftkv.errors": "",
     "raftkv.versions": "",
     "raftkv.revision": "",
+    "raftkv.health": "",
     "raftkv.serialization": "",
     "raftkv.grpc": "",
     "raftkv.util": "errors",
@@ -93,7 +94,7 @@ SERVER_MAY_IMPORT: Final = {
     "offsite": "runtime disk shards connections",
     "proxy": "runtime telemetry client_state tracking watch shards commands connections",
     "http_api": "proxy telemetry client_state commands connections monitoring console",
-    "grpc": "proxy telemetry monitoring http_api",
+    "grpc": "proxy telemetry commands monitoring http_api",
     "process": "runtime telemetry tls analytics client_state access",
     "group": "vectors tier catalog runtime telemetry analytics faults writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual process shards handover branch_clients database_claims",
     "node": "offsite plugins runtime telemetry tls client_state disk pubsub access memory eventual context commands connections monitoring proxy process group shards",
@@ -147,6 +148,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
 """The only packages that may import each of these modules."""
 
 PURE: Final = (
+    "raftkv.health",
     "raftkv.protocol",
     "raftkv.geo",
     "raftkv.documents",
@@ -227,7 +229,13 @@ def layers(source: Source) -> Iterator[str]:
         if not within(name, "raftkv") or within(name, layer):
             continue
         part = name.split(".")[1] if "." in name else ""
-        if part not in MAY_IMPORT[layer].split() and part not in {"", "__version__", "versions", "serialization"}:
+        if part not in MAY_IMPORT[layer].split() and part not in {
+            "",
+            "__version__",
+            "versions",
+            "serialization",
+            "health",
+        }:
             allowed = ", ".join(MAY_IMPORT[layer].split()) or "nothing of raftkv"
             yield f"{source.path}:{line}: {layer} imports {name}; imports point down, it may import {allowed}"
 

@@ -64,7 +64,11 @@ def _observe(endpoint: Endpoint) -> ShardState:
 
 def _show(state: ShardState, as_json: bool) -> None:
     if as_json:
-        print(json.dumps({name: value for name, value in asdict(state).items() if name not in {"nodes", "errors"}}))
+        print(
+            json.dumps(
+                {name: value for name, value in asdict(state).items() if name not in {"nodes", "errors", "health"}}
+            )
+        )
         return
     progress = "the voters match" if state.settled else state.waiting or "a change is in progress"
     print(f"autopilot is on: {progress}" if state.desired else "autopilot is off")

@@ -97,17 +97,18 @@ def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
 
     Exit code 1 if writes cannot succeed or the node cannot be queried.
     """
-    from raftkv.cli.cluster.health import UNAVAILABLE
     from raftkv.cli.cluster.members import health_text
     from raftkv.cli.cluster.survey import check_health
+    from raftkv.health import UNAVAILABLE
 
     try:
         health = check_health(endpoint)
     except (RaftKVError, OSError) as error:
         fail(error)
     fields = {"health": health.verdict, "reasons": health.reasons, "warnings": health.warnings}
-    links = {"round_trips_us": health.round_trips_us}
-    print(json.dumps(fields | health.membership | links) if as_json else health_text(health))
+    first_ms, last_ms = health.restorable_ms or (None, None)
+    more = {"round_trips_us": health.round_trips_us, "restorable_from_ms": first_ms, "restorable_to_ms": last_ms}
+    print(json.dumps(fields | health.membership | more) if as_json else health_text(health))
     raise typer.Exit(int(health.verdict == UNAVAILABLE))
 
 

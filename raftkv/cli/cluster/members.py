@@ -15,11 +15,11 @@ from typing import Any, Final
 
 from raftkv.admin import tls
 from raftkv.cli import tables
-from raftkv.cli.cluster.health import FAILED, Health
 from raftkv.client import RaftKV
 from raftkv.client.conversion import report
 from raftkv.config import PEER_PORT_OFFSET
 from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.health import FAILED, Health
 from raftkv.util.setting_types import PORT_MAX, is_loopback, join_address, split_address
 
 POLL_S: Final = 0.2
@@ -174,7 +174,12 @@ def health_text(health: Health) -> str:
     membership = Membership(health.membership | {"members": members})
     lines = [f"{health.verdict}: {first}", *(f"  {item}" for item in rest)]
     lines += [f"warning: {text if text.isprintable() else ascii(text)}" for text in health.warnings]
-    lines += [summary(membership), "", table(membership)]
+    lines.append(summary(membership))
+    if health.restorable_ms:
+        lines.append(f"restorable from {' to '.join(map(_format_time, health.restorable_ms))} UTC")
+    elif health.has_backups:
+        lines.append("no restorable time is known")
+    lines += ["", table(membership)]
     if placement := placement_table(members, health.round_trips_us):
         lines += ["", placement]
     return "\n".join(lines)
@@ -238,6 +243,8 @@ def _row(member: Fields, membership: Membership) -> list[str]:
     notes = []
     if not member["connected"]:
         notes.append("not connected")
+    elif member.get("state", "up") != "up":
+        notes.append(member["state"])
     supported, limit = member.get("supported_version", 0), member.get("max_cluster_version", 0)
     if membership.is_too_old(member):
         notes.append("too old for this cluster: upgrade it")

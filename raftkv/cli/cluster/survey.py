@@ -6,17 +6,18 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.endpoint import Endpoint
-from raftkv.cli.cluster.health import UNAVAILABLE, Health, Report, assess, best_view
-from raftkv.client.conversion import info, report
+from raftkv.admin.reports import read_report
+from raftkv.client.conversion import report
 from raftkv.errors import RaftKVError
+from raftkv.health import UNAVAILABLE, Health, Report, assess, best_view
 from raftkv.protocol.typed import ErrorText
 
 PROBE_S: Final = 2.0
-"""Timeout for probing one member. It exceeds ``quorum.SILENT_MS``, so the leader has noticed a frozen member
+"""Timeout for probing one member. It exceeds ``SILENT_MS``, so the leader has noticed a frozen member
 by then.
 """
 RECHECK_S: Final = 3.0
@@ -28,8 +29,8 @@ _FAILURES: Final = (OSError, RaftKVError, ValueError)
 def check_health(node: Endpoint) -> Health:
     """Assess the cluster's health, retrying while the cluster is unavailable.
 
-    During a startup or an election, retry until the timeout of ``node``. For any other outage, retry for
-    :data:`RECHECK_S`.
+    During a startup or an election, retry until the timeout of ``node``. For any other outage, and while
+    a member is connecting or catching up, retry for :data:`RECHECK_S`.
     """
     deadline = time.monotonic() + node.timeout_s
     settled_at = deadline
@@ -42,14 +43,14 @@ def check_health(node: Endpoint) -> Health:
         else:
             now = time.monotonic()
             settled_at = deadline if health.recovering else min(settled_at, now + RECHECK_S)
-            if health.verdict != UNAVAILABLE or now >= settled_at:
+            if not (health.verdict == UNAVAILABLE or health.settling) or now >= settled_at:
                 return health
         time.sleep(POLL_S)
 
 
 def _survey(node: Endpoint) -> list[Report]:
     with node.connect(node.timeout_s) as connection:
-        first = _read(connection, node.address)
+        first = read_report(connection, node.address)
     probe = replace(node, timeout_s=max(PROBE_S, node.timeout_s / 4), retry=False)
     found: dict[str, Report] = {}
     asked: set[str] = set()
@@ -69,7 +70,7 @@ def _survey(node: Endpoint) -> list[Report]:
     view = best_view(reports)
     # ``view`` was read before the probes finished. Read it again to see which members have been silent since.
     with suppress(*_FAILURES), probe.at(view.address).connect(probe.timeout_s) as connection:
-        fresh = replace(_read(connection, view.address), node=view.node, confirmed=view.confirmed)
+        fresh = replace(read_report(connection, view.address), node=view.node, confirmed=view.confirmed)
         return [fresh if report is view else report for report in reports]
     return reports
 
@@ -82,7 +83,7 @@ def _addresses(reports: list[Report]) -> dict[str, str]:
 
 def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[str, Report]) -> None:
     with suppress(*_FAILURES), node.at(address).connect(node.timeout_s) as connection:
-        own = _read(connection, address)
+        own = read_report(connection, address)
         # Behind NAT or a port forward, an advertised address may lead to a different node.
         if own.node not in {name, ""} or own.membership["cluster"] != first.membership["cluster"]:
             return
@@ -91,7 +92,7 @@ def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[s
             confirmed = _confirm(connection, own, time.monotonic() + node.timeout_s)
             found[name] = replace(own, confirmed=confirmed)
             # Read the status again: if the barrier waited for an election, ``own`` does not name the new leader.
-            found[name] = replace(_read(connection, address), node=name, confirmed=confirmed)
+            found[name] = replace(read_report(connection, address), node=name, confirmed=confirmed)
 
 
 def _confirm(connection: Connection, own: Report, deadline: float) -> bool | None:
@@ -108,20 +109,3 @@ def _confirm(connection: Connection, own: Report, deadline: float) -> bool | Non
             return False
         time.sleep(POLL_S)
     return True
-
-
-def _read(connection: Connection, address: str) -> Report:
-    membership = report(connection.request("RAFT.MEMBERS"))
-    membership["members"] = [report(item) for item in membership["members"]]
-    status = report(_if_permitted(connection, "RAFT.STATUS") or [])
-    memory = info(_if_permitted(connection, "INFO", "memory") or b"")
-    return Report(status.get("node", ""), address, membership, status, memory_full=memory.get("memory_full") == "1")
-
-
-def _if_permitted(connection: Connection, *words: str) -> Any:
-    try:
-        return connection.request(*words)
-    except ReplyError as error:
-        if error.code != "NOPERM":
-            raise
-        return None

@@ -105,16 +105,18 @@ def _changes(endpoint: Endpoint, **options: Any) -> Iterator[Changes]:
 def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
     """Show each shard's state, leader, size and slots, and the progress of a running plan.
 
-    Exit code 1 if some slots cannot be served or the node cannot be queried.
+    Exit code 1 if writes to some slots cannot succeed or the node cannot be queried.
     """
-    from raftkv.cli.cluster.health import UNAVAILABLE
-    from raftkv.cli.shards.render import assess, status_text
+    from raftkv.cli.shards.render import status_text
+    from raftkv.health import UNAVAILABLE, assess_shards
 
     with _changes(endpoint) as changes:
         status = changes.admin.status()
-    verdict, reasons = assess(status)
-    print(json.dumps({"health": verdict, "reasons": reasons} | status) if as_json else status_text(status))
-    raise typer.Exit(int(verdict == UNAVAILABLE))
+    health = assess_shards(status)
+    print(
+        json.dumps({"health": health.verdict, "reasons": health.reasons} | status) if as_json else status_text(status)
+    )
+    raise typer.Exit(int(health.verdict == UNAVAILABLE))
 
 
 @_with_options(*_OPTIONS)

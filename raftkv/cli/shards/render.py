@@ -6,45 +6,19 @@ from typing import Final
 
 from raftkv.admin.shards import Json, is_removed, is_running
 from raftkv.cli import tables
-from raftkv.cli.cluster.health import DEGRADED, HEALTHY, UNAVAILABLE
+from raftkv.health import assess_shards
 
 BAR_WIDTH: Final = 20
 RANGES_SHOWN: Final = 4
 TRANSFERS_SHOWN: Final = 40
-IN_DOUBT_SHOWN: Final = 5
-"""How many transactions are listed for each shard. ``--json`` has them all."""
-
-
-def assess(status: Json) -> tuple[str, list[str]]:
-    """Return the verdict and its reasons. The cluster is unavailable if some of its slots cannot be served."""
-    outages: list[str] = []
-    problems: list[str] = []
-    for shard in status["shards"]:
-        name = f"shard {shard['number']}"
-        if shard["state"] == "retired":
-            continue
-        if shard["error"] or not shard["leader"]:
-            reason = f"{name} is unavailable: {shard['error'] or 'it has no leader'}"
-            (outages if shard["slots"] else problems).append(reason)
-        elif down := [member["node_id"] for member in shard["members"] if not member["reachable"]]:
-            problems.append(f"{name}: {', '.join(down)} cannot be reached")
-        problems += [f"{name}: {_in_doubt_text(item)}" for item in shard.get("in_doubt", ())[:IN_DOUBT_SHOWN]]
-    reported = {shard["error"] for shard in status["shards"]}
-    problems += [error for error in status["errors"] if error not in reported]
-    return UNAVAILABLE if outages else DEGRADED if problems else HEALTHY, outages + problems
-
-
-def _in_doubt_text(item: Json) -> str:
-    locked = ", ".join(item["keys"]) or _count(item["slots"], "slot")
-    age_s = item["age_ms"] / 1000
-    return f"transaction {item['id']} has locked {locked} for {age_s:.0f} s, and waits for shard {item['decider']}"
 
 
 def status_text(status: Json) -> str:
     """Format the output of ``raftkv shards status``."""
     if not status["enabled"]:
         return "not sharded: one Raft group owns all slots. To add a shard: raftkv shards add HOST:PORT"
-    verdict, reasons = assess(status)
+    health = assess_shards(status)
+    verdict, reasons = health.verdict, health.reasons
     serving = [shard for shard in status["shards"] if not is_removed(shard)]
     first, *rest = reasons or [_count(len(serving), "shard") + ", all members are up"]
     lines = [f"{verdict}: {first}", *(f"  {reason}" for reason in rest)]

@@ -4,8 +4,8 @@ The desired members and the permit are part of the configuration, so a new leade
 Every step is an ordinary single-server change (:mod:`raftkv.consensus.membership.manager`), so Raft's safety does not
 depend on this module. Its rules protect availability:
 
-* A desired member joins as a learner, and is promoted once it has been *healthy* for a stable period: it responds, and
-  holds the entries that were committed a second ago.
+* A desired member joins as a learner, and is promoted once it has been *healthy* for a stable period: it responds, has
+  applied the entries that were committed a second ago, and reports no serious problem (:mod:`raftkv.health`).
 * A voter that is not desired stays until its replacement is a voter, so the cluster never has fewer voters than
   desired because of autopilot. It also stays until most desired members are voters, or if it runs, until all are stable.
 * A desired member is never removed, however long it is down. If it returns with an empty data directory, it is
@@ -27,8 +27,8 @@ from raftkv.consensus.membership.configuration import Change, Configuration, Per
 from raftkv.consensus.membership.manager import Done, Membership
 from raftkv.consensus.replication import Replication
 from raftkv.errors import BusyError, RaftKVError
+from raftkv.health import KINDS, is_healthy, restart_refusal
 from raftkv.replicator import Add, AutopilotStatus, Promote, Remove
-from raftkv.util.quorum import restart_refusal
 
 STABLE_S: Final = 5.0
 """How long a learner must have been healthy before its promotion, unless two maximum election timeouts are longer."""
@@ -48,6 +48,8 @@ class Autopilot:
         self.stable_s = max(STABLE_S, 2 * core.timing.election_max_s)
         self.boot_of: Callable[[str], str] = lambda _member: ""
         """Returns the id of a member's current process, or an empty string if it is unknown."""
+        self.reported_problem: Callable[[str], str] = lambda _member: ""
+        """Returns the kind of the most serious problem in a member's last report, or an empty string."""
         self._term = -1
         self._due_index = self._next_due_index = 0
         """The commit index at the last two samples. A healthy member holds the older one."""
@@ -71,12 +73,13 @@ class Autopilot:
     def _is_running(self, member: str) -> bool:
         return member == self._core.node_id or self._replication.is_alive(member)
 
-    def _is_healthy(self, member: str) -> bool:
-        if member == self._core.node_id:
-            return True
+    def _kind_of_problem(self, member: str) -> str:
         progress = self._replication.progress.get(member)
         holds_log = progress is not None and not progress.needs_snapshot and progress.match_index >= self._due_index
-        return holds_log and self._replication.is_alive(member)
+        return self.reported_problem(member) if holds_log or member == self._core.node_id else "lagging"
+
+    def _is_healthy(self, member: str) -> bool:
+        return self._is_running(member) and is_healthy(self._kind_of_problem(member))
 
     def _problem(self, member: str) -> str:
         """Return why a member is not stable, or an empty string."""
@@ -84,7 +87,8 @@ class Autopilot:
             is_new = not self._membership.latest.require(member).disk
             return f"{member} does not respond" + ("; start it with --join and an empty data directory" * is_new)
         if member not in self._healthy_since:
-            return f"{member} is catching up"
+            kind = self._kind_of_problem(member) or "lagging"
+            return f"{member} is catching up" if kind == "lagging" else f"{member} is unhealthy: {KINDS[kind].summary}"
         if self._core.monotonic() - self._healthy_since[member] < self.stable_s:
             return f"{member} must stay healthy for {self.stable_s:g} s"
         return ""
@@ -170,8 +174,8 @@ class Autopilot:
             raise BusyError(f"{latest.permit.node_id} holds the restart permit; retry when it has restarted")
         self._sample(self._core.monotonic())
         is_growing = len(latest.desired) > len(latest.voters) or any(item.promote for item in latest.members)
-        healthy = list(filter(self._is_healthy, latest.voters))
-        if refusal := restart_refusal(member, latest.voters, healthy, is_growing=is_growing):
+        running = {name: self._kind_of_problem(name) for name in filter(self._is_running, latest.ids)}
+        if refusal := restart_refusal(member, latest.voters, running, is_growing=is_growing):
             raise BusyError(f"{member} must not restart now: {refusal}")
 
     def _has_ended(self, permit: Permit, now: float) -> bool:

@@ -11,10 +11,11 @@ from typing import Final
 from raftkv import __version__
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import RaftKVError
+from raftkv.health import DEGRADED, HEALTHY, UNAVAILABLE, why_not_serving
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import completed
-from raftkv.server.commands.alarms import alarm_texts
 from raftkv.server.commands.common import text
+from raftkv.server.commands.own_health import group_health, own_problems
 from raftkv.server.context import Node, ServerContext, databases_of
 
 QUORUM_TIMEOUT_S: Final = 1.0
@@ -66,11 +67,9 @@ async def health(context: ServerContext, _argv: Argv) -> Reply:
     node = context.node
     failure = await _why_unavailable(node)
     status = node.replicator.status()
-    unreached = [f"no link to {name}" for name, peer in sorted(status.peers.items()) if not peer.connected]
-    membership = [status.repairing, status.incarnation_conflict, status.bootstrapping]
-    problems = list(filter(None, [failure, *membership, *alarm_texts(node), *unreached]))
+    problems = [failure] * bool(failure) + group_health(node).reasons
     body = {
-        "status": "unavailable" if failure else "degraded" if problems else "healthy",
+        "status": UNAVAILABLE if failure else DEGRADED if problems else HEALTHY,  # reads work while writes are rejected
         "problems": problems,
         "node": status.node_id,
         "role": status.role,
@@ -82,8 +81,7 @@ async def health(context: ServerContext, _argv: Argv) -> Reply:
 
 async def _why_unavailable(node: Node) -> str:
     """Return why a linearizable read fails, or "" if it succeeds. Only a read can detect a recent partition."""
-    status = node.replicator.status()
-    if reason := status.halted or status.apply_paused or node.shards.data_loss:
+    if reason := why_not_serving(own_problems(node)):
         return reason
     try:
         await asyncio.wait_for(completed(node.replicator.read_barrier), QUORUM_TIMEOUT_S)

@@ -202,9 +202,13 @@ def _persistence(node: Node, status: ReplicationStatus) -> Fields:
         "disk_slow_syncs": node.disk.slow_syncs,
         "disk_wait_ms": round(1000 * node.disk.waits_s),
         "disk_alarms": ",".join(f"{alarm.node}:{alarm.kind}" for alarm in node.machine.alarms.active),
-        **_archive(node, status),
-        **_scheduled_backups(node),
+        **backup_fields(node, status),
     }
+
+
+def backup_fields(node: Node, status: ReplicationStatus) -> Fields:
+    """Return the fields about the archive and backups, which are also inputs of the node's health."""
+    return {**_archive(node, status), **_scheduled_backups(node)}
 
 
 def _scheduled_backups(node: Node) -> Fields:

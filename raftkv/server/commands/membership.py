@@ -94,19 +94,23 @@ def raft_nodes(context: ServerContext, _argv: Argv) -> Reply:
     complexity="O(N) with N the number of members",
 )
 def raft_members(context: ServerContext, _argv: Argv) -> Reply:
-    status = context.node.replicator.status()
+    return membership_fields(context.node)
+
+
+def membership_fields(node: Node) -> dict[bytes, Reply]:
+    """Return the reply to RAFT.MEMBERS."""
+    status = node.replicator.status()
     return {
         b"cluster": status.cluster_id.encode(),
         b"leader_id": status.leader_id.encode(),
         b"term": status.term,
         b"configuration_index": status.configuration_index,
         b"changing": int(status.changing),
-        b"members": [
-            _member_fields(member, status) | _versions(member, status, context.node) for member in members(context.node)
-        ],
-        b"eventual_databases": list(context.node.machine.eventual),
-        b"cluster_version": context.node.machine.cluster_version,
-    } | ({} if context.node.machine.shards.number is None else {b"shard": context.node.machine.shards.number})
+        b"members": [_member_fields(member, status) | _versions(member, status, node) for member in members(node)],
+        b"heartbeat_ms": node.settings.heartbeat_ms,
+        b"eventual_databases": list(node.machine.eventual),
+        b"cluster_version": node.machine.cluster_version,
+    } | ({} if node.machine.shards.number is None else {b"shard": node.machine.shards.number})
 
 
 def _versions(member: Member, status: ReplicationStatus, node: Node) -> dict[bytes, Reply]:
@@ -139,6 +143,7 @@ def _member_fields(member: Member, status: ReplicationStatus) -> dict[bytes, Rep
         b"zone": state.zone.encode(),
         b"leader_priority": state.leader_priority,
         b"round_trip_us": 0 if member.is_self else _round_trip_us(status.peers[member.node_id]),
+        b"problem": state.problem.encode(),
     }
 
 

@@ -16,6 +16,7 @@ from raftkv.protocol.tokens import format_token
 from raftkv.server.client_state import completed
 from raftkv.server.commands.alarms import alarm_texts
 from raftkv.server.commands.common import text
+from raftkv.server.commands.own_health import own_problems
 from raftkv.server.commands.replication import acknowledged_index
 from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext
@@ -92,6 +93,7 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"zone_warning": status.zone_warning.encode(),
         b"leader_preference": status.leader_preference.encode(),
         b"autopilot_waiting": status.autopilot.waiting.encode(),
+        b"problems": [str(problem).encode(errors="backslashreplace") for problem in own_problems(node)],
         b"alarms": [text.encode() for text in alarm_texts(node)],
         b"cut": [peer.encode() for peer in status.cut],
         b"halted": status.halted.encode(),

@@ -101,7 +101,6 @@ def make_replica(
     )
     raft.links.address_book.routes, raft.links.address_book.connector = settings.peer_routes, connector
     raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
-    raft.replica.placement.is_disk_full = lambda: disk.machine.alarms.nospace_alarm(settings.node_id) is not None
     membership = raft.replica.membership
     # A restored member knows no disk ids at first, so it would follow a cluster that empty members founded without it.
     membership.needs_all_founders = settings.bootstrap == "all" or is_restored_id(raft.me.cluster_id)

@@ -9,6 +9,8 @@ from typing import Final
 
 from google.protobuf.wrappers_pb2 import Int32Value, StringValue
 
+from raftkv.health import why_not_serving
+from raftkv.server.commands.own_health import own_problems
 from raftkv.server.http_api import ProblemError
 from raftkv.server.proxy import ProxyHost
 
@@ -23,4 +25,4 @@ def check(node: ProxyHost | None, request: Request) -> Int32Value:
     """Return the status of the named service, or of the server if the name is empty. Raises ProblemError."""
     if request.value not in {"", _SERVICE}:
         raise ProblemError("NOKEY", f"there is no such service; name {_SERVICE}, or none")
-    return Int32Value(value=_NOT_SERVING if node is None or node.replicator.status().halted else _SERVING)
+    return Int32Value(value=_NOT_SERVING if node is None or why_not_serving(own_problems(node)) else _SERVING)

@@ -26,10 +26,12 @@ from prometheus_client.exposition import choose_encoder
 
 from raftkv import __version__
 from raftkv.errors import BusyError, RaftKVError
+from raftkv.health import why_not_serving
 from raftkv.machine.batch import Group
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup
 from raftkv.server.commands.alarms import alarm_texts
+from raftkv.server.commands.own_health import own_problems
 from raftkv.server.context import Node
 from raftkv.server.monitoring.prometheus import make_registry
 from raftkv.server.telemetry import Progress, internal_errors
@@ -164,18 +166,18 @@ async def _health(request: web.Request) -> web.StreamResponse:
     body: dict[str, Any] = {"status": "halted" if status.halted else "ok", "node": status.node_id}
     if status.halted:
         body["reason"] = status.halted
-    body |= _alarms(node)
+    body |= _findings(node)
     body |= {"role": status.role, "version": __version__, "uptime_s": round(node.clock.monotonic() - node.started, 3)}
     return _json(body, 503 if status.halted else 200)
 
 
-def _alarms(node: Node) -> dict[str, Any]:
-    """Return the active alarms as an extra field for a probe's response.
+def _findings(node: Node) -> dict[str, Any]:
+    """Return the active alarms and the kinds of this node's problems, as extra fields for a probe's response.
 
-    Alarms do not change the HTTP status: reads and deletes still work, and a restart would free no space.
+    Most do not change the HTTP status: reads still work, and all members would fail their probes at once.
     """
-    texts = alarm_texts(node)
-    return {"alarms": texts} if texts else {}
+    found = {"alarms": alarm_texts(node), "problems": [problem.kind for problem in own_problems(node)]}
+    return {name: items for name, items in found.items() if items}
 
 
 async def _ready(request: web.Request) -> web.StreamResponse:
@@ -189,7 +191,7 @@ async def _ready(request: web.Request) -> web.StreamResponse:
         body["reason"] = reason
     if reason and not node.recovery.finished:
         body["recovery"] = node.recovery.status().as_dict()
-    body |= _alarms(node)
+    body |= _findings(node)
     body |= {
         "role": status.role,
         "voter": status.voter,
@@ -206,7 +208,7 @@ async def _ready_eventual(request: web.Request) -> web.StreamResponse:
     node = request.app[_NODE]
     reason = "no database is eventual" if node.eventual is None else node.eventual.why_not_ready()
     body: dict[str, Any] = {"status": "not ready" if reason else "ready", "node": node.settings.node_id}
-    return _json(body | ({"reason": reason} if reason else {}) | _alarms(node), 503 if reason else 200)
+    return _json(body | ({"reason": reason} if reason else {}) | _findings(node), 503 if reason else 200)
 
 
 def _sync_timeout_s(request: web.Request) -> float:
@@ -236,22 +238,8 @@ async def _why_not_ready(node: Node, barriers: _Barriers, wait_s: float, *, sync
 
 async def _probe(node: Node, barriers: _Barriers) -> str:
     status = node.replicator.status()
-    if status.halted:
-        return status.halted
-    if status.apply_paused:
-        return status.apply_paused
-    if status.repairing:
-        return status.repairing
-    if node.shards.data_loss:
-        return node.shards.data_loss
-    if not status.is_member:
-        own = f"{status.node_id} {node.settings.peer_advertise}"
-        if status.place_taken:
-            return (
-                f"the data directory of {status.node_id} was wiped or replaced since it joined; run raftkv cluster remove "
-                f"{status.node_id}, then raftkv cluster add {own}"
-            )
-        return f"this node is not a member yet; add it through any member: raftkv cluster add {own}"
+    if reason := why_not_serving(own_problems(node)):
+        return reason
     if not status.leader_id:
         return status.incarnation_conflict or status.bootstrapping or "no leader is known"
     if not status.voter:

@@ -7,6 +7,7 @@ from typing import Final, TypeAlias
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
+from raftkv.health import Health
 from raftkv.server.shards.administration import MEASURE_S, Administration, check_version
 from raftkv.server.shards.coordinator import Coordinator
 from raftkv.server.shards.gossip import Gossip
@@ -58,6 +59,8 @@ class ShardControl:
         self.coordinator = Coordinator(replica, view, rpc)
         self.administration = Administration(replica, rpc, self.gossip)
         self.spreader = LeaderSpreader(replica, view, rpc)
+        self.health: Callable[[], Health] = Health
+        """Returns the health of this node's Raft group."""
         self._role: tuple[int, int, str] | None = None
         self._tasks: dict[_Loop, Task] = {}
         self._stopped = False
@@ -107,7 +110,9 @@ class ShardControl:
     def status(self, done: Done) -> None:
         """Pass ``done`` the status of all shards, as a value for JSON."""
         Task(
-            self._replica.call_later, cluster_status(self._replica, self.view, self.gossip, self.rpc.unreachable), done
+            self._replica.call_later,
+            cluster_status(self._replica, self.view, self.gossip, self.rpc.unreachable, self.health),
+            done,
         )
 
     def administer(self, change: Change, done: Done) -> None:
@@ -164,8 +169,9 @@ class ShardControl:
         await self._replica.barrier()
         state = self._replica.state
         keys, size = total_size(self._replica.machine.keyspace)
+        directory, health = state.directory if state.number == 0 else None, self.health()
         return Description(
-            self._report(), keys, size, state.directory if state.number == 0 else None, self.recovery.in_doubt()
+            self._report(), keys, size, directory, self.recovery.in_doubt(), health.verdict, health.reasons
         )
 
 

@@ -82,6 +82,9 @@ class Description(Struct, frozen=True):
     bytes: int
     directory: Directory | None
     in_doubt: list[InDoubt] = []
+    health: str = ""
+    """The leader's verdict on its shard. Older releases give none."""
+    reasons: list[str] = []
 
 
 class Cursor(Struct, frozen=True, array_like=True):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from msgspec.structs import asdict, replace
 
 from raftkv.consensus.zones import zone_warning
 from raftkv.errors import RaftKVError
+from raftkv.health import UNAVAILABLE, Health
 from raftkv.machine.shards.directory import Directory
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.state import Move
@@ -22,10 +24,12 @@ from raftkv.server.shards.view import ClusterView, ShardView
 Json: TypeAlias = dict[str, Any]
 
 
-async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip, unreachable: set[str]) -> Json:
+async def cluster_status(
+    replica: Replica, view: ClusterView, gossip: Gossip, unreachable: set[str], own_health: Callable[[], Health]
+) -> Json:
     """``unreachable`` is the set in which calls record the nodes that did not answer."""
     if replica.state.number is None:
-        return _unsharded(replica)
+        return _unsharded(replica, own_health())
     answers: dict[int, Description | RaftKVError] = {}
     # Shard 0's answer may list shards that this node did not know.
     while numbers := [shard.number for shard in view.shards() if shard.number not in answers]:
@@ -42,10 +46,11 @@ async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip, un
     return _status(directory, shards, ranges, reports, errors)
 
 
-def _unsharded(replica: Replica) -> Json:
+def _unsharded(replica: Replica, health: Health) -> Json:
     status, ranges = replica.status(), replica.state.map.ranges()
     shard = _shard(ShardView(0, "active", status.cluster_id, status.leader_id, status.members), ranges, None, set())
     shard["keys"], shard["bytes"] = total_size(replica.machine.keyspace)
+    shard["health"], shard["reasons"] = health.verdict, health.reasons
     return _status(Directory(), [shard], ranges, [], [])
 
 
@@ -93,6 +98,8 @@ def _shard(
         "sessions": description.report.sessions if description else 0,
         "in_doubt": [asdict(item) for item in description.in_doubt] if description else [],
         "error": answer.message if isinstance(answer, RaftKVError) else "",
+        "health": description.health if description else UNAVAILABLE if answer else "",
+        "reasons": description.reasons if description else [],
         "zone_warning": zone_warning({m.node_id: m.zone for m in shard.members if m.voter}) if owned else "",
     }
 

@@ -12,11 +12,11 @@ from typer.testing import CliRunner
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.app import app
 from raftkv.cli.cluster import members, survey
-from raftkv.cli.cluster.health import Report
 from raftkv.cli.cluster.members import Admin, Membership, describe, start_command, summary, table
 from raftkv.cli.progress import Progress
 from raftkv.config import load
 from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.health import Report
 
 
 def member(node: str, role: str = "follower", **fields: Any) -> dict[str, Any]:

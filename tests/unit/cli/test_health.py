@@ -11,8 +11,8 @@ import pytest
 from raftkv.admin.connection import ReplyError
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.cluster import survey
-from raftkv.cli.cluster.health import Report, assess
 from raftkv.cli.cluster.members import health_text
+from raftkv.health import Report, assess
 from tests.unit.cli.test_cluster import group, member
 
 DEAD = member("n4", "learner", connected=0)
@@ -20,7 +20,7 @@ FOLLOWING = [member(name, lag=-1) for name in ("n1", "n2", "n3")]
 
 
 def leader(*more, status=None, confirmed=True, memory_full=False, **fields):
-    return Report("n1", "db1:1", group(*more, **fields), status or {}, memory_full, confirmed)
+    return Report("n1", "db1:1", group(*more, **fields), status or {}, {"memory_full": int(memory_full)}, confirmed)
 
 
 def follower(name, status=None, confirmed=False, **fields):
@@ -117,7 +117,9 @@ def test_a_barrier_that_outlasts_an_election_shows_the_new_leader(monkeypatch):
         return True
 
     monkeypatch.setattr(Endpoint, "connect", lambda node, _timeout_s: nullcontext(node.address))
-    monkeypatch.setattr(survey, "_read", lambda _, address: replace(now[address], address=address, confirmed=False))
+    monkeypatch.setattr(
+        survey, "read_report", lambda _, address: replace(now[address], address=address, confirmed=False)
+    )
     monkeypatch.setattr(survey, "_confirm", confirm)
     membership = survey.check_health(Endpoint("db1", 7379, timeout_s=600)).membership
     assert (membership["leader_id"], membership["term"]) == ("n3", 8)

@@ -1,25 +1,38 @@
 """How the members' reports, which may disagree, combine into the document of GET /cluster."""
 
-from collections import defaultdict
-
 import pytest
 
+from raftkv import health
+from raftkv.server.commands.own_health import decoded
 from raftkv.server.http_api.cluster.overview import combine
-from raftkv.server.http_api.cluster.reports import MemberState, Peer, Report, browser_address, parse_state
+from raftkv.server.http_api.cluster.reports import Report, browser_address
+from tests.unit.cli.test_cluster import group, member
 
 NAMES = ("n1", "n2", "n3")
 
 
 def report(role="follower", leader="n1", *, term=1, index=10, lost=(), contact_ms=50, learners=(), **fields):
-    state = MemberState(
-        role, term, leader, index, index, index, 0, 7, 1, fields.pop("cut", []), fields.pop("alarms", [])
-    )
-    peers = {name: Peer(name not in learners, name not in lost, contact_ms) for name in NAMES}
-    return Report(fields.pop("error", None), 8.0, state, peers)
+    """Return a function that makes the report, given the member's name."""
+
+    def peer(name):
+        link = {"connected": name not in lost, "last_contact_ms": contact_ms, "lag": 0 if role == "leader" else -1}
+        return member(name, "learner" if name in learners else "follower", **link)
+
+    def named(node):
+        status = dict.fromkeys(("last_index", "commit_index", "applied_index", "snapshot_index"), index)
+        status |= {"node": node, "role": role, "term": term, "leader_id": leader, "cluster_version": 7, "uptime_s": 1}
+        membership = group(members=[*map(peer, NAMES)], term=term, leader_id=leader)
+        made = Report()
+        made.update(health.Report(node, "", membership, decoded(status | {"cut": []} | fields)), 8.0)
+        made.error = fields.get("error")
+        return made
+
+    return named
 
 
 def overview(*reports):
-    return combine("n2", dict(zip(NAMES, reports, strict=True)), now=10.0, time_ms=0)
+    named = {name: item(name) if callable(item) else item for name, item in zip(NAMES, reports, strict=False)}
+    return combine("n2", named, now=10.0, time_ms=0)
 
 
 def links(cluster):
@@ -33,8 +46,7 @@ def test_a_healthy_cluster_reports_each_members_lag():
 
 
 def test_a_followers_advice_on_timeouts_is_a_warning_of_a_healthy_cluster():
-    distant = report()
-    distant.state.timeout_warning = "set it to 1600"
+    distant = report(timeout_warning="set it to 1600")
     cluster = overview(report("leader"), report(), distant)
     assert (cluster.health, cluster.warnings) == ("healthy", ["n3: set it to 1600"])
 
@@ -64,18 +76,18 @@ def test_a_learner_does_not_make_a_majority():
     assert (cluster.health, cluster.voters, cluster.quorum) == ("unavailable", 2, 2)
 
 
-def test_an_alarm_degrades_the_cluster():
-    assert overview(report("leader"), report(alarms=["NOSPACE: full"]), report()).health == "degraded"
+def test_an_alarm_makes_the_cluster_unavailable_as_on_the_command_line():
+    cluster = overview(*(report(role, alarms=["n2 NOSPACE: full"]) for role in ("leader", "follower", "follower")))
+    assert (cluster.health, cluster.leader, cluster.healthy_voters) == ("unavailable", "n1", 2)
 
 
 def test_a_member_reports_only_its_own_alarms():
-    status = defaultdict(bytes, {b"node": b"n1", b"role": b"follower", b"halted": b"bad \xff"})
-    status[b"alarms"] = [b"n1 NOSPACE: full", b"n10 NOSPACE: also full"]
-    assert parse_state(status).alarms == ["NOSPACE: full", "halted: bad \\xff"]
+    state = report(halted=b"bad \xff", alarms=[b"n1 NOSPACE: full", b"n10 NOSPACE: also full"])("n1").state
+    assert state.alarms == ["halted: bad \\xff", "NOSPACE: full"]
 
 
 def test_a_member_that_the_serving_node_does_not_know_is_listed():
-    cluster = combine("n2", {"n1": report("leader"), "n2": report()}, now=10.0, time_ms=0)
+    cluster = overview(report("leader"), report())
     assert cluster.members[2].error == "n2 does not know this member yet"
 
 

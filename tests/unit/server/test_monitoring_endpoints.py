@@ -87,6 +87,8 @@ def node():
         disk=DiskStatus(),
         started=clock.monotonic(),
         recovery=recovery,
+        saves=SimpleNamespace(last_ok=True),
+        client_address=lambda _: "127.0.0.1:7379",
         archiver=None,
         scheduled_backups=None,
         eventual=None,

@@ -7,17 +7,17 @@ voters is linked to it and in its term.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from itertools import combinations
-from typing import Annotated, Final, Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from raftkv.health import Health, assess
+from raftkv.health.cluster import SILENT_MS
 from raftkv.server.http_api.cluster.reports import MemberState, Peer, Report, Resources
-
-RECENT_CONTACT_MS: Final = 1500
-"""A member that does not reply to polls counts as linked to a peer that had a message from it within this time."""
 
 LinkState: TypeAlias = Literal["up", "down", "cut", "unknown"]
 
@@ -56,7 +56,14 @@ class Cluster(Struct):
     quorum: int
     members: list[Member]
     links: list[Link]
-    warnings: Annotated[list[str], Meta(description="Problems with zones, timeouts and the preferred leader.")]
+    warnings: Annotated[
+        list[str], Meta(description="Problems with zones, timeouts, the preferred leader and autopilot.")
+    ]
+    reasons: Annotated[list[str], Meta(description="Why it is not healthy, the most important first.")]
+    backup_problems: Annotated[list[str], Meta(description="The reasons that concern the archive and backups.")]
+    healthy_voters: Annotated[int, Meta(description="The voters that count towards a restart permit.")]
+    restorable_from_ms: Annotated[int | None, Meta(description="The first restorable time; null if none is known.")]
+    restorable_to_ms: int | None
 
 
 def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: int) -> Cluster:
@@ -75,14 +82,12 @@ def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: in
         state = report.state and replace(report.state, lag=max(0, commit_index - report.state.applied_index))
         age_ms = int(1000 * (now - report.received_at)) if state else None
         members.append(Member(name, name in voters, report.error, age_ms, state, report.resources, report.console_url))
-    complete = len(current) == len(names) and all(link.state == "up" for link in links)
-    healthy = complete and not any(state.alarms for state in current.values())
-    view = current.get(leader or node) or current.get(node)
-    timeouts = [f"{name}: {state.timeout_warning}" for name, state in current.items() if state.timeout_warning]
+    health = _assess(reports, term, leader, members)
+    first_ms, last_ms = health.restorable_ms or (None, None)
     return Cluster(
         node=node,
         time_ms=time_ms,
-        health="unavailable" if leader is None else "healthy" if healthy else "degraded",
+        health=health.verdict,
         leader=leader,
         term=term,
         commit_index=commit_index,
@@ -90,8 +95,28 @@ def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: in
         quorum=quorum,
         members=members,
         links=links,
-        warnings=[*(view.warnings if view else ()), *timeouts],
+        warnings=health.warnings,
+        reasons=health.reasons,
+        backup_problems=health.backup_problems,
+        healthy_voters=len(health.healthy & voters),
+        restorable_from_ms=first_ms,
+        restorable_to_ms=last_ms,
     )
+
+
+def _assess(reports: Mapping[str, Report], term: int, leader: str | None, members: list[Member]) -> Health:
+    """Assess the cluster. The majority that follows ``leader`` stands in for a read barrier through it."""
+    replies = {name: report.replies for name, report in reports.items() if report.replies and report.error is None}
+
+    def confirmed(name: str) -> bool | None:
+        membership = replies[name].membership
+        if (membership["term"], membership["leader_id"]) != (term, leader):
+            return False
+        return True if name == leader or leader not in replies else None
+
+    health = assess([dataclasses.replace(report, confirmed=confirmed(name)) for name, report in replies.items()])
+    silent = [f"{member.id} does not reply" for member in members if member.error and member.id in health.running]
+    return dataclasses.replace(health, problems=health.problems + silent)
 
 
 def _newest_configuration(reports: Mapping[str, Report]) -> dict[str, Peer]:
@@ -115,7 +140,7 @@ def _link_state(a: str, b: str, reports: Mapping[str, Report]) -> LinkState:
     if not all(view and view.connected for view in views):
         return "down"
     # The connections of a frozen member stay open, so one end's word is not enough.
-    if len(views) == 2 or any(view and 0 <= view.last_contact_ms <= RECENT_CONTACT_MS for view in views):
+    if len(views) == 2 or any(view and 0 <= view.last_contact_ms <= SILENT_MS for view in views):
         return "up"
     return "unknown"
 

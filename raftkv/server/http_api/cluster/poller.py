@@ -7,15 +7,15 @@ import time
 from dataclasses import replace
 from typing import Final
 
+from raftkv import health
 from raftkv.server import console
+from raftkv.server.commands.own_health import decoded
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.cluster.overview import Cluster, combine
 from raftkv.server.http_api.cluster.reports import (
     Report,
     browser_address,
-    parse_configuration,
     parse_resources,
-    parse_state,
 )
 from raftkv.server.http_api.connection import NodeConnection, checked
 from raftkv.server.http_api.problems import ProblemError
@@ -66,6 +66,7 @@ class _MemberPoller:
         self._task: asyncio.Task[None] | None = None
         self._connection: NodeConnection | None = None
         self._resources_due = 0.0
+        self._info: dict[str, str] = {}
 
     def start(self) -> asyncio.Task[None] | None:
         """Start a poll, unless one is in progress."""
@@ -97,10 +98,11 @@ class _MemberPoller:
             report.console_url = await self._console_url(connection) if self._caller.allows(_CONFIG) else None
         if time.monotonic() >= self._resources_due:
             self._resources_due = time.monotonic() + RESOURCES_INTERVAL_S
-            report.resources = parse_resources(await connection.execute(_INFO)) if self._caller.allows(_INFO) else None
-        status, members = checked(await connection.pipeline([b"RAFT.STATUS"], [b"RAFT.MEMBERS"]))
-        report.state, report.configuration = parse_state(status), parse_configuration(members)
-        report.error, report.received_at = None, time.monotonic()
+            info = decoded(await connection.execute(_INFO)) if self._caller.allows(_INFO) else ""
+            self._info = dict(line.split(":", 1) for line in info.split("\r\n") if ":" in line)
+            report.resources = parse_resources(self._info) if info else None
+        status, members = map(decoded, checked(await connection.pipeline([b"RAFT.STATUS"], [b"RAFT.MEMBERS"])))
+        report.update(health.Report(self._name, "", members, status, self._info), time.monotonic())
 
     async def _console_url(self, connection: NodeConnection) -> str | None:
         config = {name.decode(): value.decode() for name, value in (await connection.execute(_CONFIG)).items()}

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field
 
+from raftkv import health
 from raftkv.util.setting_types import is_loopback, is_wildcard, join_address, split_address
 
 
@@ -23,7 +24,7 @@ class MemberState(Struct):
     cluster_version: int
     uptime_s: int
     cut: Annotated[list[str], Meta(description="The peers that it blocks because of FAULT CUT.")]
-    alarms: Annotated[list[str], Meta(description="Its alarms, and why it has halted, paused or is under repair.")]
+    alarms: Annotated[list[str], Meta(description="Its alarms and its other problems, except those of backups.")]
     lag: Annotated[int, Meta(description="Committed entries that it has yet to apply.")] = 0
     zone: str | None = None
     leader_priority: int = 0
@@ -94,55 +95,52 @@ class Report:
     configuration: dict[str, Peer] | None = None
     resources: Resources | None = None
     console_url: str | None = None
+    replies: health.Report | None = None
+
+    def update(self, replies: health.Report, now: float) -> None:
+        """Record a successful poll."""
+        self.state, self.configuration = _parse_state(replies), _parse_configuration(replies.membership)
+        self.replies, self.error, self.received_at = replies, None, now
 
 
-def _text(value: bytes) -> str:
-    return value.decode(errors="backslashreplace")
-
-
-def parse_state(status: dict[bytes, Any]) -> MemberState:
-    """Parse the reply to RAFT.STATUS."""
-    # Alarms are replicated, so each member lists those of all members.
-    own = status[b"node"] + b" "
-    alarms = [_text(alarm.removeprefix(own)) for alarm in status[b"alarms"] if alarm.startswith(own)]
-    troubles = (b"halted", b"apply_paused", b"repairing", b"digest_conflict", b"incarnation_conflict", b"bootstrapping")
-    alarms += [_text(name.replace(b"_", b" ") + b": " + status[name]) for name in troubles if status.get(name)]
+def _parse_state(replies: health.Report) -> MemberState:
+    status = replies.status
     return MemberState(
-        role=status[b"role"].decode(),
-        term=status[b"term"],
-        leader=_text(status[b"leader_id"]) or None,
-        last_index=status[b"last_index"],
-        commit_index=status[b"commit_index"],
-        applied_index=status[b"applied_index"],
-        snapshot_index=status[b"snapshot_index"],
-        cluster_version=status[b"cluster_version"],
-        uptime_s=status[b"uptime_s"],
-        cut=[*map(_text, status[b"cut"])],
-        alarms=alarms,
+        role=status["role"],
+        term=status["term"],
+        leader=status["leader_id"] or None,
+        last_index=status["last_index"],
+        commit_index=status["commit_index"],
+        applied_index=status["applied_index"],
+        snapshot_index=status["snapshot_index"],
+        cluster_version=status["cluster_version"],
+        uptime_s=status["uptime_s"],
+        cut=status["cut"],
+        alarms=[_alarm(problem) for problem in replies.problems if problem.effect is not health.Effect.BACKUP],
         # Older members do not have these fields.
-        zone=_text(status.get(b"zone", b"")) or None,
-        leader_priority=status.get(b"leader_priority", 0),
-        warnings=[_text(status[name]) for name in (b"zone_warning", b"leader_preference") if status.get(name)],
-        timeout_warning=_text(status.get(b"timeout_warning", b"")) or None,
+        zone=status.get("zone") or None,
+        leader_priority=status.get("leader_priority", 0),
+        warnings=[status[name] for name in ("zone_warning", "leader_preference") if status.get(name)],
+        timeout_warning=status.get("timeout_warning") or None,
     )
 
 
-def parse_configuration(reply: dict[bytes, Any]) -> dict[str, Peer]:
-    """Parse the reply to RAFT.MEMBERS."""
+def _alarm(problem: health.Problem) -> str:
+    label = "apply paused" if problem.kind == "paused" else problem.kind.replace("_", " ")
+    return problem.text if problem.kind == "disk_full" or problem.text.startswith(label) else f"{label}: {problem.text}"
+
+
+def _parse_configuration(membership: dict[str, Any]) -> dict[str, Peer]:
     return {
-        _text(member[b"node"]): Peer(
-            bool(member[b"voter"]),
-            bool(member[b"connected"]),
-            member[b"last_contact_ms"],
-            member.get(b"round_trip_us", -1),
+        member["node"]: Peer(
+            bool(member["voter"]), bool(member["connected"]), member["last_contact_ms"], member.get("round_trip_us", -1)
         )
-        for member in reply[b"members"]
+        for member in membership["members"]
     }
 
 
-def parse_resources(info: bytes) -> Resources:
+def parse_resources(fields: dict[str, str]) -> Resources:
     """Parse the sections Server, Memory, Persistence and Tiering of INFO."""
-    fields = dict(line.split(":", 1) for line in _text(info).split("\r\n") if ":" in line)
     return Resources(
         version=fields["raftkv_version"],
         memory_bytes=int(fields["used_memory"]),

@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from raftkv.health import assess_shards
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.routing import route
 from raftkv.server.http_api.schemas import Strict, Text, to_bytes
@@ -60,6 +61,8 @@ class ShardStatus(Struct):
     in_doubt: list[TransactionInDoubt]
     error: Annotated[str, Meta(description="Why the shard did not answer, or empty. Its keys and bytes are then 0.")]
     zone_warning: Annotated[str, Meta(description="Why losing one zone would or may lose its quorum, or empty.")]
+    health: Annotated[str, Meta(description="As in GET /cluster; empty if it is retired or its leader is too old.")]
+    reasons: list[str]
 
 
 class PlannedTransfer(Struct):
@@ -97,6 +100,8 @@ class Shards(Struct):
     moves: list[OpenMove]
     errors: Annotated[list[str], Meta(description="What is wrong now.")]
     last_error: Annotated[str, Meta(description="The first of errors, or else one that the plan has overcome.")]
+    health: Literal["healthy", "degraded", "unavailable"]
+    reasons: Annotated[list[str], Meta(description="Why it is not healthy, the most important first.")]
 
 
 class KeyToLocate(Strict):
@@ -116,7 +121,9 @@ class KeyLocation(Struct):
 async def describe_shards(caller: Caller) -> Shards:
     """Describe every shard and the running plan. It works while any shard is down."""
     connection = await caller.shared()
-    return msgspec.json.decode(await connection.execute([b"RAFT.SHARDS", b"STATUS"]), type=Shards)
+    status = msgspec.json.decode(await connection.execute([b"RAFT.SHARDS", b"STATUS"]))
+    health = assess_shards(status)
+    return msgspec.convert(status | {"health": health.verdict, "reasons": health.reasons}, Shards)
 
 
 @route("GET", "/shards/events", needs=NEEDS)

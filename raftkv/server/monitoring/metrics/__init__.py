@@ -10,12 +10,14 @@ from typing import Final
 from raftkv.server.monitoring.metrics.consensus import integrity_metrics, raft_metrics, replication_metrics
 from raftkv.server.monitoring.metrics.data import extensions_metrics, keyspace_metrics, memory_metrics, plugins_metrics
 from raftkv.server.monitoring.metrics.eventual import eventual_metrics
+from raftkv.server.monitoring.metrics.health import health_metrics
 from raftkv.server.monitoring.metrics.node import commands_metrics, connections_metrics, node_metrics, tls_metrics
 from raftkv.server.monitoring.metrics.sharding import sharding_metrics
 from raftkv.server.monitoring.metrics.storage import archive_metrics, backup_metrics, disk_metrics, tiering_metrics
 
 METRICS: Final = (
     *node_metrics(),
+    *health_metrics(),
     *connections_metrics(),
     *tls_metrics(),
     *commands_metrics(),

@@ -248,7 +248,9 @@ class FakeNode:
     integrity: SimpleNamespace = field(
         default_factory=lambda: SimpleNamespace(repairing=False, unresolved="", bad_values=[])
     )
-    shards: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(enabled=False, pin_leader=lambda _: None))
+    shards: SimpleNamespace = field(
+        default_factory=lambda: SimpleNamespace(enabled=False, data_loss="", pin_leader=lambda _: None)
+    )
     eventual: None = None
     started: float = 900.0
     run_id: str = "f" * 40

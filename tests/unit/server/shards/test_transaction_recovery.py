@@ -11,9 +11,9 @@ import pytest
 from raftkv.access.permissions import Rights
 from raftkv.access.rules import extend_selector
 from raftkv.access.users import Selector
-from raftkv.cli.shards.render import assess
 from raftkv.commands.scripts.runtime import digest_of
 from raftkv.errors import RaftKVError
+from raftkv.health import assess_shards
 from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.locks import Claim
@@ -75,7 +75,7 @@ def test_a_transaction_in_doubt_is_listed_and_blocks_only_its_keys(world):
     status = world.status()
     (listed,) = status["shards"][0]["in_doubt"]
     assert (listed["keys"], listed["decider"]) == ([locked.decode()], 1)
-    assert any(f"has locked {locked.decode()}" in reason for reason in assess(status)[1])
+    assert any(f"has locked {locked.decode()}" in reason for reason in assess_shards(status).reasons)
 
     neighbor, other, began = b"{%b}neighbor" % locked, key_in(world, 0, "other"), world.now
     waiting = start(world, 0, [b"INCR", locked], [b"INCR", other])

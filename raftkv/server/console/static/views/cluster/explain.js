@@ -3,8 +3,6 @@
 /** @typedef {import("./feed.js").Cluster} Cluster */
 /** @typedef {import("./feed.js").Member} Member */
 
-const LIST = new Intl.ListFormat("en-GB");
-
 export const ROLES = {
   leader: { label: "Leader", tone: "accent" },
   follower: { label: "Follower", tone: "neutral" },
@@ -51,8 +49,10 @@ export function explain(cluster) {
       "Linearizable reads and writes fail here until nodes return. Eventual databases stay writable.";
     return { title: "No quorum", tone: "danger", text };
   }
-  const spare = connected - quorum;
-  const margin = spare > 0 ? `The cluster can lose ${spare} voter${spare > 1 ? "s" : ""}.` : "Losing a voter now would stop writes.";
+  const reasons = cluster.reasons.map((reason) => `${reason}.`).join(" ");
+  if (cluster.health === "unavailable") return { title: "Unavailable", tone: "danger", text: `Writes fail: ${reasons}` };
+  const spare = cluster.healthy_voters - quorum;
+  const margin = spare > 0 ? `The cluster can lose ${spare} voter${spare > 1 ? "s" : ""}.` : "It has no healthy voter to spare.";
   if (cluster.health === "healthy") {
     const text =
       voters > 1
@@ -60,20 +60,5 @@ export function explain(cluster) {
         : `${leader} is the only voter, so it commits each write as soon as it is in its own log.`;
     return { title: "Healthy", tone: "ok", text: `${text} ${margin}` };
   }
-  return { title: "Degraded", tone: "warn", text: [...problems(cluster), `${leader} leads with a majority.`, margin].join(" ") };
-}
-
-/** @param {Cluster} cluster */
-function problems({ members, links }) {
-  const silent = members.filter(({ error }) => error).map(({ id }) => id);
-  const alarmed = members.filter(({ error, state }) => !error && state.alarms.length).map(({ id }) => id);
-  const broken = links
-    .filter(({ a, b, state }) => state !== "up" && !silent.includes(a) && !silent.includes(b))
-    .map(({ a, b }) => `${a}–${b}`);
-  const sentence = (names, one, many) => names.length > 0 && `${LIST.format(names)} ${names.length > 1 ? many : one}.`;
-  return [
-    sentence(silent, "does not reply", "do not reply"),
-    sentence(broken, "is disconnected", "are disconnected"),
-    sentence(alarmed, "has an alarm", "have alarms"),
-  ].filter(Boolean);
+  return { title: "Degraded", tone: "warn", text: `${reasons} ${leader} leads with a majority. ${margin}` };
 }

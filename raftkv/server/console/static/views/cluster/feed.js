@@ -19,7 +19,8 @@ import { session } from "../../lib/session.js";
  * @typedef {{a: string, b: string, state: "up" | "down" | "cut" | "unknown", round_trip_ms: ?number}} Link
  * @typedef {{node: string, time_ms: number, health: "healthy" | "degraded" | "unavailable", leader: ?string,
  *   term: number, commit_index: number, voters: number, quorum: number, members: Member[], links: Link[],
- *   warnings: string[]}} Cluster
+ *   warnings: string[], reasons: string[], backup_problems: string[], healthy_voters: number,
+ *   restorable_from_ms: ?number, restorable_to_ms: ?number}} Cluster
  */
 
 /** The node sends at least once a second. If it freezes, its connection stays open, and only the silence tells. */

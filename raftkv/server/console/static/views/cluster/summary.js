@@ -1,7 +1,7 @@
 /** The cluster's health, what Raft is doing, and the main figures. */
 
 import { fill, h } from "../../lib/dom.js";
-import { count, duration, time } from "../../lib/format.js";
+import { count, dateTime, duration, time } from "../../lib/format.js";
 import { stat } from "../../lib/ui.js";
 import { connectedVoters, explain } from "./explain.js";
 
@@ -26,12 +26,11 @@ export function createSummary() {
         stat("Voters", `${connectedVoters(cluster)} of ${cluster.voters}`),
       );
       const known = cluster.members.find((member) => member.id === cluster.node)?.resources?.backups;
-      backups.hidden = !known;
-      if (known) {
-        const { tone, text } = explainBackups(known);
-        backups.dataset.tone = tone;
-        fill(backups, h("span.dot"), text);
-      }
+      const { restorable_from_ms: first, restorable_to_ms: last } = cluster;
+      const sentences = [last && `Restorable from ${dateTime(first)} to ${dateTime(last)}.`, known && explainBackups(known)].filter(Boolean);
+      backups.hidden = sentences.length === 0;
+      backups.dataset.tone = cluster.backup_problems.length > 0 || known?.age_s === null ? "warn" : "ok";
+      fill(backups, h("span.dot"), sentences.join(" "));
     },
   };
 }
@@ -39,8 +38,7 @@ export function createSummary() {
 /** @param {import("./feed.js").Backups} backups */
 function explainBackups({ age_s: age, interval_s: interval, error }) {
   const last = age === null ? "No good backup yet" : `Last good backup ${age ? `${duration(age * 1000)} ago` : "just now"}`;
-  const text = `${last}; one is due every ${duration(interval * 1000)}.${error ? ` The last attempt failed: ${error}` : ""}`;
-  return { tone: age !== null && age > 2 * interval ? "danger" : error || age === null ? "warn" : "ok", text };
+  return `${last}; one is due every ${duration(interval * 1000)}.${error ? ` The last attempt failed: ${error}` : ""}`;
 }
 
 function explainStale({ node, time_ms }) {

@@ -19,7 +19,7 @@ export class Narrator {
       this.#wasCut = true;
       return this.#duringCut(cluster, cuts);
     }
-    if (cluster.health === "unavailable") {
+    if (!leader) {
       const happened = `There is no leader. Electing one takes ${cluster.quorum} of the ${cluster.voters} voters.`;
       return { tone: "warn", happened, next: "Wait for the election, or start the nodes that are down." };
     }

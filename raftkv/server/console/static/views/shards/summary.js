@@ -31,7 +31,8 @@ export function createSummary() {
       const [title, tone, text] = stale ? explainStale(received) : explain(status, shards);
       const risks = shards.filter(({ zone_warning }) => zone_warning).map(({ number, zone_warning }) => `Shard ${number}: ${zone_warning}`);
       const doubts = shards.filter(({ in_doubt }) => in_doubt.length > 0).map(explainDoubt);
-      const warnings = [...status.errors, ...doubts, ...risks];
+      const reasons = shards.flatMap(({ number, reasons }) => reasons.map((reason) => `Shard ${number}: ${reason}`));
+      const warnings = [...status.errors, ...reasons, ...doubts, ...risks];
       // A screen reader announces every replacement.
       const current = [text, ...warnings].join("\n");
       if (shown === current) return;
@@ -42,7 +43,7 @@ export function createSummary() {
   };
 }
 
-function explain({ phase, errors }, shards) {
+function explain({ phase, health, reasons }, shards) {
   const down = shards.filter(isDown);
   const lost = sum(down, "slots");
   if (down.length > 0) {
@@ -50,9 +51,8 @@ function explain({ phase, errors }, shards) {
     const plans = down.some(({ number }) => number === 0) ? " Without shard 0, no plan can start or finish." : "";
     return [lost > 0 ? "No quorum" : "Degraded", lost > 0 ? "danger" : "warn", `${session.node} reaches no working leader of ${names(down)}.${slots}${plans}`];
   }
-  if (errors.length > 0) return ["Degraded", "warn", `Every shard has a leader, but there ${errors.length > 1 ? "are problems" : "is a problem"}.`];
-  const missing = shards.flatMap(({ members }) => members).filter(({ reachable }) => !reachable);
-  if (missing.length > 0) return ["Degraded", "warn", `Every shard has a leader, but ${plural(missing.length, "node")} cannot be reached.`];
+  const text = `Every shard has a leader, but there ${reasons.length > 1 ? "are problems" : "is a problem"}.`;
+  if (health !== "healthy") return health === "degraded" ? ["Degraded", "warn", text] : ["Unavailable", "danger", text];
   if (phase !== "idle") return ["Rebalancing", "accent", "Slots are moving in batches. Writes to a batch wait until it has arrived."];
   return ["Healthy", "ok", "Every shard has a leader, and no slots are moving."];
 }
