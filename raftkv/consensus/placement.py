@@ -65,7 +65,7 @@ class Peer:
     keeps_up: bool = False
     """Whether it had applied ``due_index`` in time, at the last check."""
     misses: int = 0
-    """The number of checks in a row at which it had not."""
+    """The number of checks in a row at which it had not, or did not hear this node."""
     due_index: int = 0
     """This node's commit index at ``checked_at``."""
     checked_at: float = -math.inf
@@ -181,7 +181,7 @@ class Placement:
         if now - peer.checked_at >= REPORT_S / 2:  # reports that arrive together left it no time to apply
             is_recent = now - peer.checked_at < self._fresh_s
             peer.keeps_up = report.applied >= (peer.due_index if is_recent else core.committed)
-            peer.misses = 0 if peer.keeps_up else peer.misses + 1
+            peer.misses = 0 if peer.keeps_up and peer.hears_us else peer.misses + 1
             peer.due_index, peer.checked_at = core.committed, now
         if peer.why_not_ready():
             peer.ready_since = math.inf
@@ -217,7 +217,7 @@ class Placement:
         peer = self._peers.get(name, _UNKNOWN)
         if not self._is_fresh(peer):
             return "lagging" if strict and self.is_active and self.understands(name) else ""
-        is_behind = peer.misses >= (1 if strict else MISSES_MAX)
+        is_behind = peer.misses >= MISSES_MAX or (strict and (not peer.keeps_up or peer.health == CUT_OFF))
         return "lagging" if is_behind and (is_healthy(peer.problem) or peer.problem == "disk_full") else peer.problem
 
     def rank(self, name: str) -> int:

@@ -24,6 +24,29 @@ tests:
           - {labels: '{alertname="RaftkvNodeDown", instance="n1"}', value: 1}
           - {labels: '{alertname="RaftkvMemberUnreachable", instance="n2", peer="n1"}', value: 1}
 
+  - name: n3 is cut off and the restore test fails, and later the leader rejects writes too
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftkv", instance="n1"}', values: 1x30}
+      - {series: 'raftkv_raft_role{job="raftkv", instance="n1", role="leader"}', values: 1x30}
+      - {series: 'raftkv_health{job="raftkv", instance="n1", verdict="degraded"}', values: 1x20 0x10}
+      - {series: 'raftkv_health{job="raftkv", instance="n1", verdict="unavailable"}', values: 0x20 1x10}
+      - {series: 'raftkv_health{job="raftkv", instance="n3", verdict="unavailable"}', values: 1x30}
+      - {series: 'raftkv_member_healthy{job="raftkv", instance="n1", member="n2"}', values: 1x30}
+      - {series: 'raftkv_member_healthy{job="raftkv", instance="n1", member="n3"}', values: 0x20 1x10}
+      - {series: 'raftkv_problem{job="raftkv", instance="n1", kind="restore_test_failed", effect="backup"}', values: 1x20 0x10}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (alertname, member, kind) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="RaftkvDegraded"}', value: 1}
+          - {labels: '{alertname="RaftkvMemberUnhealthy", member="n3"}', value: 1}
+          - {labels: '{alertname="RaftkvRestoreAtRisk", kind="restore_test_failed"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 23m
+        exp_samples: [{labels: '{alertname="RaftkvUnavailable"}', value: 1}]
+
   - name: a majority is killed, then the last one
     interval: 15s
     input_series:

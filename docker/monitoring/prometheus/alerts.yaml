@@ -53,6 +53,31 @@ groups:
           summary: "{{ $labels.job }} has fewer pods with an address than its {{ $value }} members"
           remedy: "kubectl describe shows why a pod is pending, and the RaftkvCluster's conditions why one is absent."
 
+      # These three follow the verdict of raftkv cluster status, so they also cover problems that have no rule of their own.
+      - alert: RaftkvUnavailable
+        expr: min by (job) (raftkv_health{verdict="unavailable"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Writes to {{ $labels.job }} fail"
+          remedy: "raftkv cluster status gives the reasons."
+
+      - alert: RaftkvDegraded
+        expr: max by (job) (raftkv_health{verdict="degraded"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} is degraded"
+          remedy: "raftkv cluster status gives the reasons."
+
+      - alert: RaftkvMemberUnhealthy
+        expr: max by (job, member) (raftkv_member_healthy) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.member }} of {{ $labels.job }} is unhealthy, so the cluster tolerates fewer failures"
+          remedy: "raftkv cluster status gives the reason. Restart no other member without a restart permit."
+
       - alert: RaftkvElectionsGoOn
         expr: max by (job) (rate(raftkv_raft_leader_changes_total[5m])) > 0
         for: 15m
@@ -211,6 +236,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has had no successful backup for two intervals"
           remedy: "backup_error in INFO persistence gives the cause. Check backup_to, the credentials and the store."
+
+      - alert: RaftkvRestoreAtRisk
+        expr: max by (job, kind) (raftkv_problem{effect="backup"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A restore of {{ $labels.job }} may fail or lose writes: {{ $labels.kind }}"
+          remedy: "raftkv cluster status gives the cause, and the first and last restorable time."
 
   - name: raftkv-memory
     rules:

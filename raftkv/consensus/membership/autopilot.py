@@ -75,7 +75,10 @@ class Autopilot:
 
     def _kind_of_problem(self, member: str) -> str:
         progress = self._replication.progress.get(member)
-        holds_log = progress is not None and not progress.needs_snapshot and progress.match_index >= self._due_index
+        # While the leader probes, the match index may be that of a process that has since lost entries.
+        holds_log = (
+            progress and not (progress.needs_snapshot or progress.probing) and progress.match_index >= self._due_index
+        )
         return self.reported_problem(member) if holds_log or member == self._core.node_id else "lagging"
 
     def _is_healthy(self, member: str) -> bool:

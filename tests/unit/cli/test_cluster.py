@@ -122,6 +122,8 @@ class TestStatus:
             reasons=[],
             warnings=[],
             round_trips_us={},
+            restorable_from_ms=None,
+            restorable_to_ms=None,
             members=[item | {"state": "up"} for item in group()["members"]],
         )
         assert client.options["nodes"] == ["127.0.0.1:7380"]

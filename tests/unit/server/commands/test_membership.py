@@ -53,6 +53,7 @@ class TestMembers:
             b"term": 7,
             b"configuration_index": 42,
             b"changing": 1,
+            b"heartbeat_ms": 50,
             b"eventual_databases": [],
             b"cluster_version": 3,
         }
@@ -78,6 +79,7 @@ class TestMembers:
             b"zone": b"",
             b"leader_priority": 0,
             b"round_trip_us": -1,
+            b"problem": b"",
             b"supported_version": 4,
             b"max_cluster_version": 3,
         }

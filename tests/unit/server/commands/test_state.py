@@ -225,6 +225,7 @@ class TestRaft:
             b"zone_warning": b"",
             b"autopilot_waiting": b"",
             b"leader_preference": b"",
+            b"problems": [],
             b"alarms": [],
             b"cut": [],
             b"halted": b"",
