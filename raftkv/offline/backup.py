@@ -20,7 +20,7 @@ from persistence.errors import PersistenceError, StorageError
 from persistence.files import Files, OsFiles
 from persistence.pipe import CallbackSink
 from persistence.s3 import is_url, split_url
-from persistence.storage import Progress, Storage, is_directory, no_progress, parent_of
+from persistence.storage import Progress, Storage, is_directory, no_progress, parent_of, reject_secret
 from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
 from raftkv.util.temporary import large_files_directory
@@ -62,6 +62,7 @@ def open_storage(
 ) -> Storage:
     """Return the storage for one command, with the secret keys in the file ``identity``. Raises RaftKVError."""
     with translate_errors(str(identity)):
+        reject_secret(str(identity))
         keys = [] if identity is None else parse_identities(identity.read_text("ascii", "replace"), str(identity))
         return Storage(
             recipients=recipients,
