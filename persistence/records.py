@@ -17,7 +17,7 @@ A record is a 40-byte little-endian header and a body::
 
 ``distance`` distinguishes a torn tail from corruption. Each round (one group commit) is synced before the next begins,
 so a record whose round starts at offset S proves that every byte before S was durable. An invalid record before S is
-corruption. An invalid record with no later round after it was never acknowledged, even if some valid records follow it,
+corruption. An invalid record with no later round after it counts as torn, even if some valid records follow it,
 because unsynced writes reach the disk in any order.
 """
 
@@ -123,16 +123,19 @@ def encode_header(
     return _PREFIX.pack(marker, crc32c(stored, crc32c(rest, marker))) + rest
 
 
-def decode_at(buffer: memoryview, offset: int, marker: int, base: int = 0) -> Record | None:
+def decode_at(
+    buffer: memoryview, offset: int, marker: int, base: int = 0, *, any_marker: bool = False
+) -> Record | None:
     """Return the record at ``offset``, or None if there is no valid record.
 
-    ``base`` is the file offset at which the buffer starts.
+    ``base`` is the file offset at which the buffer starts. ``any_marker`` also accepts a record whose only damage is
+    in its first field.
     """
     body_start = offset + HEADER_BYTES
     if body_start > len(buffer):
         return None
     found, crc, stored, distance, raw, kind, flags, _, term, index = _HEADER.unpack_from(buffer, offset)
-    if found != marker or stored > len(buffer) - body_start or distance > offset + base:
+    if (found != marker and not any_marker) or stored > len(buffer) - body_start or distance > offset + base:
         return None
     if crc32c(buffer[offset + _PREFIX.size : body_start + stored], marker) != crc:
         return None

@@ -2,8 +2,8 @@
 
 Records are replayed in order, segment by segment. Recovery handles three anomalies:
 
-* Torn tail: the newest segment ends in invalid data, and no later sync round proves that the data was durable. It was
-  never acknowledged, so it is truncated.
+* Torn tail: the newest segment ends in invalid data, and no later sync round proves that the data was durable. It is
+  truncated. Damage to the last round looks the same, so the caller is told first (:mod:`persistence.loss_marker`).
 * Corruption: a record is invalid although a later round or segment proves that it was durable. The log must not be used
   (CorruptLogError).
 * Leftover segments that compaction had already made obsolete. They are recycled.
@@ -33,6 +33,7 @@ from persistence.records import (
     HardState,
     Record,
     body_of,
+    decode_at,
     hard_state_of,
 )
 from persistence.segment import (
@@ -65,11 +66,17 @@ class RecoveredLog:
 
 
 def recover(
-    directory: str, files: Files, spares: SparePool, progress: Progress = no_progress, salt: int = 0
+    directory: str,
+    files: Files,
+    spares: SparePool,
+    progress: Progress = no_progress,
+    salt: int = 0,
+    before_cut: Callable[[], None] | None = None,
 ) -> RecoveredLog:
     """Recover the log in the existing ``directory``. Raises CorruptLogError or OSError.
 
     If the log has no salt yet (see :func:`persistence.segment.marker_of`), start a new segment with ``salt``.
+    ``before_cut`` is called before a torn tail is erased.
     """
     names = files.listdir(directory)
     numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
@@ -80,7 +87,7 @@ def recover(
         # switches to a preallocated segment as soon as one is ready.
         state = DiskState(salt=salt)
         return RecoveredLog(state, [begin_segment(spares, None, state)], Positions())
-    recovered = _replay_all(directory, files, numbers, progress)
+    recovered = _replay_all(directory, files, numbers, progress, before_cut)
     files.fsync_dir(directory)
     if salt and not recovered.state.salt:
         recovered.state.salt = salt
@@ -91,7 +98,9 @@ def recover(
     return recovered
 
 
-def _replay_all(directory: str, files: Files, numbers: list[int], progress: Progress) -> RecoveredLog:
+def _replay_all(
+    directory: str, files: Files, numbers: list[int], progress: Progress, before_cut: Callable[[], None] | None
+) -> RecoveredLog:
     """Replay the newest segment to learn which older segments are needed, then replay those.
 
     Only one segment is held in memory at a time.
@@ -113,6 +122,8 @@ def _replay_all(directory: str, files: Files, numbers: list[int], progress: Prog
             )
             done += sizes[number]
         recovered = newest.merge_with(older)
+        if tail.marker_offsets and before_cut is not None:
+            before_cut()
         recovered.cut_bytes = tail.repair(recovered.segments[-1])
     except BaseException:
         newest.close()
@@ -210,6 +221,8 @@ class LoadedSegment:
         """Return the tail of the newest segment. Call this after :meth:`records` is exhausted."""
         end = self.segment.end
         traces = marker_offsets(self.content, self.segment.marker, end)
+        if not traces and decode_at(memoryview(self.content), end, self.segment.marker, any_marker=True) is not None:
+            traces = [end]
         return Tail(self.content[self._round_start : end], traces, len(self.content))
 
     def _check_end(self, expected_end: int | None) -> None:

@@ -29,6 +29,7 @@ from persistence.committer import Committer
 from persistence.errors import LogClosedError, LogFailedError, OutOfRangeError, PersistenceError
 from persistence.files import Files, OsFiles
 from persistence.log_reader import LogReader
+from persistence.loss_marker import LossMarker
 from persistence.progress import Progress, no_progress
 from persistence.records import (
     BODY_BYTES_MAX,
@@ -78,6 +79,8 @@ class LogOptions:
     """The minimum payload size for lz4 compression. 0 disables compression."""
     salt: int = 0
     """64 random bits to use if the log has no salt yet (see ``segment.marker_of``). 0 means no salt."""
+    tracks_loss: bool = False
+    """Whether to maintain :attr:`Log.may_lack_entries`, which a voter needs."""
 
     def __post_init__(self) -> None:
         if not SEGMENT_BYTES_MIN <= self.segment_bytes <= SEGMENT_BYTES_MAX:
@@ -99,6 +102,9 @@ class Log:
 
     is_reading = False
     """Whether the owner's thread is reading entries that are not cached. Any thread may check this."""
+    may_lack_entries = False
+    """Whether entries that were reported as durable may be missing (:mod:`persistence.loss_marker`)."""
+    _marker: LossMarker | None = None
 
     def __init__(self, directory: str, options: LogOptions, spares: SparePool, recovered: RecoveredLog) -> None:
         """Use :meth:`open`."""
@@ -155,15 +161,25 @@ class Log:
         options = options or LogOptions()
         files = files or OsFiles()
         files.make_dir(directory)
+        marker = LossMarker(directory, files) if options.tracks_loss else None
+        was_marked = marker is not None and marker.exists()
+
+        def recover_with(spares: SparePool) -> RecoveredLog:
+            if marker is not None and options.fsync != "always":
+                marker.create()
+            return recover(directory, files, spares, progress, options.salt, marker.create if marker else None)
+
         spares = SparePool(directory, files, options.segment_bytes, options.preallocate, reserve)
         try:
-            recovered = recover(directory, files, spares, progress, options.salt)
+            recovered = recover_with(spares)
         except OSError as error:
             if not spares.reserve.release_if_full(error, "recovery of the log"):
                 raise
             spares = SparePool(directory, files, options.segment_bytes, options.preallocate, reserve)
-            recovered = recover(directory, files, spares, progress, options.salt)
+            recovered = recover_with(spares)
         log = cls(directory, options, spares, recovered)
+        log._marker = marker
+        log.may_lack_entries = was_marked or (marker is not None and recovered.cut_bytes > 0)
         log._warm_cache()
         return log
 
@@ -324,6 +340,13 @@ class Log:
         self.hard_state = HardState(term, voted_for)
         self._pending.append(hard_state_control(self.hard_state))
         self.sequence += 1
+
+    def mark_complete(self) -> None:
+        """Clear :attr:`may_lack_entries`, because the missing entries, if there were any, have been appended again."""
+        if self.may_lack_entries and self._marker is not None and self.options.fsync == "always":
+            self.sync()
+            self._guarded(self._marker.remove)
+        self.may_lack_entries = False
 
     def _buffer_rewind(self, control: ControlRecord, kept_through: int) -> None:
         # Until this record is synced, the last index on disk may belong to a removed entry, so it does not show that
@@ -609,6 +632,8 @@ class Log:
         self.run_round(sync=True)
         with self._round:
             self._guarded(self._writer.seal)
+            if self._marker is not None and not self.may_lack_entries:
+                self._guarded(self._marker.remove)
             self._closed = True
             self._writer.close()
 

@@ -11,6 +11,7 @@ from chaos.matrix.cells import Scenario
 from chaos.matrix.directories import DirectoryScenario, MoveScenario, SetAsideScenario
 from chaos.matrix.eventual import EventualScenario
 from chaos.matrix.logs import FullDiskScenario, LogScenario
+from chaos.matrix.loss_markers import LossMarkerScenario
 from chaos.matrix.manifests import ManifestScenario
 from chaos.matrix.nodes import FollowerScenario, SingleNodeScenario
 from chaos.matrix.schedules import ScheduleScenario
@@ -20,6 +21,7 @@ SCENARIOS: Final[Mapping[str, Callable[[], Scenario]]] = MappingProxyType(
     {
         "log": LogScenario,
         "full disk": FullDiskScenario,
+        "unsynced": LossMarkerScenario,
         "snapshots": SnapshotStoreScenario,
         "state repair": StateRepairScenario,
         "eventual": EventualScenario,

@@ -50,6 +50,8 @@ PHASES: Final = {
     "LogWriter.sync": "append",
     "Log.open": "open log",
     "recover": "open log",
+    "LossMarker.create": "mark log",
+    "LossMarker.remove": "unmark log",
     "Tail.repair": "settle tail",
     "Tail._wipe": "wipe torn tail",
     "SnapshotStore.__init__": "open store",
