@@ -6,6 +6,7 @@
     DIR/identity    one line of JSON: format version, node id, cluster id, disk id, log id, checksum;
                     also the target cluster id while the directory moves to another cluster
     DIR/refused     the id of a member that knows this node with another disk; only in a directory that it refused
+    DIR/diverged    the cluster id and disk id with which this node committed entries that its cluster has lost
     DIR/replaced-shard  the shard whose data this node lacks; only where other shards have reported that
     DIR/log/        see persistence.wal
     DIR/snapshots/  see persistence.snapshots
@@ -44,6 +45,7 @@ _LOG_ID = re.compile("([0-9a-f]{16})?")
 IDENTITY, LOCK, LOG, SNAPSHOTS = "identity", "lock", "log", "snapshots"
 _IDENTITY_PART = IDENTITY + ".part"
 REFUSED = "refused"
+DIVERGED = "diverged"
 DAMAGED = "damaged-"
 REPORT_FILE = "report.json"
 REPAIRS_MAX = 16
@@ -272,6 +274,21 @@ class DataDirectory:
         """Durably record the first member that knows this node with another disk. Raises OSError."""
         if not self.refused_by:
             write_file(self.path, REFUSED, peer.encode(), self._files)
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether :meth:`record_divergence` was called, and neither a repair nor a forced recovery followed. Raises
+        OSError.
+        """
+        path = join(self.path, DIVERGED)
+        return self._files.exists(path) and read_file(path, self._files) == self._owner()
+
+    def record_divergence(self) -> None:
+        """Durably record that the log holds committed entries that conflict with the leader's. Raises OSError."""
+        write_file(self.path, DIVERGED, self._owner(), self._files)
+
+    def _owner(self) -> bytes:
+        return f"{self.identity.cluster_id} {self.disk_id}\n".encode()
 
     def record_former_disk(self, disk_id: str) -> tuple[str, ...]:
         """Durably record that this empty directory replaces the lost ``disk_id``. Return all former disk ids.

@@ -29,7 +29,7 @@ def sim(
             "--engine",
             metavar="NAME",
             help="raftkv; stock: pysyncobj without our guards; eventual: replication of eventual databases; "
-            "mistakes: wiped disks, reused addresses and restores; "
+            "mistakes: wiped disks, reused addresses and restores; rollbacks: old copies of disks; "
             "transactions: the crash matrix of transactions across shards.",
         ),
     ] = "raftkv",

@@ -49,6 +49,8 @@ class Profile:
     reorder: float = 0.0
     """Shares of messages that are lost, delivered twice, or overtaken on a connection."""
     fsync_s: float = 0.0006
+    everysec: bool = False
+    """Whether nodes acknowledge entries before they sync them."""
     clock_rate: float = 0.0
     """Clocks run up to this share too fast or too slow."""
     skew_ms: int = 200
@@ -169,6 +171,15 @@ _ALL: Final = (
         {"power_all": 3, "power": 2, "power_at_operation": 2},
         1.5,
         fsync_s=0.004,
+    ),
+    Profile(
+        "everysec",
+        "power cuts of a minority that has acknowledged entries without syncing them",
+        {"lose_unsynced": 6, "kill": 1, "isolate_leader": 1, "transfer": 1},
+        1.0,
+        everysec=True,
+        snapshot_entries=100,
+        think_s=0.03,
     ),
     Profile(
         "snapshots",

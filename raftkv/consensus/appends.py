@@ -10,12 +10,15 @@ commits only entries that have been checked against that leader's log (figure 2,
 * The leader's commit index is applied to an unverified log tail. The guard caps it at the last verified entry.
 * After a conflict the leader backs up one entry at a time, and resends its window each time. The guard skips the whole
   conflicting term at once.
+
+Disks can go back in time (:mod:`raftkv.consensus.restart`). So the guard relies neither on what an earlier process has
+acknowledged, nor on the leader having the entries that are committed here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.durability import DurabilityGuard
@@ -24,6 +27,10 @@ from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Entr
 
 if TYPE_CHECKING:
     from raftkv.consensus.engine import EngineMessage
+
+DIVERGED: Final = (
+    "the leader lacks entries that this node has committed, because the disks of other members went back in time"
+)
 
 
 class AppendGuard:
@@ -39,6 +46,8 @@ class AppendGuard:
         """The append that the engine is handling."""
         self._last_accepted = ("", -1, 0)
         """The leader, term and sequence number of the last accepted message."""
+        self.on_diverged: Callable[[], None] = lambda: None
+        """Called after this node has halted because its committed entries conflict with the leader's log."""
 
     def accept_leader(self, peer: str, term: int) -> bool:
         """Return whether to accept ``peer`` as the leader of ``term``. A peer with a stale term is sent a
@@ -63,7 +72,8 @@ class AppendGuard:
         core = self._core
         if self.accept_leader(peer, message.term):
             self._last_accepted = (peer, message.term, message.sequence)
-            self.follow(peer, message.term, min(message.commit, core.log.last_index))
+            matches = core.log.last_term == message.term  # an older tail may be that of an old copy of this disk
+            self.follow(peer, message.term, min(message.commit, core.log.last_index) if matches else core.committed)
             core.wire.send(peer, self._heartbeat_reply(message.term, message.sequence))
 
     def _heartbeat_reply(self, term: int, sequence: int) -> AppendReply:
@@ -103,8 +113,13 @@ class AppendGuard:
             return
         committed = core.committed
         entries = list(entries)
+        if prev <= committed and self._conflicts_with_committed(message):
+            core.halt(DIVERGED)
+            self.on_diverged()
+            return
         if prev + len(entries) <= committed:
-            self._acknowledge(peer, message, committed)
+            verified = committed if log.term_at(committed) == message.term else prev + len(entries)
+            self._acknowledge(peer, message, verified)
             return
         if prev < committed:
             entries = entries[committed - prev :]
@@ -124,15 +139,21 @@ class AppendGuard:
         if not entries:
             self._acknowledge(peer, message, prev)
             return
-        if prev < committed:
-            core.halt(f"leader {peer} of term {message.term} conflicts below commit index {committed}")
-            return
         if log.last_index > prev:
             core.count("conflict_truncations")
         elif message.term == core.term:  # the entries extend the log without a conflict
             self._extend(peer, message, entries)
             return
         self._to_engine(peer, message, prev, prev_term, entries, min(message.commit, entries[-1][1]))
+
+    def _conflicts_with_committed(self, message: AppendEntries) -> bool:
+        """Compare the terms at the last index of ``message`` that is committed here."""
+        log, committed = self._core.log, self._core.committed
+        overlap = message.entries[: committed - message.prev_index]
+        index, term = overlap[-1][1:] if overlap else (message.prev_index, message.prev_term)
+        if index > log.first_index:  # the first entry may be a snapshot's placeholder
+            return log.term_at(index) != term
+        return term > (log.term_at(committed) or 0)
 
     def _extend(self, peer: str, message: AppendEntries, entries: Sequence[Entry]) -> None:
         """Append ``entries`` to a log that matches the leader's up to its end, and acknowledge them."""
@@ -148,6 +169,10 @@ class AppendGuard:
         The commit index advances to the leader's, but not beyond ``verified``.
         """
         self.follow(peer, message.term, min(message.commit, verified))
+        restart = self._election.restart
+        # A new leader's commit index may be too low, but its first entry follows all that was committed before.
+        if not restart.has_caught_up and verified >= message.commit and self._core.log.last_term == message.term:
+            restart.on_caught_up()
         self._durability.reply(peer, AppendReply(message.term, message.sequence, verified + 1, False, True))
 
     def follow(self, peer: str, term: int, commit: int) -> None:

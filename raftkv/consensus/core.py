@@ -41,6 +41,10 @@ class Timing:
     """The interval between appends to a follower that the quorum does not need, at most ``heartbeat_s``
     (:mod:`raftkv.consensus.replication`).
     """
+    restart_wait_s: float = 0.0
+    """How long a candidate waits for absent voters before it relies on restarted ones, whose disks may be old copies
+    (:mod:`raftkv.consensus.restart`). With 0, disks are assumed never to be.
+    """
 
 
 @dataclass(slots=True)

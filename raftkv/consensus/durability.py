@@ -96,8 +96,9 @@ class DurabilityGuard:
                 self._update_match_index(peer)
 
     def forget(self, peer: str) -> None:
-        """Discard the acknowledgements of a removed member, which are meaningless if it rejoins."""
-        self._acked.pop(peer, None)
+        """Discard the acknowledgements of a member that was removed or has lost entries."""
+        if self._acked.pop(peer, 0) and peer in self._core.peers:
+            self._core.engine.match_index[peer] = 0
 
     def update_match_indexes(self) -> None:
         """Update the engine's match index for every voter, after the durable index or the voter set has changed."""

@@ -13,14 +13,21 @@ This module works around these pysyncobj defects (consensus.md 4, 7d, 9):
   **term notice**.
 * An isolated leader stays leader for 30 s. pysyncobj's **check-quorum** is shortened to one election timeout.
 * A removed node can depose the leader. **Non-voters never campaign.**
+
+A majority is not always enough if some of its members have restarted (:mod:`raftkv.consensus.restart`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.consensus.core import Core
-from raftkv.consensus.transport.messages import PreVote, PreVoteGranted, RequestVote, TermNotice, TimeoutNow, Vote
+from raftkv.consensus.restart import Grant, RestartGuard
+from raftkv.consensus.transport.messages import PreVote, RequestVote, RestartedVote, TermNotice, TimeoutNow
+
+BETTER_LOG_WAITS: Final = 3
+"""A candidate that has seen a better log waits this many times as long for absent voters, so that the other one wins."""
 
 
 class ElectionGuard:
@@ -32,8 +39,16 @@ class ElectionGuard:
         self._deadline: float | None = None
         self._timeout_s = self._random_timeout_s()
         self._pre_vote_term = 0
-        self._pre_votes: set[str] = set()
-        self._votes: set[tuple[int, str]] = set()
+        self.restart = RestartGuard(core)
+        self._pre_votes: dict[str, Grant] = {}
+        self._votes: dict[str, Grant] = {}
+        self._majority_since: float | None = None
+        """Since when every pre-vote has had a majority."""
+        self._best_log = (0, 0)
+        """The highest (last term, last index) of another candidate since the last contact with a leader."""
+        self.waiting = ""
+        """Why this node cannot be elected although a majority would vote for it; empty if that is not so."""
+        self.on_waiting: Callable[[str], None] = lambda _reason: None
         self._transfer_term = -1
         """The term in which this node campaigns because of a leadership transfer."""
         self.leader_timed_out = False
@@ -50,7 +65,11 @@ class ElectionGuard:
         self._contact = self._silent_since = now = self._core.monotonic()
         self._deadline = now + self._timeout_s
         self.leader_timed_out = False
-        self._pre_vote_term = 0
+        self._pre_vote_term, self._majority_since, self._best_log, self.waiting = 0, None, (0, 0), ""
+
+    def on_elected(self) -> None:
+        self._majority_since, self._best_log, self.waiting = None, (0, 0), ""
+        self.restart.on_elected()
 
     def postpone(self) -> None:
         """Restart the election timers, because a message from the leader may be on its way. Votes are not affected."""
@@ -104,13 +123,27 @@ class ElectionGuard:
     # ------------------------------------------------------------ pre-vote
     def _start_pre_vote(self) -> None:
         core = self._core
+        if not core.is_majority(len(self._pre_votes)):
+            self._majority_since, self.waiting = None, ""
+        elif not self.restart.is_sufficient(self._pre_votes) and self._majority_since is not None:
+            self._report_waiting()
         self._pre_vote_term = core.term + 1
-        self._pre_votes = set()
+        self._pre_votes = {}
         core.count("pre_votes")
         request = PreVote(self._pre_vote_term, core.log.last_index, core.log.last_term)
         for peer in core.peers:
             core.wire.send(peer, request)
         self._campaign_if_granted()
+
+    def _report_waiting(self) -> None:
+        reason = (
+            f"the election waits for {', '.join(self.restart.absent(self._pre_votes))}, because a voter that stopped "
+            "uncleanly may have lost entries; start the missing members, or see the runbook for quorum loss"
+        )
+        if reason != self.waiting:
+            self.waiting = reason
+            self._core.count("elections_delayed")
+            self.on_waiting(reason)
 
     def on_pre_vote(self, peer: str, message: PreVote) -> None:
         """Grant the pre-vote if there is no recent leader contact and the candidate's log is at least as up to date."""
@@ -123,7 +156,8 @@ class ElectionGuard:
             return
         theirs, ours = (message.last_term, message.last_index), (core.log.last_term, core.log.last_index)
         if theirs >= ours:
-            core.wire.send(peer, PreVoteGranted(message.term))
+            self._best_log = max(self._best_log, theirs)
+            core.wire.send(peer, self.restart.grant(peer, message.term, is_pre_vote=True))
             if core.is_distant(peer) and (theirs > ours or peer < core.node_id):
                 # The pre-votes of distant nodes often overlap. If both went on, they would split the vote,
                 # so the node with the shorter log or the higher id gives up its own.
@@ -133,20 +167,37 @@ class ElectionGuard:
             # campaign now instead of when this node's own timer expires. In a larger group that could split the vote.
             self._deadline = core.monotonic()
 
-    def on_pre_vote_granted(self, peer: str, message: PreVoteGranted) -> None:
+    def on_pre_vote_granted(self, peer: str, message: Grant) -> None:
         if self._pre_vote_term == message.term and peer in self._core.peers:
-            self._pre_votes.add(peer)
+            self._pre_votes[peer] = message
             self._campaign_if_granted()
 
     def _campaign_if_granted(self) -> None:
         core = self._core
         wanted = self._pre_vote_term
-        granted = self._pre_votes.intersection(core.peers)
+        granted = self._pre_votes.keys() & core.peers
         if self.is_barred() or (self.needs_all_voters() and len(granted) < len(core.peers)):
             return
-        if wanted == core.term + 1 and core.is_voter and not core.engine.is_leader and core.is_majority(len(granted)):
-            self._pre_vote_term = 0
-            self._campaign()
+        if wanted != core.term + 1 or not core.is_voter or core.engine.is_leader or not core.is_majority(len(granted)):
+            return
+        if not self.restart.is_certain(self._pre_votes):
+            if not (self._has_waited() and self.restart.is_sufficient(self._pre_votes)):
+                return
+            self._skip_forgotten_terms(min(granted))
+        self._pre_vote_term = 0
+        self._campaign()
+
+    def _has_waited(self) -> bool:
+        """Return whether the absent voters have had enough time to campaign since this node first had a majority."""
+        core = self._core
+        if self._majority_since is None:
+            self._majority_since = core.monotonic()
+        waits = BETTER_LOG_WAITS if self._best_log > (core.log.last_term, core.log.last_index) else 1
+        return core.monotonic() - self._majority_since >= waits * core.timing.restart_wait_s
+
+    def _skip_forgotten_terms(self, voter: str) -> None:
+        if self._core.timing.restart_wait_s:
+            self.adopt_term(voter, self._core.wall_ms() // 1000)
 
     def _campaign(self) -> None:
         """Make pysyncobj start an election at its next tick, by delivering a ``timeout_now`` message to it."""
@@ -166,7 +217,7 @@ class ElectionGuard:
         the term and vote earlier.
         """
         self.restart_timer()
-        return self._core.wire.send(peer, Vote(term))
+        return self._core.wire.send(peer, self.restart.grant(peer, term, is_pre_vote=False))
 
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
         """Pass a RequestVote to pysyncobj, or drop it if this node is the leader or has recently heard from the leader.
@@ -187,12 +238,18 @@ class ElectionGuard:
             },
         )
 
-    def on_vote(self, peer: str, message: Vote) -> None:
-        """Pass a vote to pysyncobj, at most once per voter and term, so that duplicates are not counted."""
-        vote = (message.term, peer)
-        if peer in self._core.peers and vote not in self._votes and not self.is_barred():
-            self._votes = {vote for vote in self._votes if vote[0] >= message.term} | {vote}
-            self._core.deliver(peer, {"type": "response_vote", "term": message.term})
+    def on_vote(self, peer: str, message: Grant) -> None:
+        """Pass the votes to pysyncobj once they win the election. It would count duplicates, and trust every voter."""
+        core, term = self._core, message.term
+        if peer not in core.peers or term != core.term or self.is_barred():
+            return
+        self._votes = {voter: vote for voter, vote in self._votes.items() if vote.term == term} | {peer: message}
+        if core.is_majority(len(self._votes)) and self.restart.is_sufficient(self._votes):
+            for voter in self._votes:
+                core.deliver(voter, {"type": "response_vote", "term": term})
+
+    def on_restarted_vote(self, peer: str, message: RestartedVote) -> None:
+        (self.on_pre_vote_granted if message.is_pre_vote else self.on_vote)(peer, message)
 
     # ------------------------------------------------------------ terms
     def adopt_term(self, peer: str, term: int) -> None:

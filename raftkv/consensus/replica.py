@@ -73,6 +73,7 @@ from raftkv.consensus.transport.messages import (
     RepairReply,
     RepairRequest,
     RequestVote,
+    RestartedVote,
     SnapshotAck,
     SnapshotChunk,
     TermNotice,
@@ -152,6 +153,8 @@ class Replica:
         seams.install(monotonic, rng)
         newest = store.newest()
         covered = newest.meta.index if newest else 0
+        if progress is not None and log.hard_state.term and progress.finished > max(log.last_index, covered):
+            log.may_lack_entries = True  # it has applied more than it holds
         journal = JournalAdapter(log, covered)
         self.core = core = Core(node_id, (), timing, log, journal, wire, monotonic, wall_ms, rng)
         self.machine = machine
@@ -222,6 +225,7 @@ class Replica:
         membership.on_voters = self.reads.voters_changed
         self.election.is_barred = membership.missed_founding
         self.election.needs_all_voters = membership.awaits_founders
+        self.election.restart.has_lost_disk = membership.awaits_readmission
         self.reads.on_remote_read = self._on_remote_read
         self.reads.is_alive = self.replication.is_alive
 
@@ -243,6 +247,7 @@ class Replica:
             PreVoteGranted: self.election.on_pre_vote_granted,
             RequestVote: self.election.on_request_vote,
             Vote: self.election.on_vote,
+            RestartedVote: self.election.on_restarted_vote,
             TermNotice: self.election.on_term_notice,
             TimeoutNow: self.election.on_timeout_now,
             ReadProbe: self._on_probe,
@@ -586,11 +591,18 @@ class Replica:
         engine = self.core.engine
         return "" if self.election.leader_timed_out and not engine.is_leader else engine.leader_id
 
+    @property
+    def may_lack_entries(self) -> bool:
+        """Whether this member may have lost acknowledged entries, and has not caught up with a leader since."""
+        return self.core.log.may_lack_entries
+
     def _track_leader(self) -> None:
         core = self.core
         leader, leads = core.engine.leader_id, core.engine.is_leader
         if leads != self._was_leader:
             self._was_leader = leads
+            if leads:
+                self.election.on_elected()
             self.reads.leadership_changed()
         if leader != self._leader:
             self._leader = leader

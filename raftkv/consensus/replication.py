@@ -65,7 +65,7 @@ class Progress:
     """
     joined_sequence: int = 0
     """Replies to appends up to this sequence number are ignored, because those appends were sent before the follower
-    last joined the cluster.
+    last joined the cluster or lost entries.
     """
     removed_at: int = 0
     """The log index of the configuration that removes this follower, or 0. Replication continues until the follower
@@ -416,23 +416,25 @@ class Replication:
         if message.success:
             self._advance(peer, progress, message.next_index - 1)
         elif message.reset:
-            self._reset(progress, message)
+            self._reset(peer, progress, message)
 
-    def _reset(self, progress: Progress, message: AppendReply) -> None:
+    def _reset(self, peer: str, progress: Progress, message: AppendReply) -> None:
         self._core.changed = True
         if message.sequence <= progress.reset_sequence:
             self._core.count("stale_resets")
             return
         progress.reset_sequence = self._sequence
         if message.next_index <= progress.match_index:
-            # The follower reports less than it acknowledged: a wiped or corrupted disk under the same identity. This
-            # leader keeps probing at the acknowledged index and is rejected. The next leader starts afresh and backs
-            # up.
-            self._core.count("follower_lost_acknowledged_data")
-            progress.restart(message.next_index)
-            progress.probe_sent = self._core.monotonic()  # avoid a tight retry loop
-            return
+            self._forget_match(peer, progress)
         progress.restart(message.next_index)
+
+    def _forget_match(self, peer: str, progress: Progress) -> None:
+        """Start afresh with a follower that has less than it acknowledged, as after a power cut. What it still has may
+        be an old copy with another leader's entries, so none of it is known to match.
+        """
+        self._core.count("follower_lost_acknowledged_data")
+        progress.match_index, progress.joined_sequence = 0, self._sequence
+        self._durability.forget(peer)
 
     def _advance(self, peer: str, progress: Progress, acked: int) -> None:
         core = self._core

@@ -22,7 +22,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.heartbeat import LATE_HEARTBEATS
-from raftkv.consensus.transport.messages import PreVote, PreVoteGranted, RequestVote, SnapshotChunk, TimeoutNow, Vote
+from raftkv.consensus.transport.messages import (
+    PreVote,
+    PreVoteGranted,
+    RequestVote,
+    RestartedVote,
+    SnapshotChunk,
+    TimeoutNow,
+    Vote,
+)
 
 if TYPE_CHECKING:
     from raftkv.consensus.leadership import LeadershipTransfer
@@ -35,7 +43,9 @@ further apart. A longer gap may mean that this process was paused.
 """
 COOLDOWN_S: Final = 5.0
 """The cooldown after an election or a transfer attempt, so that leadership does not bounce between two slow disks."""
-BLOCKING_MESSAGES: Final = frozenset({RequestVote, Vote, PreVote, PreVoteGranted, TimeoutNow, SnapshotChunk})
+BLOCKING_MESSAGES: Final = frozenset(
+    {RequestVote, Vote, PreVote, PreVoteGranted, RestartedVote, TimeoutNow, SnapshotChunk}
+)
 """Messages that cause a synchronous write, or could make this node the leader."""
 
 

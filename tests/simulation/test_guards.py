@@ -34,6 +34,8 @@ CASES = (
     Case("fsync", "blackout", range(1, 4), ("acknowledged too early", "vote too early", "term lost")),
     Case("follower-durability", "blackout", range(1, 4), ("acknowledged too early",)),
     Case("vote-sync", "blackout", range(1, 4), ("vote too early", "vote doubled", "term lost")),
+    Case("restart-vote", "everysec", range(1, 21), ("leader completeness",)),
+    Case("restart-match", "everysec", range(1, 41), ("left behind", "no progress")),
     Case("truncation", "bursts", range(1, 6), ("acknowledged entries lost", "commit lost", "halt")),
     Case("commit-clip", "churn", range(1, 10), ("commit", "commit lost", "state machine safety", "halt")),
     Case("lanes", "bulk", range(1, 4), ("deposed",)),

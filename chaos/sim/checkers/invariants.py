@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Final
 
 from chaos.sim.cluster.node import Node
-from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Message, RequestVote, Vote
+from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Message, RequestVote, RestartedVote, Vote
 
 COMPARED_MAX: Final = 2000
 """How many of the newest committed entries a new leader's log is compared with."""
@@ -64,7 +64,7 @@ class InvariantChecker:
         elif isinstance(message, AppendReply):
             if message.success:
                 self._acknowledge(member, message.term, message.next_index - 1)
-        elif isinstance(message, Vote):
+        elif isinstance(message, Vote) or (isinstance(message, RestartedVote) and not message.is_pre_vote):
             self._vote(member, message.term, peer)
         elif isinstance(message, RequestVote):
             self._vote(member, message.term, member.id)
@@ -119,6 +119,8 @@ class InvariantChecker:
         so it may decrease across a restart.
         """
         self._progress[member.key] = (0, 0)
+        if member.log.options.fsync != "always":
+            self._acknowledged.pop(member.key, None)
         self._leading.pop(member.key, None)
         self._voters.pop(member.key, None)
         self._last_checked.pop(member.key, None)
@@ -198,7 +200,8 @@ class InvariantChecker:
         """Return an empty list if a majority of ``voters`` hold the entry at ``index`` and ``term``, and otherwise the
         voters that lack it.
 
-        A voter that is down, or whose disk has changed since it acknowledged the entry, is assumed to hold the entry.
+        A voter that is down, may have lost unsynced entries, or whose disk has changed since it acknowledged the entry,
+        is assumed to hold the entry.
         """
         # A voter that was readmitted as a learner in this step acknowledged with a different disk.
         known = {member.node_id: member.disk for member in leader.replica.membership.latest.members if member.voter}
@@ -206,6 +209,7 @@ class InvariantChecker:
             node.id
             for node in map(leader.others.__getitem__, voters)
             if node.up
+            and (node.log.options.fsync == "always" or not node.log.may_lack_entries)
             and (known.get(node.id, "") or node.disk_id * (not node.former)) == node.disk_id
             and (node is leader or node.replica.core.applied < index)
             and not (node.durable_index() >= index and node.log.term_at(index) == term)

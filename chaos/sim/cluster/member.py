@@ -269,7 +269,9 @@ class SimMember:
             segment_bytes=profile.segment_bytes,
             cache_bytes=profile.cache_bytes,
             preallocate=profile.preallocate,
+            fsync="everysec" if profile.everysec else "always",
             compress_bytes_min=128,
+            tracks_loss=True,
         )
         directory = DataDirectory.open(
             "data", node_id=self.id, cluster_id=self.cluster_id, new_disk_id=self.key, files=self.disk

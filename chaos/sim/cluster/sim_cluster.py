@@ -59,6 +59,7 @@ class SimCluster:
             request_s=profile.request_s,
             read_lease=profile.read_lease,
             spare_delay_s=SPARE_DELAY_S,
+            restart_wait_s=least_s + most_s,
         )
         self._timeline = timeline = timeline or Timeline()
         self.scheduler, self.trace, self.notes = timeline.scheduler, timeline.trace, timeline.notes

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from chaos.sim.cluster.node import Node
+from persistence.committer import EVERYSEC_S
 from persistence.errors import LogFailedError
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log
@@ -19,16 +20,31 @@ class TimedLog(Log):
     member: Node
     _round_running = False
     _round_wanted = False
+    _sync_planned = False
 
     def request_sync(self) -> None:
+        if self.options.fsync == "always":
+            self.request_fsync()
+            return
+        self.member.later(0.00002, self._write_unsynced)
+        if not self._sync_planned:
+            self._sync_planned = True
+            self.member.later(EVERYSEC_S, self._sync_as_planned)
+
+    def _write_unsynced(self) -> None:
+        self.run_round(sync=False)
+        self._report()
+
+    def _sync_as_planned(self) -> None:
+        self._sync_planned = False
+        self.request_fsync()
+
+    def request_fsync(self) -> None:
         if self._round_running:
             self._round_wanted = True
             return
         self._round_running = True
         self.member.later(0.00002, self._begin)
-
-    request_fsync = request_sync
-    """In the simulation, every round fsyncs."""
 
     def sync(self) -> None:
         self.member.charge(self.member.fsync_s())
@@ -37,7 +53,7 @@ class TimedLog(Log):
     def _begin(self) -> None:
         self._round_wanted = False
         with suppress(LogFailedError):  # the next tick finds it in ``failed``
-            if self.begin_sync():
+            if self.begin_sync() or self._writer.unsynced:
                 self.member.later(self.member.fsync_s(), self._finish)
                 return
         self._ended()  # an empty round also reports, because a direct sync may have made everything durable
@@ -49,10 +65,13 @@ class TimedLog(Log):
 
     def _ended(self) -> None:
         self._round_running = False
+        self._report()
+        if self._round_wanted and self.buffered_count:  # otherwise the report above satisfied the request
+            self.request_fsync()
+
+    def _report(self) -> None:
         self.member.replica.on_durable()
         self.member.advance()
-        if self._round_wanted and self.buffered_count:  # otherwise the report above satisfied the request
-            self.request_sync()
 
 
 class DelayedWriter:

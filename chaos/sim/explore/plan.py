@@ -35,9 +35,11 @@ EVENTUAL: Final = "eventual"
 """Eventual databases, which use no Raft engine (:mod:`chaos.sim.variants.eventual`)."""
 MISTAKES: Final = "mistakes"
 """raftkv under an operator's mistakes (:mod:`chaos.sim.variants.mistakes`)."""
+ROLLBACKS: Final = "rollbacks"
+"""raftkv on disks that go back in time (:mod:`chaos.sim.variants.rollbacks`)."""
 TRANSACTIONS: Final = "transactions"
 """The crash matrix of transactions across shards (:mod:`chaos.sim.shards.transactions.matrix`)."""
-ENGINES: Final = (RAFTKV, STOCK, EVENTUAL, MISTAKES, TRANSACTIONS)
+ENGINES: Final = (RAFTKV, STOCK, EVENTUAL, MISTAKES, ROLLBACKS, TRANSACTIONS)
 
 
 @dataclass(frozen=True, slots=True)

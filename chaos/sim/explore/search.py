@@ -13,7 +13,7 @@ from multiprocessing import get_context
 from typing import Final
 
 from chaos.sim.explore.coverage import matrix
-from chaos.sim.explore.plan import ALL_GUARDS, EVENTUAL, MISTAKES, STOCK, TRANSACTIONS, Plan, PlanSet
+from chaos.sim.explore.plan import ALL_GUARDS, EVENTUAL, MISTAKES, ROLLBACKS, STOCK, TRANSACTIONS, Plan, PlanSet
 from chaos.sim.explore.report import (
     PlanResult,
     Totals,
@@ -33,6 +33,7 @@ from chaos.sim.shards.transactions.matrix import simulate_steps
 from chaos.sim.simulation import Result, simulate
 from chaos.sim.variants.eventual import simulate_eventual
 from chaos.sim.variants.mistakes import simulate_mistakes
+from chaos.sim.variants.rollbacks import simulate_rollbacks
 from chaos.sim.variants.stock import simulate_stock
 
 AHEAD: Final = 4
@@ -59,6 +60,8 @@ def run(plan: Plan, lines: int = 0) -> Result:
     if plan.engine == EVENTUAL:
         return simulate_eventual(plan.seed, plan.effective_profile(), plan.nodes, plan.faults)
     with switched_off(plan.off, ALL_GUARDS):
+        if plan.engine == ROLLBACKS:
+            return simulate_rollbacks(plan.seed, plan.effective_profile(), plan.nodes, plan.faults, lines=lines)
         if plan.engine == MISTAKES:
             return simulate_mistakes(plan.seed, plan.effective_profile(), plan.nodes, plan.faults, lines=lines)
         if plan.engine == TRANSACTIONS:

@@ -173,6 +173,30 @@ def power_all(world: SimCluster, rng: Random) -> InjectedFault | None:
     return InjectedFault(" ".join(done), tuple(done)) if done else None
 
 
+def lose_unsynced(world: SimCluster, rng: Random) -> InjectedFault | None:
+    """Cut the power of a node while only a bare majority has the latest entries. Often the rest of that majority is then
+    cut off, so that the node meets only those that lack them.
+    """
+    leader = world.leader()
+    if leader is None:
+        return None
+    lagging = rng.sample([item for item in world.ids if item != leader.id], len(world.ids) // 2)
+    victim, *holders = rng.sample([item for item in world.ids if item not in lagging], len(world.ids) - len(lagging))
+
+    def cut_power() -> None:
+        members = [world.members[item] for item in world.ids]
+        if world.storming and all(member.up and not member.replica.may_lack_entries for member in members):
+            world.crash(world.members[victim], power=True)
+            world.plan_restart(world.members[victim], 0.2)
+            if rng.random() < 0.6:
+                cut_off(world, holders, 2.0 + 3.0 * rng.random())
+
+    for other in lagging:
+        world.network.half_open(world.network.links[leader.id, other], 0.3)
+    world.scheduler.after(0.3, cut_power)
+    return InjectedFault(f"{victim}, after {','.join(lagging)} fell behind", tuple(lagging))
+
+
 def power_at_operation(world: SimCluster, rng: Random) -> InjectedFault | None:
     """Cut the power of one node during one of its next file operations."""
     member = world.members[rng.choice(world.ids)]
@@ -484,6 +508,7 @@ BASIC_FAULTS: Final[dict[str, Fault]] = {
     "power": power,
     "kill_leader": kill_leader,
     "power_all": power_all,
+    "lose_unsynced": lose_unsynced,
     "power_at_operation": power_at_operation,
     "disk_full": disk_full,
     "rot": rot,

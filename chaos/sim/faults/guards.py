@@ -30,7 +30,8 @@ from raftkv.consensus.reads import read_index
 from raftkv.consensus.reads.follower_reads import confirms_leader
 from raftkv.consensus.reads.lease import Lease
 from raftkv.consensus.reads.read_index import ReadIndex
-from raftkv.consensus.replication import Replication
+from raftkv.consensus.replication import Progress, Replication
+from raftkv.consensus.restart import RestartGuard
 from raftkv.consensus.snapshots.receiver import SnapshotReceiver
 from raftkv.consensus.stall import StallGuard
 from raftkv.consensus.transport.messages import (
@@ -86,12 +87,17 @@ def _count_own_copy_at_once(self: DurabilityGuard, peer: str) -> None:
 _on_durable = DurabilityGuard.on_durable
 _update_match_index = DurabilityGuard._update_match_index
 _on_reply = Replication.on_reply
-_on_vote = ElectionGuard.on_vote
+_reset = Replication._reset
 _acknowledge = AppendGuard._acknowledge
 
 
 def _accept_every_reply(self: Replication, peer: str, message: AppendReply) -> None:
     _on_reply(self, peer, structs.replace(message, term=self._core.term))
+
+
+def _reset_above_match(self: Replication, peer: str, progress: Progress, message: AppendReply) -> None:
+    if message.next_index > progress.match_index:
+        _reset(self, peer, progress, message)
 
 
 def _truncate_always(self: AppendGuard, peer: str, message: AppendEntries) -> None:
@@ -116,8 +122,7 @@ def _campaign_at_once(self: ElectionGuard) -> None:
 
 
 def _count_every_vote(self: ElectionGuard, peer: str, message: Vote) -> None:
-    self._votes = set()
-    _on_vote(self, peer, message)
+    self._core.deliver(peer, {"type": "response_vote", "term": message.term})
 
 
 def _no_term_notice(_self: ElectionGuard, _peer: str, _message: object) -> None:
@@ -322,6 +327,14 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
     ),
     "vote-count": GuardSwitch(
         "a repeated message counts as a second vote", ((ElectionGuard, "on_vote", _count_every_vote),)
+    ),
+    "restart-vote": GuardSwitch(
+        "a voter that has lost unsynced entries helps to elect a leader that lacks them",
+        ((RestartGuard, "is_sufficient", lambda _self, _grants: True),),
+    ),
+    "restart-match": GuardSwitch(
+        "a follower that has lost acknowledged entries never gets them again",
+        ((Replication, "_reset", _reset_above_match),),
     ),
     "term-notice": GuardSwitch(
         "a node with a higher term cannot rejoin", ((ElectionGuard, "on_term_notice", _no_term_notice),)

@@ -24,7 +24,7 @@ STEP_S: Final = 0.01
 RUN_STEP_S: Final = 0.1
 DISTANT_S: Final = 0.04
 LIMITS: Final = {"batch": (replication, "APPEND_ENTRIES_MAX"), "chunk": (sender, "CHUNK_BYTES")}
-ELECTIONS: Final = frozenset({"pre-vote", "pre-vote-granted", "request-vote", "vote", "term-notice"})
+ELECTIONS: Final = frozenset({"pre-vote", "pre-vote-granted", "request-vote", "vote", "restarted-vote", "term-notice"})
 ELECTION_ATTEMPTS: Final = 4
 """``elect`` retries, because voters may still have leader contact or the candidate's term may be stale."""
 CAMPAIGN: Final = frozenset({"pre-vote", "request-vote"})

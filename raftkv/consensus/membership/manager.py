@@ -231,6 +231,10 @@ class Membership:
         """Return whether this node would found the cluster, and may do so only together with every other founder."""
         return self.needs_all_founders and self.index == 0
 
+    def awaits_readmission(self, peer: str) -> bool:
+        """Return whether ``peer`` has recently said that it has lost its data."""
+        return self._readmission.is_waiting(peer)
+
     def missed_founding(self) -> bool:
         """Return whether this node lacks the first configuration entry or the incarnation ID, although a peer knows
         it to be committed. Only voters that lost their data could elect this node then.

@@ -65,12 +65,15 @@ class Readmission:
         """
         self._requests.pop(peer, None)
 
+    def is_waiting(self, peer: str) -> bool:
+        request = self._requests.get(peer)
+        return request is not None and request.at > self._core.monotonic() - REQUEST_TTL_S
+
     def next(self, latest: Configuration) -> Readmit | None:
         """Return the next membership change that lets a node with a repaired disk rejoin, or None."""
-        since = self._core.monotonic() - REQUEST_TTL_S
-        for request in self._requests.values():
+        for peer, request in self._requests.items():
             change = request.change
-            if request.at > since and is_former(latest.get(change.node_id), change.disk, change.former):
+            if self.is_waiting(peer) and is_former(latest.get(peer), change.disk, change.former):
                 return change
         return None
 

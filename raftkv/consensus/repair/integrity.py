@@ -14,6 +14,7 @@ from persistence.directory import DataDirectory
 from persistence.errors import CorruptLogError, PersistenceError, UnknownVersionError
 from persistence.snapshots import SnapshotStore
 from persistence.wal import Log
+from raftkv.consensus.appends import DIVERGED
 from raftkv.consensus.snapshots.manager import describe_log_gap
 
 AnyLog = TypeVar("AnyLog", bound=Log)
@@ -34,13 +35,15 @@ class UnsoundError(PersistenceError):
 
 
 def open_intact_log(directory: DataDirectory, open_log: Callable[[], AnyLog]) -> AnyLog:
-    """Open and return the log. Raises UnsoundError if it is corrupt or missing; other errors propagate.
+    """Open and return the log. Raises UnsoundError if it is corrupt, missing or diverged; other errors propagate.
 
     The caller must call :meth:`DataDirectory.begin_log` before writing to the log. That call records the log's
     identity, so that a later start can detect a lost log.
     """
     if lost := directory.lost_log:  # check first: a newly created log would hide the loss at the next start
         raise UnsoundError(directory.log_path, None, lost)
+    if directory.has_diverged:
+        raise UnsoundError(directory.log_path, None, DIVERGED)
     try:
         return open_log()
     except UnknownVersionError:

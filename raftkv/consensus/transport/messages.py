@@ -62,7 +62,7 @@ class Heartbeat(Struct, frozen=True):
     term: int
     sequence: int
     commit: int
-    """An index that is committed and that this follower has acknowledged in this term, so it is safe to apply."""
+    """An index that is committed and that this follower has acknowledged in this term."""
 
 
 class AppendReply(Struct, frozen=True):
@@ -107,6 +107,17 @@ class PreVoteGranted(Struct, frozen=True):
     """Grants the pre-vote for ``term``."""
 
     term: int
+
+
+class RestartedVote(Struct, frozen=True):
+    """To a candidate that supports cluster version 11: a :class:`Vote` or :class:`PreVoteGranted` of a member that has not
+    caught up with a leader since its start (:mod:`raftkv.consensus.restart`).
+    """
+
+    term: int
+    lost_term: int
+    """The last term in which the sender may have acknowledged entries that it no longer has, or 0."""
+    is_pre_vote: bool
 
 
 class TermNotice(Struct, frozen=True):
@@ -317,6 +328,7 @@ Message: TypeAlias = (
     | Vote
     | PreVote
     | PreVoteGranted
+    | RestartedVote
     | TermNotice
     | TimeoutNow
     | ReadProbe
@@ -375,6 +387,7 @@ _FIXED_KINDS: Final[dict[int, tuple[Callable[..., Message], str]]] = {
     30: (FollowerReadRequest, "QQ"),
     31: (FollowerReadReply, "QQQQ"),
     32: (PlacementReport, "64sHB?QQ"),
+    33: (RestartedVote, "QQ?"),
 }
 """The messages of a fixed size by kind, with the layout of their fields in the order of their declaration."""
 _FIXED: Final = {kind: (made, struct.Struct("!" + layout)) for kind, (made, layout) in _FIXED_KINDS.items()}

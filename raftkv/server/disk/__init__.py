@@ -6,6 +6,7 @@ from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups, BackupState
 from raftkv.server.disk.failure import (
     EXIT_DISK,
     REPLY_GRACE_S,
+    exit_at_once,
     exit_for_damaged_tier,
     exit_if_exhausted,
     is_disk_error,
@@ -43,6 +44,7 @@ __all__ = [
     "SharedArchiver",
     "TierStorage",
     "alarm_group",
+    "exit_at_once",
     "exit_for_damaged_tier",
     "exit_if_exhausted",
     "is_disk_error",

@@ -148,7 +148,7 @@ def _open(
         directory,
         lambda: Log.open(
             directory.log_path,
-            LogOptions(segment_bytes=settings.segment_bytes, fsync=settings.fsync, salt=salt),
+            LogOptions(segment_bytes=settings.segment_bytes, fsync=settings.fsync, salt=salt, tracks_loss=True),
             TimedFiles(OsFiles(), clock.monotonic, metrics.observe_fsync),
             reserve=reserve,
             progress=progress.update,

@@ -9,9 +9,10 @@ from persistence.apply_progress import ApplyProgress
 from persistence.directory import IDENTITY, DataDirectory
 from persistence.snapshots import SnapshotMeta, SnapshotWriter
 from raftkv.config import Settings
+from raftkv.consensus.appends import DIVERGED
 from raftkv.consensus.core import Timing
 from raftkv.consensus.membership.configuration import Configuration, Member
-from raftkv.consensus.node import RaftNode
+from raftkv.consensus.node import UNKNOWN_PEER, RaftNode
 from raftkv.consensus.snapshots.compaction import CompactionPolicy
 from raftkv.consensus.snapshots.fork import ForkedWriter
 from raftkv.consensus.transport.connectors import Connector
@@ -19,12 +20,12 @@ from raftkv.consensus.transport.links import NodeIdentity
 from raftkv.offline.repair import former_ancestry, known_members
 from raftkv.offline.restore import is_restored_id
 from raftkv.replicator import Report
-from raftkv.server.disk import RecoveredDisk
+from raftkv.server.disk import EXIT_DISK, RecoveredDisk, exit_at_once
 from raftkv.server.telemetry import logs
 from raftkv.util.clock import Clock
 from raftkv.util.secret_files import RotatingSecret
 from raftkv.util.setting_types import split_address
-from raftkv.versions import V4, V8, V10
+from raftkv.versions import V4, V8, V10, V11
 
 
 def make_replica(
@@ -87,6 +88,7 @@ def make_replica(
             settings.disk_stall_ms / 1000,
             settings.read_lease,
             min(settings.spare_follower_delay_ms, settings.heartbeat_ms) / 1000,
+            restart_wait_s=3 * minimum_s,
         ),
         compaction=CompactionPolicy(
             settings.snapshot_log_bytes,
@@ -101,6 +103,9 @@ def make_replica(
     )
     raft.links.address_book.routes, raft.links.address_book.connector = settings.peer_routes, connector
     raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
+    raft.replica.election.restart.understands = lambda peer: raft.links.info.get(peer, UNKNOWN_PEER).version >= V11
+    raft.replica.election.on_waiting = report.warning
+    raft.replica.appends.on_diverged = lambda: _exit_diverged(directory)
     membership = raft.replica.membership
     # A restored member knows no disk ids at first, so it would follow a cluster that empty members founded without it.
     membership.needs_all_founders = settings.bootstrap == "all" or is_restored_id(raft.me.cluster_id)
@@ -110,6 +115,11 @@ def make_replica(
     membership.persist_refusal(directory)
     membership.new_incarnation = lambda: secrets.token_hex(16) if disk.machine.cluster_version >= V10 else ""
     return raft
+
+
+def _exit_diverged(directory: DataDirectory) -> None:
+    directory.record_divergence()
+    exit_at_once(f"{DIVERGED}: this process will exit, and its next start treats its data as damaged", EXIT_DISK)
 
 
 def _open_progress(directory: DataDirectory, report: Report) -> ApplyProgress:

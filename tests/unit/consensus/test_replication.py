@@ -247,17 +247,20 @@ def test_a_reset_is_honoured_once_per_window():
     assert last.prev_index == 3
 
 
-def test_a_reset_below_what_was_acknowledged_does_not_go_below_it_and_is_noticed():
+def test_a_reset_below_what_was_acknowledged_discards_the_match_and_sends_the_entries_again():
     leader = Leader()
     leader.write(3)
     (sent,) = leader.pump()
     leader.reset(sent, 5)
-    assert leader.progress().next_index == 11
     assert leader.core.counters == {"follower_lost_acknowledged_data": 1}
-    assert leader.pump() == [], "it would say the same again at once"
-    leader.later(TIMING.heartbeat_s)
-    (asked,) = leader.pump()
-    assert asked.prev_index == 10
+    leader.ack(sent, 12)  # a late reply of the process that had the entries
+    assert leader.progress().match_index == 0
+    assert leader.counted[-1] == ("n2", 0)
+    (probe,) = leader.pump()
+    assert probe.prev_index == 4
+    leader.ack(probe, 5)
+    (again,) = leader.pump()
+    assert indexes(again) == list(range(5, 12))
 
 
 def test_a_reset_never_asks_for_the_engines_own_first_entry():

@@ -1,0 +1,168 @@
+"""Simulates disks that go back in time (``--engine rollbacks``).
+
+Copies of all disks are taken at random moments, as volume snapshots are. Each fault gives any subset of the nodes one of
+their copies, while the other nodes keep running, restart or are cut off. Acknowledged writes can then be gone, so Raft's
+invariants are not checked. After each fault, these must hold without an operator:
+
+* **Progress**: the cluster commits again, and every node is a voter with the same state.
+* **No needless loss**: every acknowledged write remains if a node that held them all stayed up and reachable.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from random import Random
+from typing import Final
+
+from chaos.disk import Disk
+from chaos.sim.checkers.invariants import InvariantChecker, Violation
+from chaos.sim.cluster.member import SimMember
+from chaos.sim.cluster.node import Node
+from chaos.sim.cluster.progress import ProgressFile
+from chaos.sim.faults.basic import InjectedFault, cut_off
+from chaos.sim.profiles import Profile
+from chaos.sim.simulation import SETTLED_POLL_S, Result, Simulation, run_checked
+from persistence.directory import DataDirectory
+from raftkv.consensus.appends import DIVERGED
+from raftkv.consensus.transport.messages import Message
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.encoder import encode_command
+
+WRITE_INTERVAL_S: Final = 0.1
+STORM_S_PER_ROLLBACK: Final = 3.0
+AWAY_S: Final = 6.0
+"""How long the other nodes may be away, which is enough for an election without them."""
+RECOVERY_S: Final = 20.0
+OTHER_FAULTS: Final = ("transfer", "isolate_leader", "isolate_follower", "break")
+"""The faults between two copies, which give the copies different terms and uncommitted entries."""
+
+
+class _HaltChecker(InvariantChecker):
+    """Checks only for halts that a restart does not end."""
+
+    def on_send(self, member: Node, peer: str, message: Message) -> None:
+        pass
+
+    def on_apply(self, member: Node, index: int, entry: bytes) -> None:
+        pass
+
+    def after_step(self, member: Node) -> None:
+        if (halted := member.replica.core.halted) not in {"", DIVERGED}:
+            raise Violation("halt", f"{member.id} stopped: {halted}")
+
+
+class _Supervised(SimMember):
+    """A node that exits when its log has diverged, as a real one does, and is then restarted."""
+
+    world: RollbackSimulation
+
+    def configure(self, directory: DataDirectory) -> None:
+        def on_diverged() -> None:
+            directory.record_divergence()
+            self.world.guards["diverged_logs"] += 1
+            self.world.plan_crash(self, 0.0)
+
+        self.replica.appends.on_diverged = on_diverged
+
+
+class RollbackSimulation(Simulation):
+    """Alternates between copying the disks under load and returning to some of the copies."""
+
+    def __init__(self, seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None) -> None:
+        super().__init__(seed, profile, nodes, only_faults)
+        self._writes = 0
+        self._acknowledged: set[bytes] = set()
+
+    def make_checks(self) -> InvariantChecker:
+        return _HaltChecker()
+
+    def make_member(self, node_id: str) -> SimMember:
+        return _Supervised(self, node_id, self.ids)
+
+    def run(self) -> None:
+        for member in self.members.values():
+            member.start()
+        self._write()
+        self._recover()
+        for number in range(1, 2 + int(self.profile.storm_s / STORM_S_PER_ROLLBACK)):
+            if self.only_faults is None or number in self.only_faults:
+                self._inject_fault(number, "old_copies")
+                self._wait(AWAY_S)
+                self._recover()
+
+    def _wait(self, seconds: float) -> None:
+        self.scheduler.run_until(self.scheduler.now + seconds)
+
+    def _write(self) -> None:
+        self.scheduler.after(WRITE_INTERVAL_S, self._write)
+        if self.draining or (leader := self.leader()) is None:
+            return
+        self._writes += 1
+        key = b"write-%d" % self._writes
+
+        def done(_result: object, error: RaftKVError | None) -> None:
+            if error is None:
+                self._acknowledged.add(key)
+                self.history.acknowledged += 1
+
+        leader.propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", key, b"1"]))), done)
+
+    def inject(self, kind: str, rng: Random) -> InjectedFault | None:
+        copies: list[dict[str, Disk]] = []
+        for _ in range(rng.randint(1, 3)):
+            super().inject(rng.choice(OTHER_FAULTS), rng)
+            self._wait(1.5 * rng.random())
+            copies.append({member.id: deepcopy(member.disk) for member in self.members.values()})
+        self._wait(AWAY_S)
+        self._recover()
+        chosen = sorted(rng.sample(self.ids, rng.randint(1, len(self.ids))))
+        for member in map(self.members.__getitem__, chosen):
+            self.crash(member, power=False)
+            member.disk, member.progress = rng.choice(copies)[member.id], ProgressFile()
+            member.disk.power_cut()
+            self.plan_restart(member, 0.2 + rng.random())
+        others = [item for item in self.ids if item not in chosen]
+        state = rng.choice(("running", "running", "cut off", "down"))
+        if state == "cut off":
+            cut_off(self, others, AWAY_S * rng.random())
+        elif state == "down":
+            for member in map(self.members.__getitem__, others):
+                self.crash(member, power=False)
+                self.plan_restart(member, AWAY_S * rng.random())
+        if not others or state != "running":
+            self._acknowledged.clear()
+        return InjectedFault(f"{kind} of {', '.join(chosen)}; the others are {state}", tuple(chosen))
+
+    def _recover(self) -> None:
+        """Wait for a write and then for equal replicas, and check them. Raises Violation."""
+        before, deadline = self.history.acknowledged, self.scheduler.now + RECOVERY_S
+        while not (self.draining and self.is_settled()):
+            if self.scheduler.now >= deadline:
+                raise Violation("left behind" if self.draining else "no progress", self.describe_nodes())
+            self.draining = self.history.acknowledged > before
+            self._wait(SETTLED_POLL_S)
+        self.check_final_state()
+        self.draining = False
+
+    def check_workloads(self, leader: SimMember) -> None:
+        for key in sorted(self._acknowledged):
+            self._require(key in leader.machine.keyspace.databases[0], "lost write", f"{key.decode()} is gone")
+
+
+def simulate_rollbacks(
+    seed: int, profile: Profile, nodes: int = 3, only_faults: frozenset[int] | None = None, *, lines: int = 0
+) -> Result:
+    """Run one simulation of old copies. The arguments are those of :func:`chaos.sim.simulation.simulate`. The profile
+    supplies the duration, the snapshot interval and the sync policy.
+    """
+    chosen = Profile(
+        profile.name,
+        profile.summary,
+        storm_s=profile.storm_s,
+        everysec=profile.everysec,
+        snapshot_entries=profile.snapshot_entries,
+        retain_bytes=profile.retain_bytes,
+        clients=0,
+    )
+    return run_checked(lambda: RollbackSimulation(seed, chosen, nodes, only_faults), lines)
