@@ -4,8 +4,10 @@ Entries and reads are timestamped by the leader, but the members' clocks differ.
 every leader change would expire keys early or late by the skew. After a leader whose clock was far ahead, time would
 stand still until the other clocks caught up, and nothing would expire.
 
-A follower therefore samples the leader's time periodically while any key has a TTL. When it becomes leader, it
-continues from that sample using its monotonic clock, and slews gradually towards its own wall clock.
+Each node therefore keeps two bounds on the cluster's time. They advance with its monotonic clock and drift apart by
+:data:`SLEW`. A follower narrows them by sampling the leader's time while any key has a TTL. **The leader uses its wall
+clock, limited to these bounds.** If all clocks are correct, the bounds always contain the true time, because a delay
+only widens them. A clock that differs from the previous leader's is approached gradually.
 
 Time jumps only forwards, and can never take a jump back: keys have expired, and no slot moves between shards whose times
 differ. So the leader ignores its own clock while that is far ahead of the majority's.
@@ -40,13 +42,13 @@ class LeaderTime:
         self._newest_stamp_ms = newest_stamp_ms
         self.peer_clocks_ms: Callable[[], list[float]] = list
         """Returns the other members' wall clocks, as far as they are known."""
-        self._now_ms = 0.0  # without a sample, the first reading jumps to the wall clock
+        self._earliest_ms, self._latest_ms = 0.0, math.inf
         self._since = clock.monotonic()
-        """The monotonic time that corresponds to ``_now_ms``."""
-        self._sampled_at = self._next_sample_at = self._since
+        """The monotonic time at which the bounds held."""
+        self._next_sample_at = self._since
         self._led_at = -math.inf
         self._uncertainty_ms = math.inf
-        """The most by which the last sample lagged the leader's time when it was received."""
+        """The distance between the bounds after the last sample."""
 
     @property
     def is_known(self) -> bool:
@@ -57,21 +59,25 @@ class LeaderTime:
 
     def wall_ms(self) -> int:
         """Return the current time, which never decreases. Only the leader may call this."""
-        # This runs for every entry and read round, so it compares instead of calling min() and max().
+        began = self.monotonic()
+        own_ms: float = self._clock.wall_ms()
+        error_ms = self._advance(began)
+        self._led_at = self._since
+        if own_ms - self._earliest_ms > JUMP_MS:
+            own_ms = self._credible_ms(own_ms)
+            if own_ms - self._latest_ms >= JUMP_MS:
+                self._latest_ms = math.inf
+        bounds = _limit(own_ms, own_ms + error_ms, self._earliest_ms, self._latest_ms)
+        self._earliest_ms, self._latest_ms = _limit(*bounds, self._newest_stamp_ms(), math.inf)
+        return int(self._earliest_ms)
+
+    def _advance(self, began: float) -> float:
+        """Move the bounds to the present. Return how far behind a clock reading can be that was taken after ``began``."""
         now = self.monotonic()
-        passed_ms = 1000 * (now - self._since)
-        self._since = self._led_at = now
-        now_ms = self._now_ms + passed_ms
-        missing_ms, slew_ms = self._clock.wall_ms() - now_ms, SLEW * passed_ms
-        if missing_ms > JUMP_MS:
-            missing_ms = self._credible_ms(now_ms + missing_ms) - now_ms
-        if missing_ms < -slew_ms:
-            now_ms -= slew_ms
-        else:
-            now_ms += slew_ms if slew_ms < missing_ms <= JUMP_MS else missing_ms
-        newest_ms = self._newest_stamp_ms()
-        self._now_ms = now_ms if now_ms >= newest_ms else newest_ms  # noqa: FURB136 -- see above
-        return int(self._now_ms)
+        passed_ms, self._since = 1000 * (now - self._since), now
+        self._earliest_ms += (1 - SLEW) * passed_ms
+        self._latest_ms += (1 + SLEW) * passed_ms
+        return 1000 * (now - began) + 1  # readings are rounded down
 
     def _credible_ms(self, own_ms: float) -> float:
         """Return the time that a majority of the known clocks have reached, if ``own_ms`` is far ahead of it."""
@@ -93,14 +99,21 @@ class LeaderTime:
         read_barrier(on_sample)
 
     def _adopt_sample(self, leader_ms: int, requested_at: float) -> None:
-        """Set this clock to ``leader_ms``, a reading of the leader's clock, unless a slow round trip makes the reading
-        less precise than the previous one.
+        """Narrow the bounds with ``leader_ms``, which the leader read at some moment after ``requested_at``."""
+        own_ms = self._clock.wall_ms()
+        error_ms = self._advance(requested_at)
+        earliest_ms, latest_ms = _limit(self._earliest_ms, self._latest_ms, leader_ms, leader_ms + error_ms)
+        self._uncertainty_ms = latest_ms - earliest_ms
+        # A clock that is clearly ahead would always pick the upper bound, and keys should expire late rather than early.
+        is_ahead = own_ms - latest_ms > self._uncertainty_ms
+        self._earliest_ms, self._latest_ms = earliest_ms, earliest_ms if is_ahead else latest_ms
 
-        The leader took the reading at some moment after ``requested_at``. It is treated as the time now, so keys may
-        expire slightly late but never early.
-        """
-        now = self.monotonic()
-        uncertainty_ms = 1000 * (now - requested_at)
-        if uncertainty_ms <= self._uncertainty_ms + 1000 * SLEW * (now - self._sampled_at):
-            self._now_ms, self._uncertainty_ms = float(leader_ms), uncertainty_ms
-            self._since = self._sampled_at = now
+
+def _limit(first: float, last: float, low: float, high: float) -> tuple[float, float]:
+    """Return the part of ``first..last`` within ``low..high``, or the nearer limit twice if there is none."""
+    # This runs for every entry and read round, so it compares instead of calling min() and max().
+    if last < low:
+        return low, low
+    if first > high:
+        return high, high
+    return low if first < low else first, high if last > high else last  # noqa: FURB136 -- see above

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -155,3 +157,73 @@ def test_a_node_does_not_learn_the_time_from_itself():
     node.now += 0.1
     node.requests.pop()(node.time.wall_ms(), None)
     assert not node.time.is_known
+
+
+class World:
+    """The true time, and the timestamp of the last entry."""
+
+    def __init__(self, seed):
+        self.rng = Random(seed)
+        self.now, self.stamp_ms = 0.0, 0
+
+    def wait(self, *scales_s):
+        self.now += self.rng.choice(scales_s) * self.rng.random()
+
+    def true_ms(self):
+        return START_MS + int(1000 * self.now)
+
+
+class Process:
+    """One run of a member, which may be preempted before any reading of its clocks."""
+
+    def __init__(self, world, skew_ms):
+        self.world, self.booted = world, world.now - 100 * world.rng.random()
+        self.skew_ms = world.rng.randint(-skew_ms, skew_ms)
+        self.time = LeaderTime(self, lambda: world.stamp_ms)
+        self.time.peer_clocks_ms = lambda: [world.true_ms() - 5000 * world.rng.random() for _ in range(2)]
+
+    def monotonic(self):
+        self.world.wait(0, 0, 0, 0.0001, 0.02)
+        return self.world.now - self.booted
+
+    def wall_ms(self):
+        self.world.wait(0, 0, 0, 0.0001, 0.02)
+        return self.world.true_ms() + self.skew_ms
+
+
+def worst_error_ms(seed, skew_ms):
+    """Mix writes, leader changes, restarts and delayed samples. Return how far an entry's time lay outside its call."""
+    world = World(seed)
+    rng, nodes = world.rng, [Process(world, skew_ms) for _ in range(3)]
+    leader, requests, replies, worst_ms = 0, [], [], 0
+    for _ in range(400):
+        world.wait(0, 0.001, 0.001, 0.15, 0.15, 4, rng.choice((1, 30, 3000)))
+        other = rng.randrange(len(nodes))
+        match rng.choice(("write", "sample", "answer", "deliver") * 3 + ("lead", "lead", "restart")):
+            case "write":
+                requested_ms = world.true_ms()
+                world.stamp_ms = nodes[leader].time.wall_ms()
+                worst_ms = max(worst_ms, requested_ms - world.stamp_ms, world.stamp_ms - world.true_ms())
+            case "sample" if other != leader:
+                nodes[other].time.follow(requests.append)
+            case "answer" if requests:
+                replies.append((requests.pop(rng.randrange(len(requests))), nodes[leader].time.wall_ms()))
+            case "deliver" if replies:
+                done, leader_ms = replies.pop(rng.randrange(len(replies)))
+                done(leader_ms, None)
+            case "lead":
+                leader = other
+            case "restart":
+                nodes[other] = Process(world, skew_ms)
+    return worst_ms
+
+
+@pytest.mark.parametrize("seeds", [range(100), pytest.param(range(100, 3000), marks=pytest.mark.soak)], ids=str)
+def test_with_correct_clocks_an_entrys_time_lies_between_its_request_and_its_reply(seeds):
+    for seed in seeds:
+        assert worst_error_ms(seed, 0) == 0, f"seed {seed}"
+
+
+def test_a_small_skew_is_not_amplified_by_slow_samples():
+    for seed in range(100):
+        assert worst_error_ms(seed, 5) <= 20, f"seed {seed}"
