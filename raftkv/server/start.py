@@ -23,6 +23,7 @@ import uvloop
 from persistence.directory import DataDirectory, to_directory_error
 from persistence.errors import PersistenceError
 from raftkv.config import Settings
+from raftkv.consensus.membership.incarnation import dated_disk_id
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.fast import use_slabs
 from raftkv.server.access import AccessControl, load_bootstrap_users
@@ -65,7 +66,7 @@ def run(settings: Settings) -> int:
             str(settings.data_dir),
             node_id=settings.node_id,
             cluster_id=settings.cluster_id,
-            new_disk_id=secrets.token_hex(8),
+            new_disk_id=dated_disk_id(secrets.token_hex(8), SystemClock().wall_ms(), joins=settings.join),
         )
     except PersistenceError as error:
         return _refuse(str(error), error)

@@ -2,8 +2,8 @@
 
 The operator wipes any subset of the disks, starts new nodes at the addresses of stopped ones, brings the old nodes back,
 and restores a cluster beside the old one. Several clusters may then exist, and none may have a quorum, so Raft's
-invariants and progress are not checked. One invariant remains: **no node overwrites the last copy of an acknowledged
-write**. Only the operator may destroy it.
+invariants and progress are not checked. Two invariants remain. **No node overwrites the last copy of an acknowledged
+write**; only the operator may destroy it. And **only a cluster that later, empty nodes founded may halt**.
 
 The profile supplies the network, the snapshot interval and the duration. The seed decides whether the bootstrap needs
 every founder, and when the nodes reach the cluster version that has incarnation IDs.
@@ -28,6 +28,7 @@ from chaos.sim.faults.guards import GuardSwitch
 from chaos.sim.profiles import Profile
 from chaos.sim.simulation import WARM_UP_S, Result, Simulation, run_checked
 from persistence.directory import DataDirectory
+from raftkv.consensus.membership.incarnation import dated_disk_id
 from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.transport.messages import Message
 from raftkv.errors import RaftKVError
@@ -65,6 +66,14 @@ class Volume:
     cluster_id: str
     keys: set[bytes] = field(default_factory=set)
     """The writes that the volume held durably when it was last examined."""
+    created_ms: int = 0
+    """When the volume began empty; 0 for the first volumes."""
+    is_restored: bool = False
+
+    @property
+    def announced_id(self) -> str:
+        """The disk id as a server or a restore would have made it."""
+        return self.disk_id if self.is_restored else dated_disk_id(self.disk_id, self.created_ms, joins=False)
 
 
 class _HaltChecker(InvariantChecker):
@@ -77,8 +86,12 @@ class _HaltChecker(InvariantChecker):
         pass
 
     def after_step(self, member: Node) -> None:
-        # A member of a founded cluster has no reason to halt here, unless it was sent another cluster's log.
-        if (halted := member.replica.core.halted) and member.replica.membership.ancestry.is_founded:
+        membership, halted = member.replica.membership, member.replica.core.halted
+        later_disks = cast("_Host", member).world.later_disks
+        if membership.superseded and any(item.disk in later_disks for item in membership.latest.members):
+            return
+        # Any other member of a founded cluster has no reason to halt here, unless it was sent another cluster's log.
+        if halted and membership.ancestry.is_founded:
             raise Violation("halt", f"{member.id} stopped: {halted}")
 
 
@@ -87,6 +100,10 @@ class _Host(SimMember):
 
     world: MistakeSimulation
     volume: Volume
+
+    @property
+    def disk_id(self) -> str:
+        return self.volume.announced_id
 
     def configure(self, directory: DataDirectory) -> None:
         world, membership = self.world, self.replica.membership
@@ -116,6 +133,8 @@ class MistakeSimulation(Simulation):
         self.upgrade_s = START_S + self.rng.choice((0.0, 0.0, 2 * profile.storm_s * self.rng.random()))
         self._volumes = [host.volume for host in self._hosts]
         """All volumes that the operator has not destroyed, whether or not a node runs on them."""
+        self.later_disks: set[str] = set()
+        """The disk ids of the empty volumes that the operator has added."""
         self._proposed: dict[bytes, int] = {}
         self._acknowledged: set[bytes] = set()
 
@@ -212,6 +231,7 @@ class MistakeSimulation(Simulation):
         cluster_id, members = f"restored-{self.fault_number}", {host.id: host.address for host in hosts}
         self._reuse(hosts, rng, cluster_id)
         for host in hosts:
+            host.volume.is_restored = True
             restore(
                 point,
                 "data",
@@ -227,7 +247,8 @@ class MistakeSimulation(Simulation):
         self.shut_down(host)
         host.generation = self.fault_number  # disk ids stay unique, although older volumes come back
         host.replace_disk(joins=False)
-        self._volumes.append(Volume(host.disk, host.key, cluster_id))
+        self._volumes.append(Volume(host.disk, host.key, cluster_id, created_ms=int(1000 * self.scheduler.now)))
+        self.later_disks.add(self._volumes[-1].announced_id)
         self._mount(host, self._volumes[-1])
 
     def _mount(self, host: _Host, volume: Volume) -> None:

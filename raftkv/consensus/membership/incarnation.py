@@ -11,16 +11,24 @@ registered, so two members of one incarnation know a common disk. Separately fou
 refused peer is never registered.
 
 All of this derives from the log and the snapshot, so a restart changes no verdict.
+
+The second incarnation must also stop serving, without being able to stop the first. A refusal therefore names the disk
+by which the peer knows the refused node, and a disk id tells when and how its directory began (:func:`dated_disk_id`).
+A founder that is known by an *older* disk has lost its data. Both dates come from that node's own clock.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
 FOREIGN_INCARNATION: Final = "foreign incarnation"
 """The reason for refusing a peer of another incarnation."""
+SUPERSEDED: Final = "superseded incarnation"
+"""The refusal with which a founder that has halted for the first incarnation halts the other members of the second."""
+_DATED: Final = re.compile(r".*-(?P<kind>[fj])(?P<ms>[0-9a-f]{1,16})")
 DISK_DIGITS: Final = 16
 """Disk ids are shortened to this length, so that those of the largest cluster fit into a handshake."""
 
@@ -65,6 +73,29 @@ NO_ANCESTRY: Final = Ancestry()
 def shorten(disks: Iterable[str]) -> tuple[str, ...]:
     """Return disk ids in the form of :attr:`Ancestry.disks`."""
     return tuple(sorted(disk[:DISK_DIGITS] for disk in disks if disk))
+
+
+def dated_disk_id(random: str, now_ms: int, *, joins: bool) -> str:
+    """Return the id of a data directory that a server creates empty, in order to join a cluster or to found one."""
+    return f"{random}-{'j' if joins else 'f'}{now_ms:x}"
+
+
+def is_later_founder(disk: str, other: str) -> bool:
+    """Return whether ``disk`` began empty as that of a founder, and later than the same node's disk ``other``.
+
+    An id without a date counts as old. It comes from a restore, a repair or an earlier release.
+    """
+    own, known = _DATED.fullmatch(disk), _DATED.fullmatch(other)
+    return own is not None and own["kind"] == "f" and (known is None or int(known["ms"], 16) < int(own["ms"], 16))
+
+
+def describe_superseded(peer: str) -> str:
+    """Explain to an operator why a member of a second incarnation has halted."""
+    return (
+        "this node belongs to a second incarnation of the cluster, founded with empty data directories while the first "
+        f"still had data (reported by {peer}). Move this node's data directory aside and start it with --join. If a "
+        "majority lost its data, first run raftkv recover on a node that has it (see the quorum loss runbook)"
+    )
 
 
 def describe_conflict(nodes: Iterable[str]) -> str:

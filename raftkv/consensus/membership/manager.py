@@ -33,8 +33,11 @@ from raftkv.consensus.membership.configuration import CONFIGURATION, Change, Con
 from raftkv.consensus.membership.incarnation import (
     FOREIGN_INCARNATION,
     NO_ANCESTRY,
+    SUPERSEDED,
     Ancestry,
     describe_conflict,
+    describe_superseded,
+    is_later_founder,
     shorten,
 )
 from raftkv.consensus.membership.readmission import Readmission, is_former
@@ -52,11 +55,13 @@ TRANSFER_RETRY_TIMEOUTS: Final = 5
 Each attempt blocks writes for at most one election timeout.
 """
 
-Refusal = Literal["", "removed", "foreign disk", "foreign incarnation", "repairing"]
+Refusal = Literal["", "removed", "foreign disk", "foreign incarnation", "superseded incarnation", "repairing"]
 """The reason why a peer is not admitted; empty if it is."""
 
 IN_PLACE_OF: Final = " in place of "
-"""Follows the refusal ``foreign disk`` of a member that autopilot maintains, and precedes the member's disk id."""
+"""Precedes the member's registered disk id in the refusal ``foreign incarnation``, and in ``foreign disk`` if autopilot
+maintains the member.
+"""
 
 CONFLICT_S: Final = 5.0
 """How long a node reports that a peer is of another incarnation, or knows this node with another data directory.
@@ -102,6 +107,8 @@ class Membership:
     """
     former_ancestry = NO_ANCESTRY
     """What was still readable in this node's damaged data, so that only its own incarnation repairs it."""
+    superseded = ""
+    """Why this node has halted as a member of a second incarnation; empty if it has not."""
 
     def __init__(
         self,
@@ -149,6 +156,8 @@ class Membership:
         """Returns whether a member that is being replaced may be removed now. Polled until it returns True."""
         self.on_readmission_blocked: Callable[[str], None] = _ignore_peer
         """Called with the reason why a member cannot be readmitted."""
+        self.on_superseded: Callable[[str], None] = _ignore_peer
+        """Called with :attr:`superseded` when that is set."""
         self._record_refusal: Callable[[str], None] = _ignore_peer
         self.record_former_disk: Callable[[str], tuple[str, ...]] = _unset
         """Durably adds a disk id to this node's former ones, and returns them all. Raises OSError."""
@@ -342,6 +351,9 @@ class Membership:
             self._readmission.request(Readmit(peer, disk, former, address))
         elif verdict == FOREIGN_INCARNATION:
             self._on_foreign(peer)
+            member = self.latest.get(peer)
+            if member and member.disk not in {"", disk} and not former and self.ancestry.conflicts_with(ancestry):
+                return verdict + IN_PLACE_OF + member.disk
         elif not verdict:
             self.record_peer(peer, disk, address, index, former, ancestry)
         elif verdict == "foreign disk":
@@ -367,6 +379,8 @@ class Membership:
             return "removed"
         if self._is_foreign(ancestry):
             return FOREIGN_INCARNATION
+        if self.superseded and shorten([self.disk])[0] in ancestry.disks:
+            return SUPERSEDED
         latest = self.latest
         known = latest.get(peer)
         if known is None or not disk or known.disk == disk or index > latest.index:
@@ -380,10 +394,28 @@ class Membership:
         return self.ancestry.conflicts_with(ancestry) or (self._core.is_leader and self._is_behind(ancestry))
 
     def _on_foreign(self, peer: str) -> None:
-        """Report the conflict, but keep running: otherwise a stray node could stop a healthy cluster."""
+        """Report the conflict. That alone halts no node, or a stray one could stop a healthy cluster."""
         self._core.count("foreign_incarnations")
         self._foreign_until[peer] = self._core.monotonic() + CONFLICT_S
         self.revoke_handshake(peer)
+
+    def _was_founded_without(self, peer: str, lost_disk: str) -> bool:
+        """Return whether this node founded its cluster by mistake, given that ``peer`` knows it by ``lost_disk``.
+
+        If the cluster has its own disk for ``peer``, that node is a leftover of a cluster that was replaced. If it has
+        removed disks, this node may be a later replacement and no founder, or the survivor of a forced recovery.
+        """
+        member = self.latest.get(peer)
+        return is_later_founder(self.disk, lost_disk) and not (member and member.disk) and not self.latest.removed
+
+    def _supersede(self, peer: str) -> None:
+        if self.superseded:
+            return
+        self.superseded = describe_superseded(peer)
+        self._core.halt(self.superseded)
+        self.on_superseded(self.superseded)
+        for member in sorted(self._handshakes.keys() - {self._core.node_id}):
+            self.on_peer_rejected(member)  # the next handshake tells it
 
     def revoke_handshake(self, peer: str) -> None:
         """Keep the disk id of ``peer`` from being registered, because the link was refused after its admission."""
@@ -407,7 +439,7 @@ class Membership:
     def on_refused(self, peer: str, reason: str) -> None:
         """Handle a member's refusal to admit this node."""
         reason, _, lost_disk = reason.partition(IN_PLACE_OF)
-        if lost_disk and self._await_readmission(lost_disk):
+        if reason == "foreign disk" and lost_disk and self._await_readmission(lost_disk):
             return
         if reason == "removed":
             self.removed = True
@@ -416,6 +448,11 @@ class Membership:
             )
         elif reason == FOREIGN_INCARNATION:
             self._on_foreign(peer)
+            if lost_disk and self._was_founded_without(peer, lost_disk):
+                self.on_refused(peer, SUPERSEDED)
+        elif reason == SUPERSEDED:
+            self._supersede(peer)
+            self._record_refusal(peer)
         elif reason == "foreign disk" and self._waits_to_join:
             self._place_taken_until = self._core.monotonic() + CONFLICT_S
         elif reason == "foreign disk" and self.latest.index == 0:
@@ -448,17 +485,21 @@ class Membership:
         return True
 
     def persist_refusal(self, directory: DataDirectory) -> None:
-        """Halt if a member has ever refused the empty ``directory``, and record any such refusal there from now on.
+        """Halt if a member has ever refused ``directory`` as empty or superseded, and record such refusals from now on.
 
-        Otherwise wiped nodes would found the cluster again by restarting while that member is down.
+        Otherwise wiped nodes would serve a second incarnation by restarting while that member is down.
         """
+        cluster_id = directory.identity.cluster_id  # a forced recovery changes it, which lifts the refusal
 
         def record(peer: str) -> None:
             with suppress(OSError):  # the node has halted, and tries again at the next refusal
-                directory.record_refusal(peer)
+                directory.record_refusal(f"{peer} {cluster_id}" if self.superseded else peer)
 
         self._record_refusal = record
-        if not self._waits_to_join and (peer := directory.refused_by):
+        peer, _, superseded_id = directory.refused_by.partition(" ")
+        if superseded_id == cluster_id:
+            self._supersede(peer)
+        elif peer and not self._waits_to_join:
             self.on_refused(peer, "foreign disk")
 
     @property

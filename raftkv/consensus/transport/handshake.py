@@ -42,7 +42,7 @@ class NotAdmittedError(HandshakeError):
     def __init__(self, peer: str, verdict: str) -> None:
         problem = "is not part of the cluster" if verdict != REPAIRING else "replaces a damaged one"
         message = f"node {peer!r} connected with a disk that {problem}: {verdict}"
-        super().__init__(describe_conflict([peer]) if verdict == FOREIGN_INCARNATION else message)
+        super().__init__(describe_conflict([peer]) if verdict.startswith(FOREIGN_INCARNATION) else message)
         self.verdict = verdict
 
     @property

@@ -18,10 +18,11 @@ from raftkv.access.rules import NAME_BYTES_MAX
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
-from raftkv.errors import AuthError, RaftKVError
+from raftkv.errors import AuthError, NoLeaderError, RaftKVError
 from raftkv.server.access.audit_log import AclLogEntry, AuditLog
 from raftkv.server.access.node_secrets import NodeSecrets
 from raftkv.server.access.verifier import PasswordVerifier
+from raftkv.server.access.without_users import runs_without_users
 from raftkv.server.client_state import Client, ClientRegistry, SubscriptionType, describe_client
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Metrics, contain, logs
@@ -61,10 +62,8 @@ class AccessControl(Component):
         self.users: Mapping[str, User] = {DEFAULT_NAME: DEFAULT}
         self.proposed: dict[int, Mapping[str, User]] = {}
         """The users that each in-flight ACL change proposes, keyed by the id of the client making the change."""
-        self.lacks_users = False
-        """Whether this node started without data, and has not been up to date since. It then knows none of its
-        cluster's users, so even the commands that need no leader must wait for one.
-        """
+        self.lacks_users = ""
+        """Why this node does not have its cluster's users; empty if it has them, even if they may be outdated."""
         self.up_to_date = False
         """Whether this node's copy of the ACL users is current: the node has caught up with a leader since it started
         and since it last lost its leader.
@@ -189,16 +188,32 @@ class AccessControl(Component):
         logged in against a possibly stale copy.
         """
         if up_to_date != self.up_to_date:
-            self.up_to_date, self.lacks_users = up_to_date, False
+            self.up_to_date, self.lacks_users = up_to_date, ""
             for client in self._clients:
                 client.provisional = False
                 client.refresh_dispatch()
 
+    def withhold(self, reason: str) -> None:
+        """Refuse every command that needs the users until they are up to date, and end those in progress."""
+        self.up_to_date, self.lacks_users = False, reason
+        for client in self._clients:
+            client.refresh_dispatch()
+            if _ongoing_commands(client) or any(map(client.subscribed, SubscriptionType)):
+                client.close()
+
     # ------------------------------------------------------------ authorization
+    def is_withheld(self, client: Client, command: Command, argv: Argv) -> bool:
+        """Return whether the command cannot run before this node has its cluster's users."""
+        return bool(self.lacks_users) and not runs_without_users(
+            command, argv, has_password=not self.effective_user(client.user).nopass
+        )
+
     def check(self, client: Client, command: Command, argv: Argv) -> None:
-        """Raise AuthError unless the client may run the command."""
+        """Raise AuthError if the client may not run the command, or NoLeaderError if this node cannot tell."""
         if not client.authenticated and "no_auth" not in command.flags:
             raise AuthError("Authentication required.")
+        if self.lacks_users and self.is_withheld(client, command, argv):
+            raise NoLeaderError(f"{self.lacks_users}; nothing was done")
         refusal = None if client.rights is None else client.rights.refusal(command, argv)
         if refusal is not None:
             raise DeniedError(refusal, "toplevel" if client.transaction is None else "multi")

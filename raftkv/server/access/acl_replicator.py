@@ -3,6 +3,9 @@
 A node that has just started or has lost its leader may have missed a change, so its users are not *up to date* until it
 passes a read barrier. Until then, commands that this node can serve alone are checked against its possibly stale users.
 Commands that need a leader anyway wait for the read barrier and are checked afterwards.
+
+A node that started without data has no users to fall back on, and those in a partly received log may be arbitrarily old.
+Nearly all commands wait for its first read barrier (:mod:`raftkv.server.access.without_users`), even if it restarts.
 """
 
 from __future__ import annotations
@@ -14,13 +17,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
+from persistence.directory import write_file
+from persistence.files import OsFiles
 from raftkv.access.users import User
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import AuthError, PartialError, RaftKVError
 from raftkv.machine.users import Users, UserTable, change_group
 from raftkv.server.access.access_control import AccessControl
 from raftkv.server.access.bootstrap import ADMIN, BootstrapUsers
-from raftkv.server.access.files import USER_CACHE_FILE, write_user_cache
+from raftkv.server.access.files import USER_CACHE_FILE, USERS_PENDING_FILE, write_user_cache
 from raftkv.server.client_state import Client, PendingGroup, PendingRequest, completed
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
@@ -88,10 +93,32 @@ class AclReplicator(Component):
         self._linked = asyncio.Event()
         self.cluster: ClusterUsers | None = None
         users.on_change = self._on_change
-        access.lacks_users = raft.replica.core.log.last_index <= 1 or bool(raft.replica.membership.repairing)
+        self._pending_file = access.settings.data_dir / USERS_PENDING_FILE
+        self._is_pending = self._pending_file.exists()
+        membership = raft.replica.membership
+        if self._is_pending or raft.replica.core.log.last_index <= 1 or membership.repairing:
+            self._await_users()
+        # A second incarnation never had the users of the real cluster.
+        membership.on_superseded = access.withhold
+        if membership.superseded:
+            access.withhold(membership.superseded)
         access.catch_up = self._try_to_catch_up
         calls.enforce = self._enforce
         self._on_change()
+
+    def _await_users(self) -> None:
+        self._access.withhold("this node has not received its cluster's users yet: retry, or use another member")
+        try:
+            write_file(str(self._pending_file.parent), USERS_PENDING_FILE, b"", OsFiles())
+            self._is_pending = True
+        except OSError as error:
+            self._log.error("a restart will not wait for the users", file=str(self._pending_file), reason=str(error))
+
+    def _end_pending(self) -> None:
+        if self._is_pending and not self._access.lacks_users and self._saved is self._known:
+            self._is_pending = False
+            with suppress(OSError):  # if the file stays or reappears, the next start only waits for a leader again
+                self._pending_file.unlink()
 
     def attach(self, events: GroupEvents) -> None:
         events.link_changed.subscribe(lambda _peer, _up: self._linked.set())
@@ -133,9 +160,10 @@ class AclReplicator(Component):
         loop = asyncio.get_running_loop()
 
         def passed(error: RaftKVError | None) -> None:
-            if error is None:
+            if error is None and not self._raft.replica.membership.superseded:
                 self._adopt(self._users.table)  # even an older table: recovery can rewrite history
                 self._access.set_up_to_date(True)
+                self._end_pending()
             done(error)
 
         def answered(_now_ms: int, error: RaftKVError | None) -> None:
@@ -188,6 +216,7 @@ class AclReplicator(Component):
             except OSError as error:
                 raise RaftKVError(f"{file} cannot be written: {error.strerror}") from None
             self._saved = known
+            self._end_pending()
 
     # ------------------------------------------------------------ changes
     async def change(self, client: Client, edit: Edit) -> None:

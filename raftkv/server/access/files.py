@@ -24,6 +24,8 @@ from raftkv.util.text_encoding import Utf8Stream
 
 USER_CACHE_FILE: Final = "users"
 """The name of the user cache file in the data directory."""
+USERS_PENDING_FILE: Final = "users-pending"
+"""Marks a node that started without data, until it has fetched and cached the current users."""
 VERSION: Final = 1
 _HEADER: Final = b"RAFTUSR%d" % VERSION
 _CHECKSUM_BYTES: Final = 8

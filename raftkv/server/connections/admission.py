@@ -24,7 +24,6 @@ from raftkv.server.connections.once import ONCE
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
 ) | {"PING", "QUIT", "RESET"}
-_PUBLISHING: Final = frozenset({"PUBLISH", "SPUBLISH"})
 _CLUSTER_WIDE_COMMANDS: Final = frozenset(
     {
         "ACL SETUSER",
@@ -114,7 +113,7 @@ def needs_leader(node: ConnectionHost, client: Client, resolved: ResolvedCommand
     """
     if not client.authenticated:
         return False
-    if node.access.lacks_users and (resolved.command.scope == "data" or resolved.command.name in _PUBLISHING):
+    if node.access.is_withheld(client, resolved.command, resolved.argv):
         return True
     if client.transaction is None:
         command = resolved.command

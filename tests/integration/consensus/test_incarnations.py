@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from http.client import HTTPConnection
 from shutil import rmtree
 
 import pytest
@@ -17,6 +19,20 @@ def field(cluster, node, name):
 def call(cluster, node, *command):
     with cluster.connect(node) as connection:
         return connection.call(*command)
+
+
+def ready_status(cluster, node):
+    with closing(HTTPConnection("127.0.0.1", cluster.http_ports[node], timeout=10)) as connection:
+        connection.request("GET", "/ready")
+        return connection.getresponse().status
+
+
+def force_new_cluster(cluster, node, cluster_id):
+    options = ("--force-new-cluster", "--cluster-id", cluster_id, "--yes-i-accept-data-loss")
+    done = FORKS.run("recover", "--data", str(cluster.members[node].data), *options)
+    assert done.returncode == 0, done.stderr
+    cluster.extra_args[node] = ["--cluster-id", cluster_id]
+    cluster.start(node)
 
 
 def lose_majority(cluster):
@@ -47,25 +63,35 @@ def test_the_survivor_refuses_the_new_cluster_and_can_be_recovered(make_cluster,
         wait_until(lambda: "runs on n2, n3" in field(cluster, 0, "incarnation_conflict"), "the survivor refuses")
         assert [field(cluster, 0, name) for name in ("incarnation", "leader_id", "halted")] == [old, "", ""]
         wait_until(lambda: b"runs on n1" in call(cluster, 1, "HEALTH"), "the new cluster reports it")
+        wait_until(lambda: all("second incarnation" in field(cluster, node, "halted") for node in (1, 2)), "it halts")
+        assert ready_status(cluster, 1) == 503
         cluster.kill(0)
     assert "raftkv recover" in cluster.log(0, 100)
 
     cluster.kill(1, 2)
-    done = FORKS.run(
-        "recover",
-        "--data",
-        str(cluster.members[0].data),
-        "--force-new-cluster",
-        "--cluster-id",
-        "again",
-        "--yes-i-accept-data-loss",
-    )
-    assert done.returncode == 0, done.stderr
-    cluster.extra_args[0] = ["--cluster-id", "again"]
-    cluster.start(0)
+    force_new_cluster(cluster, 0, "again")
     assert call(cluster, cluster.leader(), "MGET", "kept", "other") == [b"1", None]
     if old:
         assert wait_until(lambda: field(cluster, 0, "incarnation"), "a new ID") != old
+
+
+def test_a_second_incarnation_halts_as_a_whole_and_can_be_kept_by_a_forced_recovery(make_cluster, wait_until):
+    cluster = make_cluster()
+    lose_majority(cluster)
+    found_again(cluster)
+    cluster.wait_converged()
+    cluster.kill(2)
+    cluster.start(0)
+    wait_until(lambda: "reported by n1" in field(cluster, 1, "halted"), "the survivor halts one founder")
+    cluster.kill(0)
+    cluster.start(2)
+    wait_until(lambda: "reported by n2" in field(cluster, 2, "halted"), "that founder halts the other")
+
+    cluster.kill(1)
+    force_new_cluster(cluster, 1, "kept")
+    cluster.start(0)
+    wait_until(lambda: "belongs to 'kept'" in cluster.log(0, 100), "the old member has dialled it")
+    wait_until(lambda: call(cluster, 1, "GET", "other") == b"1", "it serves")
 
 
 def test_a_damaged_survivor_is_not_repaired_from_the_new_cluster(cluster, wait_until):

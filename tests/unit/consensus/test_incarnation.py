@@ -7,8 +7,10 @@ from dataclasses import asdict
 import pytest
 
 from raftkv.consensus.election import ElectionGuard
-from raftkv.consensus.membership.configuration import MEMBERS_MAX
-from raftkv.consensus.membership.incarnation import FOREIGN_INCARNATION, NO_ANCESTRY, Ancestry, shorten
+from raftkv.consensus.membership.configuration import MEMBERS_MAX, Configuration, Member
+from raftkv.consensus.membership.incarnation import FOREIGN_INCARNATION, NO_ANCESTRY, Ancestry, dated_disk_id, shorten
+from raftkv.consensus.membership.manager import Membership
+from raftkv.consensus.replication import Replication
 from raftkv.consensus.transport.handshake import HANDSHAKE_BYTES_MAX, pack_message
 from raftkv.consensus.transport.messages import PreVoteGranted
 from tests.unit.consensus.fake_core import FakeCore
@@ -48,7 +50,8 @@ def test_a_truncated_id_is_forgotten_and_a_committed_one_is_known_before_replay(
 
 def test_a_higher_configuration_index_does_not_admit_a_stranger():
     leader = Leader()
-    assert leader.membership.on_handshake("n2", "new", "db2:1", 99, (), Ancestry(disks=("new",))) == FOREIGN_INCARNATION
+    verdict = leader.membership.on_handshake("n2", "new", "db2:1", 99, (), Ancestry(disks=("new",)))
+    assert verdict == f"{FOREIGN_INCARNATION} in place of disk-2"
     assert "runs on n2" in leader.membership.incarnation_conflict
     leader.fake.now += 60
     assert not leader.membership.incarnation_conflict
@@ -77,3 +80,40 @@ def test_a_majority_of_pre_votes_is_not_always_enough(rule, elections):
 def test_the_largest_cluster_leaves_room_in_the_handshake():
     ancestry = Ancestry("0" * 32, True, shorten(["f" * 32] * MEMBERS_MAX))
     assert len(pack_message(asdict(ancestry))) < HANDSHAKE_BYTES_MAX / 2
+
+
+OLD, NEW = dated_disk_id("a", 1000, joins=False), dated_disk_id("b", 2000, joins=False)
+JOINED = dated_disk_id("c", 2000, joins=True)
+
+
+def member_of(node_id, removed=(), **disks):
+    fake = FakeCore(leads=False)
+    fake.core.node_id = node_id
+    membership = Membership(fake.core, Replication(fake.core, fake.durability), disks[node_id], "", waits_to_join=False)
+    members = tuple(Member(name, "", disk) for name, disk in disks.items())
+    membership.start(Configuration(members, 2, removed), fake.log, 0)
+    return membership
+
+
+@pytest.mark.parametrize(
+    ("own", "known_as", "halts"),
+    [
+        pytest.param({"n1": NEW}, OLD, True, id="a wiped sole founder"),
+        pytest.param({"n1": NEW, "n2": "", "n3": "z"}, OLD, True, id="a wiped majority"),
+        pytest.param({"n1": NEW}, "undated", True, id="the first cluster is of an earlier release"),
+        pytest.param({"n1": OLD}, NEW, False, id="the real founder has its volume back"),
+        pytest.param({"n1": OLD}, JOINED, False, id="its node id had joined the stray cluster"),
+        pytest.param({"n1": OLD}, "", False, id="the stray node has never met it"),
+        pytest.param({"n1": NEW, "n2": "z"}, OLD, False, id="every member was replaced"),
+        pytest.param({"n1": "undated"}, OLD, False, id="a restored node"),
+        pytest.param({"n1": JOINED, "n3": "undated"}, OLD, False, id="it joined a restored node"),
+        pytest.param({"n1": NEW, "removed": ("z",)}, OLD, False, id="a recovered or readmitted node"),
+    ],
+)
+def test_only_a_founder_that_lost_its_data_halts_for_another_incarnation(own, known_as, halts):
+    nodes = {"n1": member_of("n1", **own), "n2": member_of("n2", n1=known_as, n2=dated_disk_id("y", 1000, joins=False))}
+    for name, peer in (("n1", "n2"), ("n2", "n1")) * 2:
+        node = nodes[name]
+        node.on_refused(peer, nodes[peer].on_handshake(name, node.disk, "", 2, (), node.ancestry))
+    assert all(node.incarnation_conflict for node in nodes.values())
+    assert [bool(node.superseded) for node in nodes.values()] == [halts, False]
