@@ -149,7 +149,8 @@ class _Sources:
                 f"shard {number} goes back from entry {index} to {stretch.position} ({format_timestamp(stretch.stamp_ms)}), "
                 "so that no transaction or move is cut in half"
             )
-            if (earlier := self._candidate(path, load_point(f"{path}@{stretch.position}", files))) is not None:
+            earlier = self._candidate(path, load_point(f"{path}@{stretch.position}", files, newest_run=True))
+            if earlier is not None:
                 self.candidates.append(earlier)
 
     def _load_all(self, sources: Sequence[str], numbers: Sequence[int]) -> Iterator[tuple[str, Candidate, Trace]]:

@@ -166,7 +166,7 @@ def split_source(text: str, files: Files) -> tuple[str, RestoreTarget]:
         return (text, NEWEST) if "@" not in text or files.exists(text) else parse_point(text)
 
 
-def load_point(text: str, files: Files | None = None) -> RestoredState:
+def load_point(text: str, files: Files | None = None, *, newest_run: bool = False) -> RestoredState:
     """Load the state from a backup, a snapshot file, a stopped node's directory, or an archive (``PATH[@point]``).
 
     Raises RaftKVError if the state cannot be loaded.
@@ -179,7 +179,7 @@ def load_point(text: str, files: Files | None = None) -> RestoredState:
         if files.exists(join(path, MANIFEST)):
             raise RaftKVError(f"{path} is the backup of a sharded cluster; name one of the sources in its {MANIFEST}")
         if is_archive(path, files):
-            return from_archive(path, target, files)
+            return from_archive(path, target, files, newest_run=newest_run)
         file = files.open_read(path)
         try:
             if is_backup(file):
@@ -251,19 +251,27 @@ def from_archive(
     *,
     observe: Observe | None = None,
     lookback_ms: int = 0,
+    newest_run: bool = False,
 ) -> RestoredState:
     """Load the state at ``target`` from an archive, through any intact files that lead there. Raises RaftKVError.
 
-    The replay starts ``lookback_ms`` before a time or the newest point, if it can.
+    The replay starts ``lookback_ms`` before a time or the newest point, if it can. Runs that overlap at the point must
+    agree, unless ``newest_run`` is set.
     """
     files = files or OsFiles()
     with translate_errors(path):
         *older, held = restorable(path, files).find(target.index, target.stamp_ms)
-    states = {_identify(Replay(path, other, target, files).load()) for other in older}
-    point = Replay(path, held, target, files, observe).load(lookback_ms)
-    if states and states != {_identify(point)}:
-        choices = "".join(f"\n  {item.run.path}  {item}" for item in (*older, held))
-        raise RaftKVError(f"{path} holds several histories at {target}; pass one of these instead:{choices}")
+    replay = Replay(path, held, target, files, observe)
+    if newest_run or not older:
+        return replay.load(lookback_ms)
+    choices = "; pass one of these instead:" + "".join(f"\n  {item.run.path}  {item}" for item in (*older, held))
+    try:
+        states = {_identify(Replay(path, other, target, files).load()) for other in older}
+        point = replay.load(lookback_ms)
+    except RaftKVError as error:
+        raise RaftKVError(f"{error.message}. Several runs hold that point{choices}") from error
+    if states != {_identify(point)}:
+        raise RaftKVError(f"{path} holds several histories at {target}{choices}")
     return point
 
 

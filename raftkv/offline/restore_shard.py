@@ -95,7 +95,7 @@ def finish_transactions(machine: StateMachine, part: Part) -> None:
 def load_source(folder: str | Path, part: Part, files: Files | None = None) -> RestoredState:
     """Load the source of a part. Raises RaftKVError unless it is the state that the manifest was made from."""
     path = resolve(str(folder), part.source)
-    point = load_point(path, files)
+    point = load_point(path, files, newest_run=True)
     found = (point.machine.shards.number, point.cluster_id, point.index, point.term)
     if found != (part.number, part.cluster_id, part.index, part.term):
         raise RaftKVError(

@@ -110,7 +110,7 @@ def test_an_older_source_supplies_only_the_slots_without_a_newer_copy(history, m
         if name == "survivor":
             shard.run("SET b later")
         points[name] = RestoredState(name, "c", shard.machine.index, 1, shard.machine)
-    monkeypatch.setattr(restore_shard, "load_point", lambda path, _files: points[path.rpartition("/")[2]])
+    monkeypatch.setattr(restore_shard, "load_point", lambda path, _files, **_: points[path.rpartition("/")[2]])
     made, lost = assemble([candidate(name, "c", item.index, 1, item.machine) for name, item in points.items()])
     (tmp_path / "m").write_bytes(encode_manifest(made))
     manifest, found = read_manifest(tmp_path / "m"), []
