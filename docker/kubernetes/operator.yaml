@@ -70,7 +70,7 @@ spec:
                 type: boolean
                 default: false
               adopt:
-                description: Take over the Helm release of the same name.
+                description: Take over the Helm release of the same name, or claims without a record.
                 type: boolean
                 default: false
               oldPasswordSeconds:
@@ -327,15 +327,20 @@ spec:
               message: restore applies only to a new cluster; create one
             - rule: '!(has(self.restore) && self.adopt)'
               message: adopt and restore exclude each other
-            - rule: '!quantity(self.storage.size).isLessThan(quantity(oldSelf.storage.size))'
-              message: storage.size cannot shrink
           status:
             type: object
             x-kubernetes-preserve-unknown-fields: true
+            properties:
+              storageSize:
+                type: string
+                maxLength: 32
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z]([-a-z0-9]{0,28}[a-z0-9])?$') && !self.metadata.name.matches('-(s[0-9]+|nodes|eventual)$')
           message: the name must begin with a letter, have at most 30 characters and no dot, and not end like the cluster's
             own objects (-s1, -nodes, -eventual)
+        - rule: '!quantity(self.spec.storage.size).isLessThan(quantity(oldSelf.spec.storage.size)) || !has(oldSelf.status)
+            || !has(oldSelf.status.storageSize) || !quantity(self.spec.storage.size).isLessThan(quantity(oldSelf.status.storageSize))'
+          message: storage.size cannot shrink below status.storageSize, which the volumes already have
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -433,6 +438,7 @@ rules:
   verbs:
   - get
   - list
+  - patch
 - apiGroups:
   - raftkv.io
   resources:

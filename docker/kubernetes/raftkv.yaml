@@ -1,5 +1,5 @@
 # For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
-# chart 61284047e355ab55
+# chart ccd200e4222d0983
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.
@@ -182,6 +182,11 @@ spec:
             - {name: peers, containerPort: 17379}
             - {name: http, containerPort: 8379}
             - {name: proxy, containerPort: 10379}
+          # On a busy machine, the port can take longer to open than the liveness probe would wait.
+          startupProbe:
+            tcpSocket: {port: http}
+            periodSeconds: 2
+            failureThreshold: 300
           # It is 200 while a node loads its data, however long; a long command may keep the answer waiting.
           livenessProbe:
             httpGet: {path: /health, port: http}
@@ -191,13 +196,14 @@ spec:
             terminationGracePeriodSeconds: 60
           readinessProbe:
             httpGet: {path: /ready, port: http}
-            periodSeconds: 5
+            periodSeconds: 3
             timeoutSeconds: 2
-            failureThreshold: 2
+            failureThreshold: 3
           # Waits until the other members have a quorum without this one; then SIGTERM lets a leader hand over.
           lifecycle:
             preStop:
               exec: {command: [sh, -c, "exec python /opt/raftkv/image/chart.py pre-stop >/proc/1/fd/1 2>&1"]}
+          terminationMessagePolicy: FallbackToLogsOnError
           resources:
             limits:
               memory: 2Gi
@@ -232,7 +238,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: raftkv-members-1-46139
+  name: raftkv-members-1-fa744
   labels:
     app.kubernetes.io/name: raftkv
     app.kubernetes.io/instance: "raftkv"

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftkv.operator import settings
+from raftkv.operator import resume, settings
 from raftkv.operator.names import OWNER, ShardNames, claim_of, digest, mounted_secret
 from raftkv.operator.observation import Observation, Pod, is_deleted, secret_of_volume, secret_values, variables
 from raftkv.operator.record import FORMAT, Record, ShardRecord
@@ -33,8 +33,25 @@ def check(seen: Observation) -> None:
         raise RefusedError(problem)
     if spec.tls and (missing := _missing_keys(seen, spec.tls.secret_name, TLS_KEYS)):
         raise RefusedError(missing)
-    if spec.restore and len(spec.restore.shard_numbers) not in {0, spec.shards} and seen.record is None:
+    # No restarted pod could start without it. A new cluster's pods wait for it, and say so.
+    if spec.backup and (name := spec.backup.credentials_secret) and seen.shard(0).pods and not seen.secret(name):
+        raise RefusedError(f"the Secret {name} does not exist; create it with the AWS_ variables")
+    record = seen.own_record
+    if spec.restore and record and record.restored and not record.fulfils(spec.restore):
+        raise RefusedError(
+            f"this cluster was {_origin(record)}, and cannot be restored again; undo the change of spec.restore or "
+            "remove it, and restore under another name"
+        )
+    is_new = record is None or record.shards[0].phase == "restoring"
+    if spec.restore and len(spec.restore.shard_numbers) not in {0, spec.shards} and is_new:
         raise RefusedError(f"spec.restore.shardNumbers must list {spec.shards} numbers, one for each shard")
+
+
+def _origin(record: Record) -> str:
+    if not record.restored_from:
+        return "not restored"
+    point = (record.restored.to_time or "its newest state") if record.restored else "a time that was not recorded"
+    return f"restored from {record.restored_from} to {point}"
 
 
 def secret_problem(seen: Observation) -> str:
@@ -73,8 +90,11 @@ def earlier_claims(seen: Observation, indexes: range) -> str:
     return ", ".join(claim_of(pod) for index in indexes for pod in sorted(seen.shard(index).claims))
 
 
-def admit(seen: Observation, progress: Progress) -> Record:
-    """Return the cluster's record, which is new if the resource is. Raises RefusedError."""
+def admit(seen: Observation, progress: Progress) -> Record | None:
+    """Return the cluster's record, which is new if the resource is, or None while its claims are read.
+
+    Raises RefusedError.
+    """
     spec, record = seen.spec, seen.record
     if record and record.owner == seen.uid:
         return record
@@ -91,19 +111,29 @@ def admit(seen: Observation, progress: Progress) -> Record:
             )
         progress.events.append(f"Adopting the release {seen.name}")
         return _adopt(seen, release)
-    if record and claims and source in {"", record.restored_from}:
+    if record and claims:
+        if spec.restore and record.shards[0].phase != "restoring" and not record.fulfils(spec.restore):
+            raise RefusedError(
+                f"claims of an earlier cluster exist ({claims}), which was {_origin(record)}. To resume it, remove "
+                "spec.restore. To restore, use another name, or delete those claims and their data"
+            )
         progress.events.append("Resuming the cluster on its retained volumes")
         return replace(record, owner=seen.uid)
-    if claims:
+    defaults = {"maxmemory": MAXMEMORY} if "memory" in spec.resources.get("limits", {}) else {}
+    if claims and not spec.adopt:
         raise RefusedError(
-            f"claims of an earlier cluster exist ({claims}), and a new cluster needs empty volumes; "
-            "delete them, or use another name. If they are a Helm release's, install it again and set spec.adopt"
+            f"claims of an earlier cluster exist ({claims}). To resume it, set spec.adopt and no spec.restore. "
+            "For a new cluster, use another name"
         )
+    if claims:
+        if not (found := resume.read_shards(seen, progress)):
+            return None
+        progress.events.append(f"Resuming the cluster {found[0].cluster_id}, which the claims hold")
+        return Record(FORMAT, seen.uid, found, defaults)
     if spec.adopt:
         raise RefusedError(
-            f"spec.adopt is set, but there is no StatefulSet {seen.name}; name the resource like the release"
+            f"spec.adopt is set, but there is no StatefulSet {seen.name} and no claim; name the resource like the release"
         )
-    defaults = {"maxmemory": MAXMEMORY} if "memory" in spec.resources.get("limits", {}) else {}
     if spec.restore:
         shards = (
             ShardRecord("restoring", "", seen.names(index).peers(1), 1, index > 0) for index in range(spec.shards)

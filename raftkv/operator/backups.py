@@ -9,7 +9,7 @@ import msgspec
 from raftkv.operator import jobs
 from raftkv.operator.names import APP, ShardNames, digest
 from raftkv.operator.objects import API_VERSIONS, owner_reference
-from raftkv.operator.observation import Job, has_condition
+from raftkv.operator.observation import Job
 from raftkv.operator.spec import BackupSpec, ClusterSpec, Json
 from raftkv.operator.status import Condition, with_conditions
 
@@ -37,14 +37,15 @@ def decide(resource: Json, cluster: Json | None, job: Job | None, now: float) ->
         address = job.raw["metadata"]["annotations"]["address"]
         if job.succeeded:
             return None, status("Succeeded", f"the backup is at {address}", address)
-        return None, status("Failed" if job.failed else "Running", job.message, address)
+        return None, status("Failed" if job.failed else "Running", job.problem or job.message, address)
     if cluster is None:
         return None, status("Pending", f"there is no RaftkvCluster {request.cluster} in this namespace")
     spec = msgspec.convert(cluster["spec"], ClusterSpec)
     address = request.to or (f"{spec.backup.to.rstrip('/')}/manual/{job_name(resource)}" if spec.backup else "")
     if not address:
         return None, status("Pending", f"there is no destination; set spec.backup of {request.cluster}")
-    if not has_condition(cluster, "Available"):
+    shards = cluster.get("status", {}).get("shards", ())
+    if not (shards and all("leader" in shard for shard in shards)):  # one that only rejects writes can be backed up
         return None, status("Pending", f"{request.cluster} is not available")
     metadata = {
         "name": job_name(resource),
@@ -53,8 +54,6 @@ def decide(resource: Json, cluster: Json | None, job: Job | None, now: float) ->
         "annotations": {"address": address},
         "ownerReferences": [owner_reference(resource)],
     }
-    body = jobs.backup(
-        spec, ShardNames(namespace, request.cluster, 0), cluster["status"]["shards"][0]["leader"], address
-    )
+    body = jobs.backup(spec, ShardNames(namespace, request.cluster, 0), shards[0]["leader"], address)
     created = {"apiVersion": API_VERSIONS["Job"], "kind": "Job", "metadata": metadata, "spec": body}
     return created, status("Running", "", address)

@@ -15,7 +15,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from raftkv.errors import ConfigError
-from raftkv.operator import backups
+from raftkv.operator import backups, retention
 from raftkv.operator.kubernetes import ALL_NAMESPACES, Kubernetes, KubernetesError
 from raftkv.operator.lease import Lease
 from raftkv.operator.observation import is_deleted
@@ -41,7 +41,7 @@ class Controller(Collector):
         unfinished = [item for item in self._kubernetes.list(BACKUP, self._namespace) if not backups.is_finished(item)]
         for resource in (*self._clusters, *unfinished):
             uid = resource["metadata"]["uid"]
-            if uid not in self._passes and not is_deleted(resource):
+            if uid not in self._passes and (not is_deleted(resource) or retention.has_finalizer(resource)):
                 self._passes[uid] = threading.Thread(target=self._pass, args=(resource,), daemon=True)
                 self._passes[uid].start()
 

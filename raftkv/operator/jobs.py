@@ -13,6 +13,26 @@ JOB_APP: Final = "raftkv-job"
 """Not the nodes' label, or the Services would send clients to a Job."""
 RESULT: Final = "/dev/termination-log"
 TMPDIR: Final = {"name": "TMPDIR", "value": "/tmp"}  # noqa: S108 -- the pod's own
+REPORT: Final = "/tmp/report"  # noqa: S108 -- the pod's own
+
+SUMMARIZE: Final = """\
+import json, sys
+report = {name: value for name, value in json.load(sys.stdin).items() if name in sys.argv[1:]}
+if len(report.get("point", "")) > 3400:
+    del report["point"]
+warnings = report.get("warnings", [])
+while len(json.dumps(report)) > 4000 and warnings:
+    del warnings[-1]
+    report["warnings"] = [*warnings, "further warnings are left out"]
+print(json.dumps(report))
+"""
+"""Keeps the named fields of a report. Kubernetes cuts off a termination message at 4,096 bytes."""
+
+LOGIN: Final = """\
+export RAFTKV_USER="$(printenv OPERATOR_USER | tr -d '\\r')"
+export REDISCLI_AUTH="$(printf %s "${OPERATOR_PASSWORD:-$PASSWORD}" | tr -d '\\r')"
+"""
+"""Makes the CLI log in like the operator, which ignores a final line break in a Secret."""
 
 RECOVER: Final = f"""\
 set -e
@@ -42,8 +62,22 @@ def recover(spec: ClusterSpec, names: ShardNames, survivor: str, incident: str, 
     return _job(spec, names, RECOVER, env, {}, "", volume_of=survivor)
 
 
-def restore(spec: ClusterSpec, request: Restore, shards: list[ShardNames], index: int, name: str) -> Json:
-    """Return the spec of the Job that restores a shard's first pod as its only member."""
+def inspect(spec: ClusterSpec, names: ShardNames, pod: str) -> Json:
+    """Return the spec of the Job that reports what a pod's volume holds. Exit status 1 still comes with a report."""
+    script = f"[ -d {DATA} ] || exit 0\nraftkv recover --data {DATA} --json >{REPORT} || [ -s {REPORT} ] || exit\n"
+    script += _summarize("cluster_id", "members", "last_term", "last_index")
+    return _job(spec, names, script, [], {}, "", volume_of=pod)
+
+
+def _summarize(*fields: str) -> str:
+    return f"{join(['python', '-c', SUMMARIZE, *fields])} <{REPORT} >{RESULT}"
+
+
+def restore(spec: ClusterSpec, request: Restore, shards: list[ShardNames], index: int, name: str, point: str) -> Json:
+    """Return the spec of the Job that restores a shard's first pod as its only member.
+
+    ``point`` is the one that another shard has reported, if any.
+    """
     names, secrets = shards[index], {}
     words = ["raftkv", "restore", request.source, "--data", DATA, "--id", names.pod(0), "--cluster-id", name, "--json"]
     if len(shards) == 1 and not request.shard_numbers:
@@ -51,13 +85,16 @@ def restore(spec: ClusterSpec, request: Restore, shards: list[ShardNames], index
     else:
         for number, shard in zip(request.shard_numbers or range(len(shards)), shards, strict=True):
             words += ["--shard", f"{number}:{shard.peers(1)}"]
+    if point:
+        words += ["--point", point]
     if request.to_time:
         words += ["--to-time", request.to_time]
     if request.identity_secret:
         secrets["identity"] = (request.identity_secret, "/etc/raftkv-identity")
         words += ["--identity", "/etc/raftkv-identity/identity"]
     # The claim was created for this restore and no node has used it, so it holds at most an interrupted attempt.
-    script = f"rm -rf {DATA} && {join(words)} >{RESULT}"
+    script = f"rm -rf {DATA} && {join(words)} >{REPORT} || exit\n"
+    script += _summarize("cluster_id", "keys", "source", "time", "point", "warnings")
     return _job(spec, names, script, [], secrets, request.credentials_secret, volume_of=names.pod(0))
 
 
@@ -67,13 +104,17 @@ def backup(spec: ClusterSpec, names: ShardNames, pod: str, address: str) -> Json
     words = ["raftkv", "backup", "--address", f"{pod}.{names.domain}:{CLIENT_PORT}", "-o", address]
     words += [word for key in recipients for word in ("--recipient", key)]
     script = join(words) if recipients else f"{join(words)} && {join(['raftkv', 'backup', 'verify', address])}"
-    password = {"secretKeyRef": {"name": mounted_secret(names.cluster), "key": "password"}}
-    env: list[Json] = [{"name": "REDISCLI_AUTH", "valueFrom": password}]
+    keys = {
+        "PASSWORD": {"name": mounted_secret(names.cluster), "key": "password"},
+        "OPERATOR_USER": {"name": spec.secret_name, "key": "operator-user", "optional": True},
+        "OPERATOR_PASSWORD": {"name": spec.secret_name, "key": "operator-password", "optional": True},
+    }
+    env: list[Json] = [{"name": name, "valueFrom": {"secretKeyRef": key}} for name, key in keys.items()]
     secrets = {}
     if spec.tls and spec.tls.clients != "no":
         secrets["tls"] = (spec.tls.secret_name, pods.TLS_FOLDER)
         env += pods.CLI_TLS
-    job = _job(spec, names, script, env, secrets, spec.backup.credentials_secret if spec.backup else "")
+    job = _job(spec, names, LOGIN + script, env, secrets, spec.backup.credentials_secret if spec.backup else "")
     return job | {"backoffLimit": 0}  # a second attempt could only report that the first one's files exist
 
 

@@ -15,7 +15,7 @@ from raftkv.operator.pods import CONTAINER_SECURITY, HTTP_PORT, POD_SECURITY
 from raftkv.operator.spec import API_VERSION, BACKUP, CHECKED_SPECS, CLUSTER, GROUP, VERSION, Json
 
 PERMISSIONS: Final = {
-    CLUSTER: "get list",
+    CLUSTER: "get list patch",
     BACKUP: "list",
     "StatefulSet": "get list create patch delete",
     "Service": "get list create patch delete",
@@ -45,6 +45,12 @@ _NAME_RULE: Final = {
     "message": f"the name must begin with a letter, have at most {NAME_LENGTH_MAX} characters and no dot, and not end "
     "like the cluster's own objects (-s1, -nodes, -eventual)",
 }
+_SIZE_RULE: Final = {
+    "rule": "!quantity(self.spec.storage.size).isLessThan(quantity(oldSelf.spec.storage.size)) || "
+    "!has(oldSelf.status) || !has(oldSelf.status.storageSize) || "
+    "!quantity(self.spec.storage.size).isLessThan(quantity(oldSelf.status.storageSize))",
+    "message": "storage.size cannot shrink below status.storageSize, which the volumes already have",
+}
 
 
 def render(image: str, namespace: str, watched: str = "") -> str:
@@ -71,7 +77,8 @@ def definition(kind: str) -> Json:
         "properties": {"spec": _structural(spec, components), "status": _OPEN},
     }
     if kind == CLUSTER:
-        schema["x-kubernetes-validations"] = [_NAME_RULE]
+        schema["x-kubernetes-validations"] = [_NAME_RULE, _SIZE_RULE]
+        schema["properties"]["status"] = _OPEN | {"properties": {"storageSize": {"type": "string", "maxLength": 32}}}
     columns = [{"name": name, "type": "string", "jsonPath": path} for name, path in _COLUMNS[kind].items()]
     version = {
         "name": VERSION,

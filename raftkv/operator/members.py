@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftkv.admin.autopilot import ShardState
-from raftkv.operator import volumes
+from raftkv.operator import traffic, volumes
 from raftkv.operator.observation import Observation, Shard, is_deleted
 from raftkv.operator.record import ShardRecord
 from raftkv.operator.steps import Progress, SetMembers
@@ -21,6 +21,7 @@ REMOVED: Final = "this node was removed"
 def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Progress) -> ShardRecord:
     """Take the next step towards the spec's replicas, and return the shard's new record."""
     name, replicas, state = shard.names.name, seen.spec.replicas, shard.led
+    undrained = traffic.drain(seen, shard, progress)
     if state is None:
         problems = "".join(f"; {pod}: {error}" for pod, error in list(shard.nodes.errors.items())[:1])
         progress.waiting.append(f"{name} has no leader{problems}")
@@ -47,7 +48,9 @@ def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Prog
     volumes.delete(
         shard, [pod for pod in removed if pod in wanted and pod in shard.claims], "which cannot rejoin", progress
     )
-    if set(state.desired) != set(wanted):
+    if set(state.desired) != set(wanted) and undrained:
+        progress.waiting.append(f"clients are moving from {', '.join(undrained)} to the members that stay")
+    elif set(state.desired) != set(wanted):
         progress.steps.append(SetMembers(shard.names.index, wanted, f"The desired members are {', '.join(wanted)}"))
         progress.waiting.append(f"{name} is changing its members")
     elif not state.settled:

@@ -15,11 +15,14 @@ CLIENT_PORT: Final = 7379
 PEER_PORT: Final = 17379
 VOLUME: Final = "/var/lib/raftkv"
 DATA: Final = f"{VOLUME}/data"
+CLAIM: Final = "PersistentVolumeClaim"
 
 APP: Final = "app.kubernetes.io/name"
 INSTANCE: Final = "app.kubernetes.io/instance"
 OWNER: Final = f"{GROUP}/cluster"
 """The label of the objects that the operator manages. Its value is the cluster's name."""
+SERVING: Final = f"{GROUP}/serving"
+"""The label that says with yes or no whether the Services send clients to a pod."""
 REVISION: Final = f"{GROUP}/revision"
 """The annotation with the digest of what an object or a pod was made from."""
 
@@ -67,6 +70,9 @@ class ShardNames:
 
     def pod(self, ordinal: int) -> str:
         return f"{self.name}-{ordinal}"
+
+    def recovery_job(self, incident: str) -> str:
+        return f"{self.name}-recover-{incident}"
 
     def ordinal(self, pod: str) -> int | None:
         """Return the ordinal in a pod's name, or None if the pod is not of this shard."""

@@ -82,6 +82,14 @@ def _secrets(node: Endpoint) -> dict[str, list[str]] | str:
         return str(error.__cause__ or error)
 
 
+def set_members(nodes: dict[str, Endpoint], members: dict[str, str]) -> None:
+    """Set the desired members. Clients of the other nodes must reconnect first, or they would get only errors."""
+    for pod in sorted(nodes.keys() - members.keys()):
+        with suppress(*FAILURES), nodes[pod].connect(TIMEOUT_S) as connection:  # a broken member must be removable
+            connection.request("CLIENT", "KILL", "SKIPME", "YES")
+    autopilot.set_members(list(nodes.values()), members)
+
+
 def directory(leader: Endpoint) -> Json | None:
     """Return the status of the shards, or None if the node does not answer."""
     try:

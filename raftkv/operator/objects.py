@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.operator import pods, settings
+from raftkv.operator import pods, settings, traffic
 from raftkv.operator.names import (
     APP,
     CLIENT_PORT,
@@ -55,10 +55,7 @@ def new_object(seen: Observation, kind: str, name: str, fields: Json, *, owned: 
 
 
 def config_map(seen: Observation, record: Record) -> Json:
-    body = new_object(
-        seen, "ConfigMap", record_name(seen.name), {"data": encode(record)}, owned=not seen.spec.storage.retain
-    )
-    return stamped(body)
+    return stamped(new_object(seen, "ConfigMap", record_name(seen.name), {"data": encode(record)}, owned=False))
 
 
 def claim(seen: Observation, names: ShardNames, pod: str) -> Json:
@@ -72,6 +69,24 @@ def _claim_spec(spec: ClusterSpec) -> Json:
     return {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": spec.storage.size}}} | chosen
 
 
+def has_claim_template(stateful_set: Json, spec: ClusterSpec) -> bool:
+    return annotation(stateful_set, CLAIM_REVISION) == digest(_claim_spec(spec))
+
+
+def credentials(seen: Observation) -> str | None:
+    """Return the digest of the S3 keys, if there are any."""
+    secret = seen.secret(seen.spec.backup.credentials_secret) if seen.spec.backup else None
+    return digest(secret.get("data")) if secret else None
+
+
+def template(seen: Observation, record: Record, index: int, tls: Tls | None) -> Json:
+    """Return the pod template of a shard."""
+    chosen, keys = settings.of_shard(seen.spec, record.settings, index), credentials(seen)
+    return pods.node_template(
+        seen.spec, seen.names(index), tls, chosen, keys if keys and keys != record.credentials else ""
+    )
+
+
 def of_shard(seen: Observation, record: Record, index: int, tls: Tls | None) -> list[Json]:
     """Return the StatefulSet, the Services and the disruption budget of a shard."""
     spec, names, shard = seen.spec, seen.names(index), record.shards[index]
@@ -79,23 +94,23 @@ def of_shard(seen: Observation, record: Record, index: int, tls: Tls | None) -> 
 
     def service(suffix: str, ports: dict[str, int], fields: Json, annotations: Json) -> Json:
         listed = [{"name": name, "port": port, "targetPort": name} for name, port in ports.items()]
-        body = {"spec": fields | {"selector": names.labels, "ports": listed}}
+        body = {"spec": {"selector": traffic.selector(seen.shard(index)), "ports": listed} | fields}
         return new_object(seen, "Service", names.name + suffix, body, labels=names.labels, annotations=annotations)
 
     stateful_set = {
-        "replicas": shard.size if shard.phase in {"founding", "running"} else 0,
+        "replicas": shard.replicas,
         "serviceName": f"{names.name}-nodes",
         "podManagementPolicy": "Parallel",  # no node is ready before a majority runs
         "updateStrategy": {"type": "OnDelete"},
         "selector": selector,
-        "template": pods.node_template(spec, names, tls, settings.of_shard(spec, record.settings, index)),
+        "template": template(seen, record, index, tls),
         "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": _claim_spec(spec)}],
     }
     every_pod = {"publishNotReadyAddresses": True}
     node_ports = {"redis": CLIENT_PORT, "peers": PEER_PORT, "http": pods.HTTP_PORT}
     annotations = {CLAIM_REVISION: digest(_claim_spec(spec))}
     wanted = [
-        service("-nodes", node_ports, every_pod | {"clusterIP": "None"}, {}),
+        service("-nodes", node_ports, every_pod | {"clusterIP": "None", "selector": names.labels}, {}),
         new_object(
             seen, "StatefulSet", names.name, {"spec": stateful_set}, labels=names.labels, annotations=annotations
         ),
@@ -128,12 +143,12 @@ def contains(found: object, wanted: object) -> bool:
     return found == wanted
 
 
-def converge(seen: Observation, wanted: list[Json], progress: Progress) -> None:
+def converge(seen: Observation, wanted: list[Json], progress: Progress, pruned: tuple[str, ...] = PRUNED) -> None:
     """Add the steps that create, update and delete objects until exactly the wanted ones exist."""
     keys = {(body["kind"], body["metadata"]["name"]) for body in wanted}
     for (kind, name), found in seen.objects.items():
         ours = found["metadata"].get("labels", {}).get(OWNER) == seen.name
-        if kind in PRUNED and ours and (kind, name) not in keys and not is_deleted(found):
+        if kind in pruned and ours and (kind, name) not in keys and not is_deleted(found):
             progress.steps.append(Delete(kind, name))
     for body in map(stamped, wanted):
         kind, name = body["kind"], body["metadata"]["name"]
@@ -142,9 +157,12 @@ def converge(seen: Observation, wanted: list[Json], progress: Progress) -> None:
             progress.steps.append(Apply(body))
         elif is_deleted(existing):
             progress.waiting.append(f"the {kind} {name} is being replaced")
-        elif kind == "StatefulSet" and annotation(existing, CLAIM_REVISION) != annotation(body, CLAIM_REVISION):
+        elif kind == "StatefulSet" and not has_claim_template(existing, seen.spec):
             # This also replaces Helm's StatefulSet, whose fields an apply would keep. The next one adopts the pods.
             progress.steps.append(Delete(kind, name, f"Replacing the StatefulSet {name}; its pods stay", orphan=True))
             progress.waiting.append(f"the {kind} {name} is being replaced")
-        elif kind != "Job" and not contains(existing, body):  # a Job cannot change
+        elif kind == "Job":  # it cannot change
+            if seen.jobs[name].stalled and annotation(existing, REVISION) != annotation(body, REVISION):
+                progress.steps.append(Delete(kind, name, f"Replacing the Job {name}, because the spec has changed"))
+        elif not contains(existing, body):
             progress.steps.append(Apply(body))

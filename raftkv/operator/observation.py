@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import json
+import re
 from base64 import b64decode
 from dataclasses import dataclass, field
 from datetime import datetime
+from typing import Final
 
 from raftkv.admin.autopilot import ShardState
-from raftkv.operator.names import REVISION, ShardNames, claim_of
+from raftkv.operator.names import CLAIM, REVISION, ShardNames, claim_of
 from raftkv.operator.record import Record
 from raftkv.operator.spec import ClusterSpec, Json
+
+DETAIL_LENGTH_MAX: Final = 400
 
 
 def is_deleted(item: Json) -> bool:
     return "deletionTimestamp" in item["metadata"]
+
+
+def is_unbound(claim: Json) -> bool:
+    """Return whether a claim has never had a volume, and asks for an empty one."""
+    names_data = any(map(claim["spec"].get, ("volumeName", "selector", "dataSource", "dataSourceRef")))
+    return claim.get("status", {}).get("phase") == "Pending" and not names_data
 
 
 def annotation(item: Json, name: str) -> str:
@@ -44,7 +55,7 @@ def secret_of_volume(pod_spec: Json, volume: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """A node's pod."""
+    """The pod of a node or of a Job."""
 
     raw: Json
 
@@ -81,17 +92,42 @@ class Pod:
 
     @property
     def problem(self) -> str:
-        """Why the pod is not ready, in a few words."""
+        """Why the pod is not ready, and how its process last ended."""
         if self.terminating:
             return "terminating"
-        if self.running:
-            return "not ready"
-        return str(next((state.get("reason", "stopped") for state in self._state.values()), "Pending"))
+        reason = next((state.get("reason", "stopped") for state in self._state.values()), "Pending")
+        detail = self._obstacle if reason != "CrashLoopBackOff" else ""
+        detail = (detail or self._last_exit)[:DETAIL_LENGTH_MAX]
+        return ("not ready" if self.running else str(reason)) + (f" ({detail})" if detail else "")
+
+    @property
+    def cannot_start(self) -> bool:
+        """Whether it lacks a machine, an image or a Secret."""
+        return bool(self._obstacle) and not self.terminating
+
+    @property
+    def _obstacle(self) -> str:
+        conditions = self.raw.get("status", {}).get("conditions", ())
+        unscheduled = (one for one in conditions if (one["type"], one["status"]) == ("PodScheduled", "False"))
+        return str(next(unscheduled, self._state.get("waiting", {})).get("message", ""))
+
+    @property
+    def _last_exit(self) -> str:
+        ended = self._state.get("terminated") or self._status.get("lastState", {}).get("terminated")
+        if not ended:
+            return ""
+        if ended.get("reason") == "OOMKilled":
+            return "OOMKilled: raise spec.resources.limits.memory"
+        return ": ".join([f"exit status {ended['exitCode']}", *ended.get("message", "").strip().splitlines()[-1:]])
+
+    @property
+    def _status(self) -> Json:
+        statuses = self.raw.get("status", {}).get("containerStatuses", ())
+        return next((item for item in statuses if item["name"] in {"raftkv", "job"}), {})
 
     @property
     def _state(self) -> Json:
-        statuses = self.raw.get("status", {}).get("containerStatuses", ())
-        return next((item.get("state", {}) for item in statuses if item["name"] == "raftkv"), {})
+        return dict(self._status.get("state", {}))
 
     def tls_mode(self, port: str) -> str:
         """Return yes, optional or no for clients, peers or http."""
@@ -105,6 +141,21 @@ class Job:
 
     raw: Json
     message: str = ""
+    problem: str = ""
+    """Why its pod cannot start."""
+
+    @property
+    def report(self) -> Json:
+        """The result of a Job that has succeeded. It is empty if the pod that had it is gone."""
+        try:
+            return dict(json.loads(self.message)) if self.succeeded else {}
+        except ValueError:
+            return {}
+
+    @property
+    def stalled(self) -> bool:
+        """Whether it will not succeed as it is. Deleting it then interrupts nothing."""
+        return self.failed or bool(self.problem)
 
     @property
     def succeeded(self) -> bool:
@@ -172,6 +223,16 @@ class Observation:
     def uid(self) -> str:
         return str(self.resource["metadata"]["uid"])
 
+    @property
+    def own_record(self) -> Record | None:
+        """The record, unless an earlier resource has left it."""
+        return self.record if self.record and self.record.owner == self.uid else None
+
+    def index_of(self, pod: str) -> int | None:
+        """Return the index of a pod's shard, or None if the name is not one of this cluster's."""
+        found = re.fullmatch(rf"{re.escape(self.name)}(?:-s(\d+))?-\d+", pod)
+        return int(found[1] or 0) if found else None
+
     def secret(self, name: str) -> Json | None:
         return self.objects.get(("Secret", name))
 
@@ -184,6 +245,6 @@ class Observation:
             pod = name.removeprefix(claim_of(""))
             if kind == "Pod" and names.ordinal(name) is not None:
                 pods[name] = Pod(item)
-            elif kind == "PersistentVolumeClaim" and names.ordinal(pod) is not None:
+            elif kind == CLAIM and names.ordinal(pod) is not None:
                 claims[pod] = item
         return Shard(names, self.objects.get(("StatefulSet", names.name)), pods, claims, self.nodes.get(index, Nodes()))

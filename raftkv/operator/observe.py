@@ -10,7 +10,7 @@ import msgspec
 from raftkv.operator import nodes, record
 from raftkv.operator.kubernetes import Kubernetes
 from raftkv.operator.names import APP, OWNER, mounted_secret, record_name
-from raftkv.operator.observation import Job, Observation, secret_of_volume
+from raftkv.operator.observation import Job, Observation, Pod, is_deleted, secret_of_volume
 from raftkv.operator.spec import ClusterSpec, Json, RefusedError
 
 LISTED: Final = ("StatefulSet", "Pod", "PersistentVolumeClaim", "Service", "PodDisruptionBudget", "Job")
@@ -36,6 +36,7 @@ def observe(kubernetes: Kubernetes, resource: Json, now: float) -> Observation:
     indexes = range(len(recorded.shards) if recorded else 1)
 
     secrets = {spec.secret_name, mounted_secret(name), spec.tls.secret_name if spec.tls else ""}
+    secrets.add(spec.backup.credentials_secret if spec.backup else "")
     pods = [pod for index in indexes for pod in seen.shard(index).pods.values()]
     secrets |= {secret_of_volume(pod.raw["spec"], volume) for pod in pods for volume in ("secret", "tls")}
     for secret in filter(None, secrets):
@@ -46,7 +47,7 @@ def observe(kubernetes: Kubernetes, resource: Json, now: float) -> Observation:
         for (kind, job), item in objects.items()
         if kind == "Job" and item["metadata"]["labels"].get(OWNER) == name
     }
-    if recorded is None or recorded.owner != seen.uid or recorded.shards[0].phase == "restoring":
+    if seen.own_record is None or seen.own_record.shards[0].phase == "restoring" or is_deleted(resource):
         return replace(seen, jobs=jobs)
 
     endpoints = [nodes.endpoints(seen, index) for index in indexes]
@@ -58,7 +59,7 @@ def observe(kubernetes: Kubernetes, resource: Json, now: float) -> Observation:
 
 
 def with_message(kubernetes: Kubernetes, job: Json) -> Job:
-    """Return a Job with the termination message of the pod that ended last."""
+    """Return a Job with the termination message of the pod that ended last, and what keeps a pod from starting."""
     pods = kubernetes.list("Pod", job["metadata"]["namespace"], job["spec"]["selector"]["matchLabels"])
     ended = [
         status["state"]["terminated"]
@@ -68,4 +69,5 @@ def with_message(kubernetes: Kubernetes, job: Json) -> Job:
     ]
     last: Json = max(ended, key=lambda state: state.get("finishedAt") or "", default={})
     reason = last.get("reason", "") if last.get("exitCode") else ""
-    return Job(job, str(last.get("message", reason)).strip())
+    problems = (f"the pod {pod.name} is {pod.problem}" for pod in map(Pod, pods) if pod.cannot_start)
+    return Job(job, str(last.get("message") or reason).strip(), next(problems, ""))

@@ -2,43 +2,81 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from msgspec import structs
 
 from raftkv.operator import (
     admission,
+    guard,
     members,
     objects,
-    pods,
     recovery,
     restore,
+    retention,
     rollout,
     rotation,
-    settings,
     shards,
     volumes,
 )
-from raftkv.operator.names import record_name
-from raftkv.operator.observation import Observation
+from raftkv.operator.names import REVISION, record_name
+from raftkv.operator.observation import Observation, annotation
 from raftkv.operator.record import Record
-from raftkv.operator.spec import Json
-from raftkv.operator.steps import Apply, Progress
+from raftkv.operator.spec import Json, RefusedError, Storage
+from raftkv.operator.steps import Apply, Patch, Progress
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     """What one pass does. The steps assume the new record, so they are taken only if it has been saved."""
 
-    record: Record
+    record: Record | None
     save: Apply | None
     progress: Progress
-    secrets: rotation.Rotation
+    secrets: rotation.Rotation | None
+    refusal: str
+    """Why the spec is not applied to the cluster, which is only kept running."""
 
 
 def plan(seen: Observation) -> Plan:
-    """Return the next steps. Raises RefusedError if the resource is invalid."""
-    admission.check(seen)
+    """Return the next steps. Raises RefusedError if the resource is invalid and has no cluster to keep running."""
+    progress, refusal, secrets = Progress(), "", None
+    try:
+        admission.check(seen)
+    except RefusedError as error:
+        if seen.own_record is None or seen.own_record.shards[0].phase == "restoring":
+            raise
+        refusal = str(error)
+    if record := admission.admit(seen, progress):
+        secrets = rotation.advance(seen, [seen.shard(index) for index in range(len(record.shards))], progress)
+        record = _keep_running(seen, record, progress) if refusal else _apply_spec(seen, record, progress)
+    guard.review(seen, record, progress)
+    return Plan(record, _save(seen, record, progress) if record else None, progress, secrets, refusal)
+
+
+def plan_retention(seen: Observation) -> Progress:
+    """Return the steps that are taken even if the resource is paused, refused or deleted."""
     progress = Progress()
-    record = admission.admit(seen, progress)
+    retention.advance(seen, progress)
+    guard.review(seen, seen.own_record, progress)
+    return progress
+
+
+def _keep_running(seen: Observation, record: Record, progress: Progress) -> Record:
+    """Replace volumes and recover, with the members and the pod templates that the shards already have."""
+    jobs: list[Json] = []
+    for index in range(len(record.shards)):
+        shard, size = seen.shard(index), record.shards[index].size
+        replicas = min(size, len(shard.led.desired)) if shard.led and shard.led.desired else size
+        unchanged = replace(seen, spec=structs.replace(seen.spec, replicas=replicas, storage=Storage()))
+        record = _advance_shard(unchanged, record, index, jobs, progress)
+        if shard.stateful_set and shard.stateful_set["spec"]["replicas"] != (count := record.shards[index].replicas):
+            progress.steps.append(Patch("StatefulSet", shard.names.name, {"spec": {"replicas": count}}))
+    objects.converge(seen, jobs, progress, pruned=("Job",))
+    return record
+
+
+def _apply_spec(seen: Observation, record: Record, progress: Progress) -> Record:
     wanted: list[Json] = []
     if record != seen.record:
         progress.waiting.append("the cluster is starting")  # its nodes are observed once there is a record
@@ -49,12 +87,12 @@ def plan(seen: Observation) -> Plan:
             record = _advance_shard(seen, record, index, wanted, progress)
 
     observed = [seen.shard(index) for index in range(len(record.shards))]
-    secrets = rotation.advance(seen, observed, progress)
+    record = structs.replace(record, credentials=record.credentials or objects.credentials(seen))
     tls = rollout.tls_stage(seen, [pod for shard in observed for pod in shard.pods.values()])
     serving = [
-        (shard, recorded.size, pods.revision(seen.spec, tls, settings.of_shard(seen.spec, record.settings, index)))
+        (shard, recorded.size, annotation(objects.template(seen, record, index, tls), REVISION))
         for index, (shard, recorded) in enumerate(zip(observed, record.shards, strict=True))
-        if recorded.phase in {"founding", "running"}
+        if recorded.replicas
     ]
     if not any(recorded.incident for recorded in record.shards):  # survivors stay as they are
         rollout.advance(serving, seen.now, progress, hold=shards.is_moving(seen))
@@ -64,9 +102,9 @@ def plan(seen: Observation) -> Plan:
         wanted += objects.of_shard(seen, record, index, tls)
     objects.converge(seen, wanted, progress)
     # These come last, because a volume that cannot grow must not hold up a change of the shards.
-    for shard in observed:
-        volumes.maintain(seen, shard, progress)
-    return Plan(record, _save(seen, record, progress), progress, secrets)
+    for index, recorded in enumerate(record.shards):
+        volumes.maintain(seen, seen.shard(index), recorded.size, progress)
+    return record
 
 
 def _advance_shard(seen: Observation, record: Record, index: int, wanted: list[Json], progress: Progress) -> Record:

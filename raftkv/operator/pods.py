@@ -13,6 +13,7 @@ from raftkv.operator.names import (
     DATA,
     PEER_PORT,
     REVISION,
+    SERVING,
     VOLUME,
     ShardNames,
     digest,
@@ -25,6 +26,8 @@ USER: Final = 10001
 HTTP_PORT: Final = 8379
 API_PORT: Final = 9379
 PROXY_PORT: Final = 10379
+DRAIN_S: Final = 5
+"""How long the Services may need to send new clients elsewhere."""
 TLS_FOLDER: Final = "/etc/raftkv-tls"
 CLI_TLS: Final = [
     {"name": f"RAFTKVCLI_{name}", "value": f"{TLS_FOLDER}/{file}"}
@@ -77,7 +80,7 @@ def pod_spec(spec: ClusterSpec, container: Json, secrets: dict[str, tuple[str, s
     } | {name: value for name, value in optional.items() if value}
 
 
-def revision(spec: ClusterSpec, tls: Tls | None, chosen: dict[str, str]) -> str:
+def revision(spec: ClusterSpec, tls: Tls | None, chosen: dict[str, str], new_keys: str) -> str:
     """Return the digest of the user's choices that a node's pod depends on. A pod restarts when it changes.
 
     It is not a digest of the template, so that an operator that writes another template restarts nothing.
@@ -97,7 +100,7 @@ def revision(spec: ClusterSpec, tls: Tls | None, chosen: dict[str, str]) -> str:
         image_pull_secrets=spec.image_pull_secrets,
         service_account_name=spec.service_account_name,
     )
-    return digest(relevant, spec.resources, spec.backup.credentials_secret if spec.backup else "")
+    return digest(relevant, spec.resources, spec.backup.credentials_secret + new_keys if spec.backup else "")
 
 
 def client_ports(spec: ClusterSpec) -> dict[str, int]:
@@ -105,10 +108,13 @@ def client_ports(spec: ClusterSpec) -> dict[str, int]:
     return {"redis": CLIENT_PORT} | {name: port for name, port in optional.items() if port}
 
 
-def node_template(spec: ClusterSpec, names: ShardNames, tls: Tls | None, chosen: dict[str, str]) -> Json:
-    """Return the pod template of a shard. ``tls`` is the present stage of the spec's, ``chosen`` its settings."""
+def node_template(spec: ClusterSpec, names: ShardNames, tls: Tls | None, chosen: dict[str, str], new_keys: str) -> Json:
+    """Return the pod template of a shard. ``tls`` is the present stage of the spec's, ``chosen`` its settings.
+
+    ``new_keys`` identifies the S3 keys once they have changed, because a node reads them only at its start.
+    """
     https = tls is not None and tls.http == "yes"
-    probe = {"port": "http", "scheme": "HTTPS" if https else "HTTP"}
+    probe = {"port": "http"} | ({"scheme": "HTTPS"} if https else {})
     ports = client_ports(spec) | {"peers": PEER_PORT, "http": HTTP_PORT}
     container = {
         "name": "raftkv",
@@ -118,7 +124,12 @@ def node_template(spec: ClusterSpec, names: ShardNames, tls: Tls | None, chosen:
         # On a busy machine, the port can take longer to open than the liveness probe would wait.
         "startupProbe": {"tcpSocket": {"port": "http"}, "periodSeconds": 2, "failureThreshold": 300},
         # It is 200 while a node loads its data, however long; a long command may keep the answer waiting.
-        "livenessProbe": {"httpGet": probe | {"path": "/health"}, "timeoutSeconds": 5, "failureThreshold": 6},
+        "livenessProbe": {
+            "httpGet": probe | {"path": "/health"},
+            "periodSeconds": 10,
+            "timeoutSeconds": 5,
+            "failureThreshold": 6,
+        },
         "readinessProbe": {
             "httpGet": probe | {"path": "/ready"},
             "periodSeconds": 3,
@@ -126,21 +137,20 @@ def node_template(spec: ClusterSpec, names: ShardNames, tls: Tls | None, chosen:
             "failureThreshold": 3,
         },
         # The Service needs a moment to send new clients elsewhere; then SIGTERM lets a leader hand over.
-        "lifecycle": {"preStop": {"exec": {"command": ["sleep", "5"]}}},
+        "lifecycle": {"preStop": {"exec": {"command": ["sleep", str(DRAIN_S)]}}},
         "volumeMounts": [{"name": "data", "mountPath": VOLUME}],
     }
     secrets = {"secret": (mounted_secret(names.cluster), "/etc/raftkv")}
     if tls:
         secrets["tls"] = (tls.secret_name, TLS_FOLDER)
     annotations = {
-        REVISION: revision(spec, tls, chosen),
+        REVISION: revision(spec, tls, chosen, new_keys),
         "prometheus.io/scrape": "true",
         "prometheus.io/port": str(HTTP_PORT),
-        "prometheus.io/scheme": "https" if https else "http",
-    }
+    } | ({"prometheus.io/scheme": "https"} if https else {})
     common = pod_spec(spec, container, secrets, spec.backup.credentials_secret if spec.backup else "")
     return {
-        "metadata": {"labels": names.labels, "annotations": annotations},
+        "metadata": {"labels": names.labels | {SERVING: "yes"}, "annotations": annotations},
         "spec": common | {"terminationGracePeriodSeconds": 60} | _placement(spec, names),
     }
 

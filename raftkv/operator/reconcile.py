@@ -13,15 +13,17 @@ from raftkv.admin import autopilot
 from raftkv.errors import RaftKVError
 from raftkv.operator import backups, nodes, status
 from raftkv.operator.kubernetes import MANAGER, Kubernetes, KubernetesError
-from raftkv.operator.names import APP
+from raftkv.operator.names import APP, CLAIM, claim_of
 from raftkv.operator.objects import owner_reference
-from raftkv.operator.observation import Observation
+from raftkv.operator.observation import Observation, is_deleted
 from raftkv.operator.observe import observe, with_message
-from raftkv.operator.plan import plan
+from raftkv.operator.plan import plan, plan_retention
 from raftkv.operator.spec import CLUSTER, Json, RefusedError
 from raftkv.operator.steps import Apply, ChangeShards, Delete, Patch, Restart, SetMembers, Step
 
-WARNINGS: Final = frozenset({"Refused", "VolumesLost", "InvalidSecret", "Failed"})
+WARNINGS: Final = frozenset(
+    {"Refused", "VolumesLost", "InvalidSecret", "Failed", "Warnings", "Degraded", "WritesFail", "Failing"}
+)
 """The reasons of conditions that need the user."""
 
 log: Final = logging.getLogger("raftkv.operator")
@@ -41,18 +43,23 @@ class Reconciler:
         now, seen = time.time(), None
         try:
             seen = observe(self.kubernetes, resource, now)
+            problems = self._take_all(seen, plan_retention(seen).steps)
+            if is_deleted(resource):
+                return status.of_unchanged(seen, "Failed", problems[0]) if problems else resource.get("status", {})
             planned = plan(seen)
         except RefusedError as error:
             if seen:
                 return status.of_unchanged(seen, "Refused", str(error))
             refused = status.Condition("Ready", False, "Refused", str(error))
             return status.with_conditions(resource, status.identity(resource), [refused], now)
-        problems = []
         if not seen.spec.paused:
             if planned.save and (problem := self._take(seen, planned.save)):
                 return status.of_unchanged(seen, "Progressing", problem)
-            problems = [problem for step in planned.progress.steps if (problem := self._take(seen, step))]
+            problems += self._take_all(seen, planned.progress.steps)
         return status.of_planned(seen, planned, problems)
+
+    def _take_all(self, seen: Observation, steps: list[Step]) -> list[str]:
+        return [problem for step in steps if (problem := self._take(seen, step))]
 
     def _take(self, seen: Observation, step: Step) -> str:
         """Take a step, and return why it was refused or failed, or ""."""
@@ -74,17 +81,26 @@ class Reconciler:
             case Patch(kind, name, fields):
                 self.kubernetes.patch(kind, seen.namespace, name, fields)
             case Delete(kind, name):
-                self.kubernetes.delete(kind, seen.namespace, name, orphan=step.orphan)
+                self._delete(seen, kind, name, orphan=step.orphan)
             case Restart(shard, pod):
-                autopilot.request_restart(list(nodes.endpoints(seen, shard).values()), pod)
+                stopped = [name for name, other in seen.shard(shard).pods.items() if not other.running]
+                autopilot.request_restart(list(nodes.endpoints(seen, shard).values()), pod, stopped)
                 self._require_lease()
-                self.kubernetes.delete("Pod", seen.namespace, pod)
+                self._delete(seen, "Pod", pod)
             case SetMembers(shard, members):
-                autopilot.set_members(list(nodes.endpoints(seen, shard).values()), members)
+                nodes.set_members(nodes.endpoints(seen, shard), members)
             case ChangeShards(words):
                 first = seen.shard(0).led
                 assert first, "the shards were read from this leader"
                 nodes.change_shards(nodes.endpoints(seen, 0)[first.leader], words)
+
+    def _delete(self, seen: Observation, kind: str, name: str, *, orphan: bool = False) -> None:
+        # The guard judged the claim as it was before the nodes were asked, which can take many seconds.
+        if claim := {"Pod": claim_of(name), CLAIM: name}.get(kind):
+            then, now = seen.objects.get((CLAIM, claim)), self.kubernetes.get(CLAIM, seen.namespace, claim)
+            if now and now["metadata"]["resourceVersion"] != (then and then["metadata"]["resourceVersion"]):
+                raise KubernetesError(f"{claim} has just changed")
+        self.kubernetes.delete(kind, seen.namespace, name, orphan=orphan)
 
     def _require_lease(self) -> None:
         if not self.is_leader():

@@ -13,9 +13,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftkv.operator.spec import Json, RefusedError
+from raftkv.operator.spec import Json, RefusedError, Restore
 
 FORMAT: Final = 1
+"""It rises only with a change that an earlier operator must not ignore."""
 
 Phase = Literal["restoring", "founding", "running", "recovering"]
 
@@ -38,6 +39,24 @@ class ShardRecord(Struct, frozen=True):
     survivor: str = ""
     """The pod from which the shard is recovering."""
 
+    @property
+    def replicas(self) -> int:
+        """The number of pods that are to run now."""
+        return self.size if self.phase in {"founding", "running"} else 0
+
+
+class Restored(Struct, frozen=True):
+    """A finished restore."""
+
+    to_time: str
+    """The time that was asked for."""
+    source: str
+    """The address of the history that was used."""
+    time: str
+    """Every shard has all writes up to this time."""
+    keys: int
+    warnings: tuple[str, ...]
+
 
 class Record(Struct, frozen=True):
     """One cluster."""
@@ -51,6 +70,15 @@ class Record(Struct, frozen=True):
     removed_shards: int = 0
     """Claims of shards below this index that are not in ``shards`` are left from a removal, and hold no keys."""
     restored_from: str = ""
+    restored: Restored | None = None
+    """Release 0.2.0 recorded only the source."""
+    credentials: str | None = None
+    """The digest of the first S3 keys that the operator saw. Only other keys change a pod's revision."""
+
+    def fulfils(self, request: Restore) -> bool:
+        """Return whether the cluster is known to have been created by this restore."""
+        done, asked = self.restored, (request.source, request.to_time)
+        return done is not None and (self.restored_from, done.to_time) == asked
 
     def with_shard(self, index: int, shard: ShardRecord) -> Record:
         return replace(self, shards=(*self.shards[:index], shard, *self.shards[index + 1 :]))
@@ -58,7 +86,8 @@ class Record(Struct, frozen=True):
 
 def encode(record: Record) -> dict[str, str]:
     """Return the data of the ConfigMap: the record, and the keys that pods read."""
-    data = {"record": json.dumps(msgspec.to_builtins(record), sort_keys=True)}
+    fields = {name: value for name, value in msgspec.to_builtins(record).items() if value is not None}
+    data = {"record": json.dumps(fields, sort_keys=True)}
     for index, shard in enumerate(record.shards):
         data[f"{index}.cluster_id"] = shard.cluster_id
         data[f"{index}.peers"] = shard.peers

@@ -92,17 +92,18 @@ def begin(seen: Observation, shard: Shard, record: ShardRecord, progress: Progre
 
 def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Progress) -> tuple[ShardRecord, list[Json]]:
     """Take the next step of a recovery. Return the new record, and the Job if it is to exist."""
-    name, new_id = f"{shard.names.name}-recover-{record.incident}", new_cluster_id(shard.names, record.incident)
+    name, new_id = shard.names.recovery_job(record.incident), new_cluster_id(shard.names, record.incident)
     job = seen.jobs.get(name)
     if job is None and (shard.pods or (shard.stateful_set and shard.stateful_set["spec"]["replicas"])):
         progress.waiting.append("the recovery waits for all pods to stop")
         return record, []
-    if job and job.failed:
+    if job and job.stalled:
         if seen.spec.recovery is None:
             progress.events.append("The failed recovery is cancelled")
             return replace(record, phase="running", survivor="", incident=""), []
         progress.waiting.append(
-            f"the recovery failed; delete the Job {name} to try again, or remove spec.recovery: {job.message}"
+            f"the recovery failed; correct the spec, delete the Job {name} to try again, or remove spec.recovery: "
+            f"{job.problem or job.message}"
         )
     elif not (job and job.succeeded):
         progress.waiting.append(f"the Job {name} is recovering {record.survivor}")

@@ -1,7 +1,7 @@
 """Chooses the pods to restart: those whose claim was deleted, and those made from an earlier spec.
 
-Whether a running pod may stop is not decided here: it needs a permit from its leader. This module only adds an order, and
-stops a rollout at the first new pod that does not become ready.
+Whether a pod may stop is for ``guard`` to decide. This module only adds an order, and stops a rollout at the first new pod
+that does not become ready.
 """
 
 from __future__ import annotations
@@ -11,10 +11,8 @@ from typing import Final
 from raftkv.operator.names import REVISION
 from raftkv.operator.observation import Observation, Pod, Shard, annotation, is_deleted, secret_of_volume
 from raftkv.operator.spec import Tls, TlsMode
-from raftkv.operator.steps import Delete, Progress, Restart, Step
+from raftkv.operator.steps import Delete, Progress
 
-REDUNDANT: Final = 3
-"""The smallest number of voters that can lose one."""
 DNS_CACHE_S: Final = 30
 """The leader stops this long after the last restart, so that clients can resolve whichever pod takes over."""
 
@@ -41,14 +39,9 @@ def replace_volumes(shard: Shard, progress: Progress) -> None:
         claim = shard.claims.get(name)
         if pod.terminating or (claim and not is_deleted(claim)):
             continue
-        if pod.running and not (shard.led and len(shard.led.voters) >= REDUNDANT):
-            progress.waiting.append(
-                f"{name} keeps its deleted claim, because the others have no quorum without its data"
-            )
-            continue
-        progress.waiting.append(f"the volume of {name} is being replaced")
+        progress.waiting.append(f"the volume of {name} is to be replaced")
         if claim is None or "nodeName" in pod.raw["spec"]:  # a pod without a machine does not hold its claim
-            progress.steps.append(_restart(shard, pod, "its claim was deleted"))
+            progress.steps.append(_restart(pod, "its claim was deleted"))
 
 
 def advance(shards: list[tuple[Shard, int, str]], now: float, progress: Progress, *, hold: bool) -> None:
@@ -80,13 +73,17 @@ def advance(shards: list[tuple[Shard, int, str]], now: float, progress: Progress
     # If all pods run and yet none leads, the new spec may be the remedy, and no pod is ready before a majority has it.
     stuck = not (shard.led or pod.ready) and running == size
     if _creates(shard, revision) and (not pod.running or stuck or not (blocked or hold)):
-        progress.steps.append(_restart(shard, pod, "the spec has changed"))
+        progress.steps.append(_restart(pod, "the spec has changed"))
 
 
-def _order(shard: Shard, pod: Pod) -> tuple[bool, bool, int, bool, str]:
-    """Sort stopped pods first, then unready ones, then the others shard by shard with the leader last."""
+def _order(shard: Shard, pod: Pod) -> tuple[bool, bool, bool, int, bool, str]:
+    """Sort stopped pods first, then unready ones, then the others shard by shard with the leader last.
+
+    A pod with a deleted claim comes after all others, which it would hold up for as long as it must keep that claim.
+    """
+    holds_claim = pod.name in shard.claims and is_deleted(shard.claims[pod.name])
     leads = shard.led is not None and shard.led.leader == pod.name
-    return pod.running, pod.ready, shard.names.index, leads, pod.name
+    return holds_claim, pod.running, pod.ready, shard.names.index, leads, pod.name
 
 
 def _creates(shard: Shard, revision: str) -> bool:
@@ -100,7 +97,5 @@ def _creates(shard: Shard, revision: str) -> bool:
     )
 
 
-def _restart(shard: Shard, pod: Pod, why: str) -> Step:
-    event = f"Restarting {pod.name}, because {why}"
-    # Deleting a stopped pod takes nothing from the quorum, and must work when no leader can grant a permit.
-    return Restart(shard.names.index, pod.name, event) if pod.running else Delete("Pod", pod.name, event)
+def _restart(pod: Pod, why: str) -> Delete:
+    return Delete("Pod", pod.name, f"Restarting {pod.name}, because {why}")

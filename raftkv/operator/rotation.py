@@ -56,13 +56,13 @@ def next_values(values: list[str], wanted: str, *, confirmed: bool, expired: boo
 def advance(seen: Observation, shards: list[Shard], progress: Progress) -> Rotation:
     """Take the next step of a rotation, and return its state."""
     own, mounted = seen.secret(seen.spec.secret_name), seen.secret(mounted_secret(seen.name))
+    if problem := secret_problem(seen):
+        return Rotation(False, "InvalidSecret", f"{problem}; the nodes keep their values")
     if mounted is None or len(values := accepted(mounted)) < len(SECRET_KEYS):
         # An adopted release's nodes may have other values than the spec's Secret.
         in_use = (seen.secret(secret_of_volume(pod.raw["spec"], "secret")) for pod in shards[0].pods.values())
         progress.steps.append(Apply(_secret(seen, accepted(next(filter(None, in_use), own)), "")))
         return Rotation(False, "Rotating", "the nodes' Secret is being created")
-    if problem := secret_problem(seen):
-        return Rotation(False, "InvalidSecret", f"{problem}; the nodes keep their values")
     wanted, swapped = secret_values(own), annotation(mounted, SWAPPED)
     behind = _unconfirmed(shards, values, mounted["metadata"]["resourceVersion"], progress)
     left_s = float(swapped or 0) + seen.spec.old_password_seconds - seen.now

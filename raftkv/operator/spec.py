@@ -123,7 +123,7 @@ class ClusterSpec(Section, frozen=True):
     replicas: Annotated[int, _about("The number of members of each shard.", ge=1, le=9)] = 3
     shards: Annotated[int, _about("The number of shards.", ge=1, le=100)] = 1
     paused: Annotated[bool, _about("Only report the status, and change nothing.")] = False
-    adopt: Annotated[bool, _about("Take over the Helm release of the same name.")] = False
+    adopt: Annotated[bool, _about("Take over the Helm release of the same name, or claims without a record.")] = False
     old_password_seconds: Annotated[int, _about("How long a replaced password stays valid.", ge=0)] = 3600
     settings: Annotated[dict[str, Any], _about("Server settings by name, such as {maxmemory_policy: tier}.")] = {}
     storage: Storage = Storage()
@@ -163,10 +163,6 @@ CHECKED_SPECS: Final = {
         rules(
             ("!has(self.restore) || has(oldSelf.restore)", "restore applies only to a new cluster; create one"),
             ("!(has(self.restore) && self.adopt)", "adopt and restore exclude each other"),
-            (
-                "!quantity(self.storage.size).isLessThan(quantity(oldSelf.storage.size))",
-                "storage.size cannot shrink",
-            ),
         ),
     ],
     BACKUP: Annotated[BackupSpec, rules(("self == oldSelf", "a backup cannot be changed; create another"))],

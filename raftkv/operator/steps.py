@@ -37,7 +37,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Delete a pod if its shard's leader grants a restart permit."""
+    """Delete a pod if its shard's leader grants a restart permit. The guard makes it of a Delete."""
 
     shard: int
     pod: str
@@ -46,7 +46,7 @@ class Restart:
 
 @dataclass(frozen=True, slots=True)
 class SetMembers:
-    """Give autopilot the desired members."""
+    """Disconnect the clients of the other pods, and give autopilot the desired members."""
 
     shard: int
     members: dict[str, str]

@@ -13,6 +13,7 @@ import pytest
 from tests.kubernetes import harness
 from tests.kubernetes.harness import CHART, OLD_RELEASE, ROOT, Namespace, new_namespace
 from tests.kubernetes.load import Load, new_load
+from tests.kubernetes.operated import Cluster, Operator, new_operator
 from tests.object_store import ObjectStore
 
 collect_ignore_glob = [] if harness.CONTEXT else ["*"]
@@ -26,6 +27,17 @@ def namespace(request) -> Iterator[Namespace]:
         yield made
         if request.session.testsfailed > failures:
             print(made.describe())
+
+
+@pytest.fixture
+def operator(namespace) -> Iterator[Operator]:
+    with new_operator(namespace.name) as made:
+        yield made
+
+
+@pytest.fixture
+def cluster(namespace, operator) -> Cluster:
+    return Cluster(namespace)
 
 
 @pytest.fixture

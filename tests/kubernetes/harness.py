@@ -22,6 +22,8 @@ CONTEXT: Final = os.environ.get("KUBERNETES_TEST_CONTEXT", "")
 IMAGE: Final = os.environ.get("KUBERNETES_TEST_IMAGE", "")
 OLD_IMAGE: Final = os.environ.get("KUBERNETES_TEST_OLD_IMAGE", "")
 """The image of OLD_RELEASE."""
+OLD_OPERATOR_IMAGE: Final = os.environ.get("KUBERNETES_TEST_OLD_OPERATOR_IMAGE", "")
+"""The image of release 0.2.0, the first with an operator."""
 PASSWORD: Final = "first-password"
 PEER_SECRET: Final = "first-peer-secret"
 WITHIN_S: Final = 240

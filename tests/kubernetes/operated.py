@@ -35,8 +35,8 @@ class Operator:
     def __init__(self, home: Namespace, watched: str) -> None:
         self.home, self.watched, self.kills = home, watched, 0
 
-    def install(self) -> None:
-        manifest = render(IMAGE, self.home.name, self.watched)
+    def install(self, image: str = IMAGE) -> None:
+        manifest = render(image, self.home.name, self.watched)
         # A container cannot send SIGKILL to its own process 1.
         manifest = manifest.replace(
             "      enableServiceLinks:", "      shareProcessNamespace: true\n      enableServiceLinks:"
@@ -66,6 +66,13 @@ class Operator:
                 continue  # the lease does not exist yet
 
     @contextmanager
+    def stopped(self) -> Iterator[None]:
+        self.home.kubectl("scale", "deployment/raftkv-operator", "--replicas=0")
+        wait_until(lambda: not self.home.pods(OPERATOR_PODS), "the operator has stopped")
+        yield
+        self.home.kubectl("scale", "deployment/raftkv-operator", "--replicas=1")
+
+    @contextmanager
     def scenario(self, name: str) -> Iterator[None]:
         """Kill the operator repeatedly during the block, and print how long that took."""
         stopped, began, before = threading.Event(), time.monotonic(), self.kills
@@ -80,10 +87,10 @@ class Operator:
 
 
 @contextmanager
-def new_operator(watched: str) -> Iterator[Operator]:
+def new_operator(watched: str, image: str = IMAGE) -> Iterator[Operator]:
     with new_namespace("raftkv-operator") as home:
         operator = Operator(home, watched)
-        operator.install()
+        operator.install(image)
         try:
             yield operator
         finally:
@@ -115,6 +122,16 @@ class Cluster:
 
     def edit(self, **spec: Any) -> None:
         self.namespace.kubectl("patch", "raftkvcluster", self.name, "--type=merge", "-p", json.dumps({"spec": spec}))
+
+    def delete(self) -> None:
+        self.namespace.kubectl("delete", "raftkvcluster", self.name, "--ignore-not-found", f"--timeout={WITHIN_S}s")
+        wait_until(lambda: not self.namespace.pods(f"app.kubernetes.io/instance={self.name}"), "the pods are gone")
+
+    def wait_for_passes(self, count: int = 4) -> None:
+        """Wait until the operator has made further passes, each of which reports a harmless edit."""
+        for number in range(count):
+            self.edit(oldPasswordSeconds=4000 + number)
+            wait_until(self.status, "the operator has seen the edit")
 
     def status(self) -> dict[str, Any]:
         """Return the status, or nothing while it is that of an earlier spec."""
@@ -148,10 +165,12 @@ class Cluster:
 
     def wait_replaced(self, pod: str, claim_uid: str) -> None:
         """Wait until ``pod`` is a ready voter on another claim."""
+        self.wait_refilled(pod, claim_uid)
+        self.wait_ready()
 
+    def wait_refilled(self, pod: str, claim_uid: str) -> None:
         def replaced() -> bool:
             record = json.loads(self.namespace.get("configmap", f"{self.name}-record")["data"]["record"])
             return record["shards"][0]["voters"].get(pod, claim_uid) not in {"", claim_uid}
 
         wait_until(replaced, f"{pod} has data on a new claim")
-        self.wait_ready()

@@ -10,23 +10,20 @@ import pytest
 
 from raftkv.operator.spec import API_VERSION, BACKUP
 from raftkv.tls.authority import Authority
-from tests.kubernetes.harness import IMAGE, OLD_IMAGE, PASSWORD, CommandError, chart_values, wait_until
+from tests.kubernetes.harness import (
+    IMAGE,
+    OLD_IMAGE,
+    OLD_OPERATOR_IMAGE,
+    PASSWORD,
+    CommandError,
+    chart_values,
+    wait_until,
+)
 from tests.kubernetes.operated import OPERATOR_PODS, Cluster, new_operator
 
 GAP_S = 10
 """Writes pause for an election at most. Without a quorum, they would pause for a pod's restart."""
 THREE = ["raftkv-0", "raftkv-1", "raftkv-2"]
-
-
-@pytest.fixture
-def operator(namespace):
-    with new_operator(namespace.name) as made:
-        yield made
-
-
-@pytest.fixture
-def cluster(namespace, operator):
-    return Cluster(namespace)
 
 
 def assert_available(load):
@@ -125,7 +122,8 @@ def test_a_release_is_adopted_and_upgraded_with_a_broken_pod(namespace, operator
     before = cluster.uids()
     with operator.scenario("upgrade with a broken pod"):
         cluster.edit(image=IMAGE)
-        cluster.wait_for("Ready", "Progressing", "raftkv-1 is CrashLoopBackOff; pods to update: 2")
+        cluster.wait_for("Ready", "Progressing", "pods to update: 2")
+        cluster.wait_for("Ready", "Progressing", "raftkv-1 is CrashLoopBackOff")
         kills = operator.kills
         wait_until(lambda: operator.kills >= kills + 2, "further operators have had their turn")
         assert [pod for pod, uid in cluster.uids().items() if uid != before[pod]] == ["raftkv-1"]
@@ -148,6 +146,31 @@ def test_a_release_is_adopted_and_upgraded_with_a_broken_pod(namespace, operator
         cluster.wait_ready()
     assert sum(uid != before[pod] for pod, uid in cluster.uids().items()) == 1
     assert_available(load)
+
+
+@pytest.mark.skipif(not OLD_OPERATOR_IMAGE, reason="set KUBERNETES_TEST_OLD_OPERATOR_IMAGE to an image of 0.2.0")
+def test_a_cluster_of_the_previous_operator_is_taken_over_without_a_restart_and_upgraded(namespace, load, store):
+    with new_operator(namespace.name, OLD_OPERATOR_IMAGE) as operator:
+        cluster, backup = Cluster(namespace), {"to": store.url("p"), "credentialsSecret": "s3"}
+        cluster.set_secret("s3", store.env)
+        cluster.create(image=OLD_OPERATOR_IMAGE, storage={"size": "1Gi", "retain": False}, backup=backup)
+        cluster.wait_ready()
+        load.start(namespace)
+        pods = cluster.uids()
+        operator.install()
+        wait_until(lambda: cluster.condition("BackedUp"), "the new operator reports")
+        cluster.wait_for_passes()
+        cluster.wait_ready()
+        assert cluster.uids() == pods
+        assert "ownerReferences" not in namespace.kubectl("get", "pvc,configmaps", "-o", "json")
+        assert load.check().failed_plain == []
+        load.resume()
+        cluster.edit(image=IMAGE)
+        cluster.wait_ready()
+        cluster.wait_for("BackedUp", "Restorable")
+        assert_available(load)
+        cluster.delete()
+        wait_until(lambda: not (cluster.uids("pvc") or cluster.uids("configmaps")), "nothing is retained")
 
 
 def test_secrets_rotate_and_tls_is_enabled(namespace, operator, cluster, load, tmp_path):

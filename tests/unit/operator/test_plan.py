@@ -9,6 +9,7 @@ import yaml
 
 from raftkv.operator import nodes
 from raftkv.operator.observation import Pod, variables
+from raftkv.operator.pods import DRAIN_S
 from raftkv.operator.spec import RefusedError
 from raftkv.operator.steps import ChangeShards, Delete, Patch, Restart, SetMembers
 from tests.kubernetes.harness import ROOT
@@ -84,6 +85,8 @@ def test_invalid_specs_are_refused_with_the_reason(spec, reason):
 def test_members_are_removed_before_their_pods_and_old_claims_before_growing():
     world = World.running(replicas=5)
     world.spec["replicas"] = 3
+    world.step()
+    world.now += DRAIN_S
     assert tuple(world.settle(SetMembers)[0].members) == THREE
     world.lead(*FIVE, desired=THREE, settled=False)
     world.settle()

@@ -9,11 +9,12 @@ from dataclasses import replace
 import msgspec
 
 from raftkv.admin.autopilot import NodeState, ShardState
+from raftkv.health import Health
 from raftkv.operator import record, rotation, status
 from raftkv.operator.observation import Job, Nodes, Observation
-from raftkv.operator.plan import plan
+from raftkv.operator.plan import plan, plan_retention
 from raftkv.operator.spec import API_VERSION, CLUSTER, ClusterSpec
-from raftkv.operator.steps import Apply, Delete, Restart
+from raftkv.operator.steps import Apply, Delete, Patch, Restart
 from raftkv.util.secret_files import fingerprint
 
 CLAIM = "PersistentVolumeClaim"
@@ -24,6 +25,14 @@ def node(*, has_data=True, index=100, halted=""):
     return NodeState(has_data, 2, index if has_data else 0, halted, "id")
 
 
+def merge(item, fields):
+    for key, value in fields.items():
+        if isinstance(value, dict):
+            merge(item.setdefault(key, {}), value)
+        else:
+            item[key] = value
+
+
 class World:
     """The cluster db in the namespace ns. Tests play the StatefulSet controller and the nodes."""
 
@@ -31,7 +40,8 @@ class World:
         self.spec = {"image": "raftkv:1", "secretName": "own"} | spec
         self.objects, self.states, self.jobs = {}, {}, {}
         self.uid, self.now, self.serial, self.directory = "first", 1000.0, 0, None
-        self.stale_secrets, self.status = {}, {}
+        self.stale_secrets, self.status, self.job_problem = {}, {}, ""
+        self.metadata = {"name": "db", "namespace": "ns", "generation": 1, "resourceVersion": "1"}
         self.set_secret("own", {"password": "old", "peer-secret": "peer"})
 
     @classmethod
@@ -43,12 +53,30 @@ class World:
         world.settle()
         return world
 
+    @classmethod
+    def recovering(cls, **edit):
+        """Return a cluster whose Job is recovering db-1. ``edit`` changes the spec before the volumes are lost."""
+        world = cls.running()
+        world.spec |= edit
+        world.lose_volumes("db-0", "db-2")
+        world.settle()
+        world.spec["recovery"] = {"survivor": "db-1", "incident": world.record.shards[0].incident}
+        world.settle()
+        world.start_pods()
+        world.states[0] = None
+        world.settle()
+        return world
+
+    def job_containers(self):
+        return [job.raw["spec"]["template"]["spec"]["containers"][0] for job in self.seen().jobs.values()]
+
     def put(self, body):
         self.serial += 1
         body = deepcopy(body)
         metadata = body["metadata"]
         old = self.objects.get((body["kind"], metadata["name"]), {}).get("metadata", {})
         metadata |= {"uid": old.get("uid", f"uid-{self.serial}"), "resourceVersion": str(self.serial), "generation": 1}
+        metadata["creationTimestamp"] = old.get("creationTimestamp", status.timestamp(self.now))
         self.objects[body["kind"], metadata["name"]] = {"status": {"observedGeneration": 1}} | body
 
     def set_secret(self, name, values):
@@ -94,7 +122,16 @@ class World:
         """Let the first voter lead a settled shard."""
         listed = tuple(sorted(voters))
         state = ShardState(voters[0], 10, listed, desired=listed, settled=True, nodes={pod: node() for pod in voters})
-        self.states[shard] = replace(state, **fields)
+        self.states[shard] = replace(state, **{"health": Health(running=dict.fromkeys(voters, ""))} | fields)
+
+    def delete_claim(self, pod):
+        """Delete a claim, which stays for as long as its pod does."""
+        self.objects[CLAIM, f"data-{pod}"]["metadata"]["deletionTimestamp"] = "now"
+
+    def recreate(self, *kept):
+        """Delete the resource and create it again. Claims, Secrets and the ``kept`` kinds stay."""
+        self.uid, self.states, self.status = f"{self.uid}+", {}, {}
+        self.objects = {key: item for key, item in self.objects.items() if key[0] in {CLAIM, "Secret", *kept}}
 
     def lose_volumes(self, *pods):
         for pod in pods:
@@ -103,9 +140,9 @@ class World:
         nodes = self.states[0].nodes | {pod: node(has_data=False) for pod in pods}
         self.states[0] = replace(self.states[0], leader="", nodes=nodes)
 
-    def finish_job(self, condition="Complete", message=""):
+    def finish_job(self, condition="Complete", message="", prefix=""):
         for (kind, name), item in self.objects.items():
-            if kind == "Job":
+            if kind == "Job" and name.startswith(prefix):
                 item["status"] = {"conditions": [{"type": condition, "status": "True"}]}
                 self.jobs[name] = message
 
@@ -119,7 +156,7 @@ class World:
         return record.decode(found) if found else None
 
     def seen(self):
-        metadata = {"name": "db", "namespace": "ns", "uid": self.uid, "generation": 1}
+        metadata = self.metadata | {"uid": self.uid}
         resource = {"apiVersion": API_VERSION, "kind": CLUSTER, "metadata": metadata, "spec": self.spec}
         resource["status"] = self.status
         fingerprints = {
@@ -131,7 +168,9 @@ class World:
             if kind == "Pod"
         }
         jobs = {
-            name: Job(item, self.jobs.get(name, "")) for (kind, name), item in self.objects.items() if kind == "Job"
+            name: Job(item, self.jobs.get(name, ""), self.job_problem)
+            for (kind, name), item in self.objects.items()
+            if kind == "Job"
         }
         nodes = {index: Nodes(state, fingerprints) for index, state in self.states.items()}
         spec = msgspec.convert(self.spec, ClusterSpec)
@@ -140,12 +179,17 @@ class World:
     def step(self):
         """Make one pass in which every permit is granted, and return its steps."""
         self.now += 1
-        planned = plan(self.seen())
-        steps = [*filter(None, [planned.save]), *planned.progress.steps]
+        seen = self.seen()
+        steps = plan_retention(seen).steps
+        if not (seen.spec.paused or "deletionTimestamp" in self.metadata):
+            planned = plan(seen)
+            steps += [*filter(None, [planned.save]), *planned.progress.steps]
         for step in steps:
             match step:
                 case Apply(body):
                     self.put(body)
+                case Patch(kind, name, fields):
+                    merge({"metadata": self.metadata} if kind == CLUSTER else self.objects[kind, name], fields)
                 case Delete(kind, name):
                     del self.objects[kind, name]
                 case Restart(_, pod):

@@ -203,6 +203,11 @@ spec:
             {{- if include "raftkv.proxy" . }}
             - {name: proxy, containerPort: 10379}
             {{- end }}
+          # On a busy machine, the port can take longer to open than the liveness probe would wait.
+          startupProbe:
+            tcpSocket: {port: http}
+            periodSeconds: 2
+            failureThreshold: 300
           # It is 200 while a node loads its data, however long; a long command may keep the answer waiting.
           livenessProbe:
             httpGet: {path: /health, port: http{{ if include "raftkv.https" . }}, scheme: HTTPS{{ end }}}
@@ -212,13 +217,14 @@ spec:
             terminationGracePeriodSeconds: 60
           readinessProbe:
             httpGet: {path: /ready, port: http{{ if include "raftkv.https" . }}, scheme: HTTPS{{ end }}}
-            periodSeconds: 5
+            periodSeconds: 3
             timeoutSeconds: 2
-            failureThreshold: 2
+            failureThreshold: 3
           # Waits until the other members have a quorum without this one; then SIGTERM lets a leader hand over.
           lifecycle:
             preStop:
               exec: {command: [sh, -c, "exec python /opt/raftkv/image/chart.py pre-stop >/proc/1/fd/1 2>&1"]}
+          terminationMessagePolicy: FallbackToLogsOnError
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
             allowPrivilegeEscalation: false

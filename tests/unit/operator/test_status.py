@@ -1,0 +1,56 @@
+"""The conditions of a cluster, and the causes that they name."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.health import Health
+from raftkv.operator.observation import Pod
+from tests.unit.operator.world import THREE, World
+
+
+def waiting(reason, /, **ended):
+    state = {"waiting": {"reason": reason, "message": "details"}}
+    return {"containerStatuses": [{"name": "raftkv", "state": state, "lastState": {"terminated": ended}}]}
+
+
+@pytest.mark.parametrize(
+    ("status", "problem"),
+    [
+        (
+            waiting("CrashLoopBackOff", reason="OOMKilled"),
+            "CrashLoopBackOff (OOMKilled: raise spec.resources.limits.memory)",
+        ),
+        (
+            waiting("CrashLoopBackOff", exitCode=2, message="starting\nwrong name\n"),
+            "CrashLoopBackOff (exit status 2: wrong name)",
+        ),
+        (waiting("ImagePullBackOff"), "ImagePullBackOff (details)"),
+        ({"conditions": [{"type": "PodScheduled", "status": "False", "message": "no CPU"}]}, "Pending (no CPU)"),
+        ({}, "Pending"),
+    ],
+)
+def test_a_pods_problem_has_its_cause(status, problem):
+    assert Pod({"metadata": {}, "status": status}).problem == problem
+
+
+@pytest.mark.parametrize(
+    ("health", "reasons"),
+    [
+        ({}, ("Ready", "Serving", "Restorable")),
+        ({"restorable_ms": None}, ("Ready", "Serving", "Pending")),
+        ({"backup_problems": ["access is denied"]}, ("Ready", "Serving", "Failing")),
+        ({"problems": ["the digests differ"]}, ("Degraded", "Serving", "Restorable")),
+        ({"outages": ["the disk is full"]}, ("Degraded", "WritesFail", "Restorable")),
+    ],
+)
+def test_conditions_follow_the_health_of_the_nodes(health, reasons):
+    world = World.running(backup={"to": "s3://b/p"})
+    world.lead(*THREE, health=Health(**{"has_backups": True, "restorable_ms": (1500, 65_000)} | health))
+    conditions = [world.condition(kind) for kind in ("Ready", "Available", "BackedUp")]
+    assert tuple(item["reason"] for item in conditions) == reasons
+    assert [item["status"] for item in conditions] == [
+        str(item in {"Ready", "Serving", "Restorable"}) for item in reasons
+    ]
+    times = {"from": "1970-01-01T00:00:02Z", "to": "1970-01-01T00:01:00Z"}
+    assert world.status.get("restorable") == (None if "restorable_ms" in health else times)
