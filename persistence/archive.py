@@ -16,15 +16,17 @@ onwards can be restored. Points between two runs cannot.
 By Raft's log matching property, (index, term) identifies an entry and all of its predecessors within one cluster. A
 file therefore follows another if its previous term equals the term of the preceding entry. A chain of digests also
 detects replaced files, and the cluster id detects files from another cluster. A cluster that was founded again has the
-same id and may repeat the same terms, so a writer must also compare its incarnation ID.
+same id and may repeat the same terms, so a writer must also compare its incarnation ID. Disks that have returned to
+a snapshot repeat both, so it compares the hash and the timestamp of the last entry too.
 
 The members of a Raft group can also write a **shared archive** in turn (:mod:`persistence.shared_archive`)::
 
     DIR/<index>-<term>-<timestamp>-<time taken>.backup
     DIR/<first>-<last>-<last term>-<last timestamp>.entries
+    DIR/end-<term>-<index>.json          that term ends with that entry; a file that goes further is ignored
 
-It holds one incarnation, so every file is a part of the same committed history, whoever wrote it and however late. Files
-may therefore overlap, their chain of digests is not checked, and the runs follow from the names.
+Its writers ensure that every other file is a part of the same committed history, whoever wrote it and however late.
+Files may therefore overlap, their chain of digests is not checked, and the runs follow from the names.
 
 Every file is written under a temporary name, synced and renamed. A crash loses at most the entries that were not
 flushed, and the node's log still has those. After any failure the writer must be reopened.
@@ -35,7 +37,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import Final, NamedTuple, Self
 
 from persistence.backup import PART_SUFFIX, Backup, BackupHeader, BackupInfo, ContentObserver, save_backup
@@ -51,6 +55,7 @@ INCARNATION: Final = "incarnation"
 _RUN = re.compile(r"\d{8}", re.ASCII)
 _BASE = re.compile(r"(\d{20})-(\d{20})" + re.escape(BASE_SUFFIX), re.ASCII)
 _ENTRIES = re.compile(r"(\d{20})-(\d{20})" + re.escape(ENTRIES_SUFFIX), re.ASCII)
+_TERM_END = re.compile(r"end-(\d{1,20})-(\d{1,20})\.json", re.ASCII)
 _SHARED = re.compile(rf"(\d{{20}})-(\d{{1,20}})-(\d{{1,20}})-(\d{{1,20}})(\{BASE_SUFFIX}|\{ENTRIES_SUFFIX})", re.ASCII)
 
 
@@ -124,11 +129,21 @@ def runs(path: str, files: Files) -> list[Run]:
     return [_run(path, name, files) for name in names if _RUN.fullmatch(name)] or shared_runs(path, names)
 
 
+def term_end_name(last: LogPosition) -> str:
+    """Return the name of the file in a shared archive which says that ``last`` is the last entry of its term."""
+    return f"end-{last.term}-{last.index}.json"
+
+
 def shared_runs(path: str, names: Iterable[str]) -> list[Run]:
     """Return the runs of the shared archive whose files are ``names``, oldest first."""
     found: list[tuple[int, int, BaseFile | EntriesFile]] = []
+    names = list(names)
+    ends = {int(match[1]): int(match[2]) for match in filter(None, map(_TERM_END.fullmatch, names))}
     for match in filter(None, map(_SHARED.fullmatch, names)):
         first, second, third, fourth = map(int, match.groups()[:4])
+        last, term = (first, second) if match[5] == BASE_SUFFIX else (second, third)
+        if last > ends.get(term, last):
+            continue
         if match[5] == BASE_SUFFIX:
             found.append((first, first, BaseFile(join(path, match[0]), first, second, third, fourth)))
         else:  # it continues from the state before its first entry
@@ -237,6 +252,24 @@ class WriterState:
     base_taken_ms: int = 0
     unusable: str = ""
     incarnation: str = ""
+    digest: bytes = b""
+    archived_stamp_ms: int = 0
+
+
+def payload_digest(payload: bytes) -> bytes:
+    return blake2b(payload, digest_size=16).digest()
+
+
+def run_directory(path: str, number: int) -> str:
+    return join(path, f"{number:08d}")
+
+
+def save_base(
+    files: Files, directory: str, origin: BackupHeader, read: Callable[[int, int], bytes], observer: ContentObserver
+) -> BackupInfo:
+    """Add a base backup to the directory of a run, even while its writer adds entries. See :func:`save_backup`."""
+    path = join(directory, f"{origin.index:020d}-{origin.term:020d}{BASE_SUFFIX}")
+    return save_backup(files, directory, path, origin, read, observer)
 
 
 class ArchiveWriter:
@@ -264,6 +297,9 @@ class ArchiveWriter:
         """The reason why entries cannot be appended to the archive's newest run of entries, or empty if they can."""
         self.incarnation = ""
         """The ID that :meth:`record_incarnation` has stored, or empty if there is none."""
+        self.digest = b""
+        """The :func:`payload_digest` of the entry ``archived``, if it was read when the archive was opened."""
+        self.archived_stamp_ms = 0
         self._chain = NO_CHAIN
         self._files = files
         self._lock = lock
@@ -336,6 +372,10 @@ class ArchiveWriter:
         self._check_cluster(header.cluster_id, run.entries[-1].path)
         self._chain = header.digest
         self._set_position(LogPosition(header.last, header.last_term), header.last_stamp_ms)
+        with closing(self._files.open_read(run.entries[-1].path)) as file:
+            for entry in read_entries(file):
+                if entry.index == header.last:
+                    self.digest = payload_digest(entry.payload)
 
     def _check_cluster(self, cluster_id: str, path: str) -> None:
         if cluster_id != self.cluster_id:
@@ -345,7 +385,8 @@ class ArchiveWriter:
 
     def _set_position(self, position: LogPosition, stamp_ms: int) -> None:
         self.archived = self.added = position
-        self.timestamp_ms = stamp_ms
+        self.timestamp_ms = self.archived_stamp_ms = stamp_ms
+        self.digest = b""
 
     def record_incarnation(self, incarnation: str) -> None:
         """Durably record which incarnation of the cluster the archive belongs to. Raises OSError."""
@@ -378,14 +419,14 @@ class ArchiveWriter:
 
         Raises the same errors as :func:`save_backup`.
         """
-        info = self._save_base(f"{origin.index:020d}-{origin.term:020d}{BASE_SUFFIX}", origin, read, observer)
+        info = self._save_base(origin, read, observer)
         self.base_index, self.base_taken_ms = origin.index, origin.taken_ms
         return info
 
     def _save_base(
-        self, name: str, origin: BackupHeader, read: Callable[[int, int], bytes], observer: ContentObserver
+        self, origin: BackupHeader, read: Callable[[int, int], bytes], observer: ContentObserver
     ) -> BackupInfo:
-        return save_backup(self._files, self._directory, join(self._directory, name), origin, read, observer)
+        return save_base(self._files, self._directory, origin, read, observer)
 
     def _entries_name(self, header: EntriesHeader) -> str:
         return f"{header.first:020d}-{header.last:020d}{ENTRIES_SUFFIX}"
@@ -419,6 +460,8 @@ class ArchiveWriter:
             self.base_taken_ms,
             self.unusable,
             self.incarnation,
+            self.digest,
+            self.archived_stamp_ms,
         )
 
     @property
@@ -443,7 +486,7 @@ class ArchiveWriter:
         self._files.fsync_dir(self._directory)
         self._writer = None
         self._chain = header.digest
-        self.archived = self.added
+        self._set_position(self.added, self.timestamp_ms)
         return len(content)
 
     def close(self) -> None:
@@ -460,7 +503,7 @@ class ArchiveWriter:
 
     @property
     def _directory(self) -> str:
-        return join(self.path, f"{self.run:08d}")
+        return run_directory(self.path, self.run)
 
     def _is_empty(self, number: int) -> bool:
         found = _run(self.path, f"{number:08d}", self._files)

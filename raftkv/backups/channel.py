@@ -16,12 +16,15 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from persistence.archive import WriterState
 from persistence.backup import BackupHeader
 from persistence.entries import ArchivedEntry
+from persistence.files import join
 from raftkv.errors import RaftKVError
-from raftkv.offline.repository import Group
+from raftkv.machine.lineage import Fork, Lineage
+from raftkv.offline.repository import FIRST_FORMAT, FORMAT_VERSION, Group, Progress
 from raftkv.serialization import encode_msgpack
 
 _LENGTH: Final = struct.Struct("!Q")
@@ -34,6 +37,34 @@ class Destination(Struct, frozen=True):
     """Bytes, because a path need not be UTF-8."""
     group: Group
     recipients: tuple[str, ...]
+    lineage: Lineage = Lineage()
+    """It ends with the epoch of the leader that writes, or is empty below cluster version 11."""
+
+    @property
+    def stored_group(self) -> Group:
+        """The group with its timeline and encryption, as ``group.json`` describes it."""
+        lineage = self.lineage
+        return replace(
+            self.group,
+            format=FORMAT_VERSION if lineage.timeline else FIRST_FORMAT,
+            timeline=lineage.timeline,
+            parent=lineage.parent,
+            fork_index=lineage.forked.index,
+            fork_ms=lineage.forked.since_ms,
+            encrypted=bool(self.recipients),
+        )
+
+    @property
+    def folder(self) -> str:
+        return join(os.fsdecode(self.prefix), self.stored_group.name)
+
+
+class ForkError(RaftKVError):
+    """The destination holds or expects another history than the writer's, or else the writer has been deposed."""
+
+    def __init__(self, message: str, fork: Fork) -> None:
+        super().__init__(message)
+        self.fork = fork
 
 
 class _Message(Struct, frozen=True, tag=True):
@@ -42,7 +73,7 @@ class _Message(Struct, frozen=True, tag=True):
 
 # ------------------------------------------------------------------ requests
 class OpenArchive(_Message, frozen=True):
-    """Opens the group's shared archive. The next four requests stand for the methods of its writer."""
+    """Opens the group's shared archive. The next four requests need it to be open."""
 
     destination: Destination
 
@@ -51,12 +82,6 @@ class BeginRun(_Message, frozen=True):
     """See :meth:`ArchiveWriter.begin_run`."""
 
     origin: BackupHeader | None
-
-
-class AddBase(_Message, frozen=True):
-    """See :meth:`ArchiveWriter.add_base`."""
-
-    origin: BackupHeader
 
 
 class AddEntries(_Message, frozen=True):
@@ -69,10 +94,48 @@ class Flush(_Message, frozen=True):
     """See :meth:`ArchiveWriter.flush`."""
 
 
-class Register(_Message, frozen=True):
-    """Only records which cluster the group belongs to."""
+class Confirm(_Message, frozen=True):
+    """See :meth:`Timeline.confirm`."""
+
+    progress: Progress
+
+
+class AddBase(_Message, frozen=True):
+    """Adds a base backup of an entry that is archived."""
 
     destination: Destination
+    origin: BackupHeader
+
+
+class Register(_Message, frozen=True):
+    """Only records which cluster a shard belongs to, and claims its history up to the entry ``applied``."""
+
+    destination: Destination
+    applied: int
+
+
+class Survey(_Message, frozen=True):
+    """Finds what can be restored. With ``keep_s``, it first prunes the archive by age."""
+
+    archive: Destination | None
+    backups: Destination | None
+    shards: tuple[int, ...] = (0,)
+    keep_s: int = 0
+
+
+class SurveyDirectory(_Message, frozen=True):
+    """Finds what a node's own archive can restore."""
+
+    path: bytes
+
+
+class RestoreTest(_Message, frozen=True):
+    """Restores the archive to entry ``index``, and compares the state's digest."""
+
+    destination: Destination
+    index: int
+    digest: int
+    identity_file: bytes
 
 
 class BackUp(_Message, frozen=True):
@@ -85,6 +148,9 @@ class BackUp(_Message, frozen=True):
     """The name of each shard's group. An unsharded cluster is shard 0."""
     archive_prefix: bytes
     """The prefix of the shared archives to prune, if there is one."""
+    keep_s: int = 0
+    applied: int = 0
+    """The leader's last applied entry."""
 
 
 # ------------------------------------------------------------------ questions and results
@@ -102,7 +168,7 @@ class Connect(_Message, frozen=True):
 
 
 class Succeeded(_Message, frozen=True):
-    """Reports when the newest verified backup was finished. It gets no answer."""
+    """Reports when the newest verified backup was finished, or 0. It gets no answer."""
 
     finished_ms: int
 
@@ -117,9 +183,34 @@ class Result(_Message, frozen=True):
     """The path of a new backup."""
     warning: str = ""
     due_in_s: float = 0.0
+    fork: Fork | None = None
+    """Makes ``error`` a ForkError."""
+    first_ms: int = 0
+    last_ms: int = 0
+    """The first and the last restorable time."""
+    tested_ms: int = 0
+    """When a restore test last passed."""
+
+    def checked(self) -> Result:
+        """Return this result, or raise its error."""
+        if self.error:
+            raise RaftKVError(self.error) if self.fork is None else ForkError(self.error, self.fork)
+        return self
 
 
-Request: TypeAlias = OpenArchive | BeginRun | AddBase | AddEntries | Flush | Register | BackUp
+Request: TypeAlias = (
+    OpenArchive
+    | BeginRun
+    | AddBase
+    | AddEntries
+    | Flush
+    | Confirm
+    | Register
+    | BackUp
+    | Survey
+    | SurveyDirectory
+    | RestoreTest
+)
 Question: TypeAlias = Read | Connect | Succeeded
 
 
@@ -174,19 +265,18 @@ class Worker:
                 raise
         self.channel = Channel(ours)
 
-    def call(self, request: Request, answer: Callable[[Any], None] = lambda _question: None) -> Result:
-        """Send a request, pass each :data:`Question` to ``answer``, and return the result. Raises RaftKVError."""
+    def call(self, request: Request, answer: Callable[[Any], bytes | None]) -> Result:
+        """Send a request, reply to each :data:`Question` with ``answer``, and return the result. Raises RaftKVError."""
         try:
             self.channel.send(request)
             while not isinstance(message := self.channel.receive(Question | Result), Result):
-                answer(message)
+                if (reply := answer(message)) is not None:
+                    self.channel.send(reply)
         except (EOFError, ConnectionError):
             status = self._process.wait()
             hint = ", perhaps for lack of memory" if status < 0 else ""
             raise RaftKVError(f"the process that writes to the storage ended with status {status}{hint}") from None
-        if message.error:
-            raise RaftKVError(message.error)
-        return message
+        return message.checked()
 
     def kill(self) -> None:
         """End the process and any call in progress. Any thread may call this."""

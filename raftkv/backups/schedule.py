@@ -13,21 +13,21 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
-from persistence.archive import shared_runs
+from msgspec.structs import replace
+
 from persistence.backup import PART_SUFFIX, SUFFIX
 from persistence.directory import write_file
 from persistence.files import join
-from persistence.points import delete_before
-from persistence.storage import Storage
 from raftkv.admin.connection import Connection
 from raftkv.admin.shard_hold import Connectable
 from raftkv.backups import take
-from raftkv.backups.channel import BackUp, Channel, Connect, Result, Succeeded
+from raftkv.backups.channel import BackUp, Channel, Connect, ForkError, Result, Succeeded
 from raftkv.backups.remote import RemoteSnapshot
+from raftkv.backups.retention import Retention
+from raftkv.backups.timeline import Timeline
 from raftkv.errors import RaftKVError
 from raftkv.offline.backup import BackupInfo, translate_errors
 from raftkv.offline.checked_json import encode_checked
@@ -42,7 +42,6 @@ from raftkv.offline.repository import (
     scheduled_backups,
 )
 from raftkv.protocol.typed import Parser
-from raftkv.util.clock import SystemClock
 
 Save = Callable[[str], Mapping[int, BackupInfo]]
 """Writes a verified backup to a path, and describes the file of each shard."""
@@ -50,20 +49,23 @@ _OPTIONS: Final = take.Options(read_back=True)
 
 
 class Schedule:
-    """The scheduled backups in the directory ``folder`` of a group. Methods raise the errors of the storage."""
+    """The scheduled backups of one timeline. Methods raise ForkError and the errors of the storage."""
 
-    def __init__(self, request: BackUp, storage: Storage, folder: str, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, request: BackUp, timeline: Timeline, wall_ms: Callable[[], int]) -> None:
         self._request = request
-        self._storage = storage
-        self._folder = folder
-        self._backups = join(folder, BACKUPS)
+        self._timeline = timeline
+        self._storage, self._folder = timeline.storage, timeline.folder
+        self._backups = join(timeline.folder, BACKUPS)
         self._wall_ms = wall_ms
 
     def run(self, save: Save, succeeded: Callable[[int], None]) -> Result:
         """Take a backup if it is due. ``succeeded`` learns when the newest one was finished, as early as possible."""
         interval_ms = 1000 * self._request.interval_s
-        for _, newest in scheduled_backups(self._folder, self._storage)[-1:]:
-            succeeded(newest.finished_ms)
+        records = [record for _, record in scheduled_backups(self._folder, self._storage)]
+        self._refuse_later_backups(records)
+        self._timeline.claim(self._request.applied, self._wall_ms())
+        succeeded(records[-1].finished_ms if records else 0)
+        for newest in records[-1:]:
             if abs(age_ms := self._wall_ms() - newest.started_ms) < interval_ms:  # another node's clock may be ahead
                 return Result(due_in_s=(interval_ms - age_ms) / 1000)
         record, infos = self._take(save)
@@ -76,6 +78,13 @@ class Schedule:
             warning="its eventual databases may lack writes; see raftkv backup info" if is_partial else "",
             due_in_s=(record.started_ms + interval_ms - self._wall_ms()) / 1000,
         )
+
+    def _refuse_later_backups(self, records: list[Record]) -> None:
+        """Notice a fork from backups that were taken without a claim, below cluster version 11."""
+        for record in records:
+            if (index := record.indexes.get(self._timeline.group.name, 0)) > self._request.applied:
+                reason = f"{self._folder} has a backup of entry {index} that this cluster has not reached"
+                raise ForkError(reason, self._timeline.lineage.fork_from())
 
     def _attempts(self) -> dict[str, int]:
         """Return the number of every backup that has any file, by name."""
@@ -97,6 +106,8 @@ class Schedule:
         if max(self._attempts().values(), default=0) > number:
             self._delete(name)
             raise RaftKVError("another leader has begun a later backup, so this one was given up")
+        self._timeline.require_own_term(infos[0].origin.term)
+        self._timeline.claim(max(infos[0].origin.index, self._request.applied), self._wall_ms())
         record = Record(
             FIRST_FORMAT,
             name,
@@ -116,13 +127,17 @@ class Schedule:
         records = [record for _, record in scheduled_backups(self._folder, self._storage)]
         if new not in records:  # the listing lags, and so may lack others
             return
-        kept = [record for record in records if record.number <= new.number][-self._request.keep :]
+        request = self._request
+        retention = Retention(self._timeline.lineage, request.keep_s, self._wall_ms())
+        kept = retention.kept([record for record in records if record.number <= new.number], request.keep)
         for name, number in sorted(self._attempts().items()):
             if number < new.number and all(record.name != name for record in kept):
                 self._delete(name)
-        if self._request.archive_prefix and len(kept) == self._request.keep:
+        if request.archive_prefix and len(kept) >= request.keep:
+            if request.archive_prefix != request.destination.prefix:  # another history may have that one
+                Timeline(replace(request.destination, prefix=request.archive_prefix), self._storage, "log")
             for group, index in kept[0].indexes.items():
-                self._prune(join(join(os.fsdecode(self._request.archive_prefix), group), LOG), index)
+                retention.prune(join(join(os.fsdecode(request.archive_prefix), group), LOG), self._storage, index)
 
     def _delete(self, name: str) -> None:
         present = self._storage.names(self._backups)
@@ -136,13 +151,6 @@ class Schedule:
                 self._storage.remove(join(self._backups, file))
         if name in present:
             take.remove_sharded(join(self._backups, name), self._storage)
-
-    def _prune(self, log: str, index: int) -> None:
-        """Delete what no restore to entry ``index`` or later needs."""
-        runs = shared_runs(log, self._storage.names(log))
-        if starts := [(run, base) for run in runs for base in run.bases if base.index <= index]:
-            with suppress(FileNotFoundError):  # someone else is pruning
-                delete_before(runs, *starts[-1], self._storage)
 
 
 class _SocketConnection(Connection):
@@ -169,9 +177,9 @@ class _RelayedShard:
         return _SocketConnection(stream)
 
 
-def serve_back_up(request: BackUp, channel: Channel, storage: Storage, folder: str) -> Result:
+def serve_back_up(request: BackUp, channel: Channel, timeline: Timeline, wall_ms: Callable[[], int]) -> Result:
     """Run the schedule for the node at the other end of ``channel``."""
-    lock = threading.Lock()
+    lock, storage = threading.Lock(), timeline.storage
     shards: dict[int, Connectable] = {number: _RelayedShard(channel, lock, number) for number in request.groups}
 
     def save(path: str) -> Mapping[int, BackupInfo]:
@@ -180,6 +188,6 @@ def serve_back_up(request: BackUp, channel: Channel, storage: Storage, folder: s
         with RemoteSnapshot(shards[0], stale=False) as remote:
             return {0: take.save(remote, path, storage, _OPTIONS)}
 
-    with translate_errors(folder):
-        schedule = Schedule(request, storage, folder, SystemClock().wall_ms)
+    with translate_errors(timeline.folder):
+        schedule = Schedule(request, timeline, wall_ms)
         return schedule.run(save, lambda finished_ms: channel.send(Succeeded(finished_ms)))

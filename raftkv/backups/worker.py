@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from persistence.errors import PersistenceError, StorageError
 from persistence.files import join
-from persistence.shared_archive import SharedArchiveWriter
+from persistence.shared_archive import SharedArchiveWriter, save_shared_base
 from persistence.storage import Storage
 from raftkv.backups.channel import (
     AddBase,
@@ -20,50 +20,89 @@ from raftkv.backups.channel import (
     BackUp,
     BeginRun,
     Channel,
+    Confirm,
     Destination,
     Flush,
+    ForkError,
     OpenArchive,
     Read,
     Register,
     Request,
+    RestoreTest,
     Result,
+    Survey,
+    SurveyDirectory,
 )
+from raftkv.backups.timeline import Timeline
 from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
-from raftkv.offline import repository
+from raftkv.offline.repository import LOG
+from raftkv.util.clock import SystemClock
 from raftkv.util.forked import die_with
 
 
-def _register(destination: Destination) -> tuple[Storage, str]:
-    storage = Storage(recipients=destination.recipients)
-    return storage, repository.register(os.fsdecode(destination.prefix), destination.group, storage)
+class Service:
+    """Serves a node's requests, and asks it questions through ``channel``."""
 
-
-class _Archive:
-    """Serves the requests for one shared archive."""
-
-    def __init__(self, channel: Channel, destination: Destination) -> None:
+    def __init__(
+        self, channel: Channel, wall_ms: Callable[[], int], new_storage: Callable[..., Storage] = Storage
+    ) -> None:
         self._channel = channel
-        self._group = destination.group
-        self._storage, self._folder = _register(destination)
-        path = join(self._folder, repository.LOG)
-        self._writer = SharedArchiveWriter(path, self._group.cluster_id, self._storage, StateSummary.stamp_of)
+        self._wall_ms = wall_ms
+        self._new_storage = new_storage
+        self._archive: tuple[Timeline, SharedArchiveWriter] | None = None
 
     def serve(self, request: Request) -> Result:
-        written = 0
+        try:
+            return self._serve(request)
+        except Exception as error:  # noqa: BLE001 -- the node reports it, and tries again
+            fork = error.fork if isinstance(error, ForkError) else None
+            return Result(_describe(error).encode(errors="backslashreplace").decode(), fork=fork)
+
+    def _serve(self, request: Request) -> Result:
+        """Modules that double the size of the process are imported only when a request needs them."""
+        match request:
+            case Register(destination, applied):
+                Timeline(destination, self._storage(destination), "backups").claim(applied, self._wall_ms())
+            case BackUp(destination):
+                from raftkv.backups.schedule import serve_back_up
+
+                timeline = Timeline(destination, self._storage(destination), "backups")
+                return serve_back_up(request, self._channel, timeline, self._wall_ms)
+            case Survey() | SurveyDirectory():
+                from raftkv.backups.checks import survey
+
+                return survey(request, self._new_storage(), self._wall_ms())
+            case RestoreTest():
+                from raftkv.backups.checks import restore_and_compare
+
+                return restore_and_compare(request, self._wall_ms)
+            case AddBase(destination, origin):
+                storage, log = self._storage(destination), join(destination.folder, LOG)
+                save_shared_base(storage, log, origin, self._read, StateSummary(), StateSummary.stamp_of)
+            case _:
+                return self._serve_archive(request)
+        return Result()
+
+    def _serve_archive(self, request: Request) -> Result:
+        if isinstance(request, OpenArchive):
+            timeline = Timeline(request.destination, self._storage(request.destination), "log")
+            self._archive = timeline, timeline.archive()
+        assert self._archive is not None
+        (timeline, writer), written = self._archive, 0
         match request:
             case BeginRun(origin):
-                self._writer.begin_run(origin, self._read, StateSummary())
-            case AddBase(origin):
-                self._writer.add_base(origin, self._read, StateSummary())
+                writer.begin_run(origin, self._read, StateSummary())
             case AddEntries(entries):
-                self._writer.add(entries)
+                writer.add(entries)
             case Flush():
-                # On S3, writing would succeed, but the entries would lack their base.
-                if not self._storage.exists(join(self._folder, repository.GROUP)):
-                    raise RaftKVError(f"{self._folder} was deleted; it is created again")
-                written = self._writer.flush()
-        return Result(writer=replace(self._writer.state, incarnation=self._group.incarnation), written_bytes=written)
+                written = writer.flush()
+            case Confirm(progress):
+                timeline.confirm(progress)
+        return Result(writer=replace(writer.state, incarnation=timeline.group.incarnation), written_bytes=written)
+
+    def _storage(self, destination: Destination) -> Storage:
+        return self._new_storage(recipients=destination.recipients)
 
     def _read(self, offset: int, length: int) -> bytes:
         self._channel.send(Read(offset, length))
@@ -83,24 +122,9 @@ def _describe(error: Exception) -> str:
 
 def serve(channel: Channel) -> None:
     """Serve requests until the node closes the channel."""
-    archive: _Archive | None = None
+    service = Service(channel, SystemClock().wall_ms)
     while True:
-        request = channel.receive(Request)
-        try:
-            if isinstance(request, Register):
-                _register(request.destination)
-                result = Result()
-            elif isinstance(request, BackUp):
-                from raftkv.backups.schedule import serve_back_up  # it doubles the size of the process
-
-                result = serve_back_up(request, channel, *_register(request.destination))
-            else:
-                archive = _Archive(channel, request.destination) if isinstance(request, OpenArchive) else archive
-                assert archive is not None
-                result = archive.serve(request)
-        except Exception as error:  # noqa: BLE001 -- the node reports it, and tries again
-            result = Result(_describe(error).encode(errors="backslashreplace").decode())
-        channel.send(result)
+        channel.send(service.serve(channel.receive(Request)))
 
 
 def main() -> None:

@@ -78,6 +78,25 @@ def conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]
                 f"{name} ({path}) is where the node keeps its own files; use a separate directory, ideally on another disk",
             )
     yield from _tier_conflicts(settings)
+    yield from _backup_conflicts(settings)
+
+
+def _backup_conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]:
+    if settings.backup_keep_s and settings.backup_to is None and settings.own_archive is not None:
+        yield (
+            ("backup_keep_s", "archive_dir"),
+            "backup_keep_s does not apply to a node's own archive; use raftkv archive prune, or a shared archive",
+        )
+    if settings.restore_test_interval_s and settings.shared_archive is None:
+        yield (
+            ("restore_test_interval_s", "archive_dir"),
+            "a restore test needs a shared archive; set archive_dir to an S3 prefix, or to the same as backup_to",
+        )
+    if settings.restore_test_interval_s and settings.backup_recipients and not settings.restore_test_identity_file:
+        yield (
+            ("restore_test_interval_s", "restore_test_identity_file"),
+            "a restore test must decrypt the archive; set restore_test_identity_file to the secret key of a recipient",
+        )
 
 
 def _tier_conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]:

@@ -726,10 +726,25 @@ class SettingsSchema:
     backup_keep: int = _setting(
         7, Integer(1, 1000), "Number of scheduled backups to keep. A shared archive is kept back to the oldest."
     )
+    backup_keep_s: int = _setting(
+        0,
+        Integer(0, INT31_MAX),
+        "Also keep what a restore to this long ago needs. Without backup_to, a value above 0 prunes a shared archive.",
+        unit="seconds",
+    )
     backup_recipients: tuple[str, ...] = _setting(
         (),
         Names(r"age1[02-9ac-hj-np-z]{58}", "age public keys (age1...), separated by commas"),
         "Encrypt scheduled backups and a shared archive for these keys.",
+    )
+    restore_test_interval_s: int = _setting(
+        0,
+        Integer(0, INT31_MAX),
+        "How often the leader restores the shared archive in a child process and compares digests. 0 turns this off.",
+        unit="seconds",
+    )
+    restore_test_identity_file: Path | None = _setting(
+        None, FilePath(optional=True), "File with an age secret key, for restore tests of an encrypted archive."
     )
 
     # -- Logging

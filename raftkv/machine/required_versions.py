@@ -22,6 +22,7 @@ from raftkv.machine.catalog import CATALOG
 from raftkv.machine.components import V3_COMPONENTS
 from raftkv.machine.database_use import DATABASE_USE
 from raftkv.machine.idempotency import RECEIPTS
+from raftkv.machine.lineage import LINEAGE
 from raftkv.machine.memory import MEMORY
 from raftkv.machine.plugins import PLUGINS
 from raftkv.machine.quarantine import QUARANTINE
@@ -29,7 +30,7 @@ from raftkv.machine.sessions import SESSIONS
 from raftkv.machine.shards.orders import SHARDS
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS
 from raftkv.protocol.parser import parse_commands
-from raftkv.versions import V1, V2, V3, V4, V7, V8, V9, V10
+from raftkv.versions import V1, V2, V3, V4, V7, V8, V9, V10, V11
 
 GROUP_VERSIONS: Final = {
     **dict.fromkeys((PLAIN, TXN, OPEN, WATCH, TICK, DIGEST, ALARM), V1),
@@ -56,6 +57,7 @@ _COMPONENTS: Final = {
     **dict.fromkeys((SHARDS, CATALOG), VersionRequirement(V7, "sharding")),
     SESSIONS: _PROXY_SESSIONS,
     TRANSACTIONS: VersionRequirement(V10, "a transaction across slots"),
+    LINEAGE: VersionRequirement(V11, "a timeline"),
     PLUGINS: VersionRequirement(V9, "a plugin"),
     DATABASE_USE: VersionRequirement(V10, "more than 16 databases, or a claim of one"),
 }

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from persistence.backup import SUFFIX
 from persistence.directory import read_file, write_file
 from persistence.files import Files, join
-from persistence.storage import Storage, is_directory
+from persistence.storage import Storage
 from raftkv.errors import RaftKVError
 from raftkv.machine.lineage import Epoch
 from raftkv.offline.checked_json import encode_checked, has_valid_checksum
@@ -45,7 +45,6 @@ BACKUPS: Final = "backups"
 RECORD_SUFFIX: Final = ".json"
 BACKUP_NAME: Final = re.compile(r"(\d{8,19})-\d{8}T\d{6}Z", re.ASCII)
 _CLAIM_NAME: Final = re.compile(r"\w+-[a-z]+\.json", re.ASCII)
-_GROUP_NAME: Final = re.compile(r"[\w.-]+_[0-9a-f]+", re.ASCII)
 
 
 class Group(Struct, frozen=True):
@@ -95,6 +94,8 @@ class Claim(Struct, frozen=True):
     epochs: Annotated[tuple[Epoch, ...], Meta(min_length=1)]
     index: int
     progress: Progress
+    seen_ms: int = 0
+    """A time at which that leader was running, or 0."""
 
 
 class PassedTest(Struct, frozen=True):
@@ -167,16 +168,6 @@ def read_group(folder: str, files: Files) -> Group | None:
         return None
 
 
-def groups(prefix: str, files: Files) -> list[Group]:
-    """Return the groups in ``prefix``, oldest first. The list is empty if that is not a repository."""
-    names = files.listdir(prefix) if is_directory(prefix, files) else []
-    found = {name: read_group(join(prefix, name), files) for name in names if _GROUP_NAME.fullmatch(name)}
-    return sorted(
-        (group for name, group in found.items() if group is not None and group.name == name),
-        key=lambda group: (group.started_ms, group.name),
-    )
-
-
 def register(prefix: str, group: Group, storage: Storage) -> str:
     """Create or update the directory of ``group``, and return its path. A group that was a shard, or encrypted,
     stays so.
@@ -198,15 +189,26 @@ def register(prefix: str, group: Group, storage: Storage) -> str:
 
 
 def claims(folder: str, storage: Storage) -> dict[str, Claim | None]:
-    """Return the claims in a group's directory by file name, with None for one that is damaged or has just gone."""
+    """Return the current claims in a group's directory by file name, with None for a damaged one."""
     found: dict[str, Claim | None] = {}
-    for name in filter(_CLAIM_NAME.fullmatch, storage.names(join(folder, CLAIMS))):
-        path = join(join(folder, CLAIMS), name)
-        try:
-            found[name] = decode(read_file(path, storage), Claim, path)
-        except (DamagedError, FileNotFoundError):
-            found[name] = None
-    return found
+    gone: set[str] = set()
+    while True:
+        names = set(filter(_CLAIM_NAME.fullmatch, storage.names(join(folder, CLAIMS)))) - gone
+        for name in sorted(names):
+            storage.forget(path := join(join(folder, CLAIMS), name))
+            try:
+                found[name] = decode(read_file(path, storage), Claim, path)
+            except DamagedError:
+                found[name] = None
+            except FileNotFoundError:
+                gone.add(name)
+        if not names & gone:  # otherwise the listing may lack the claim that has replaced it
+            return found
+
+
+def last_seen_ms(folder: str, storage: Storage) -> int:
+    """Return when a leader last gave a sign of life other than a backup or an archive file, or 0."""
+    return max((claim.seen_ms for claim in claims(folder, storage).values() if claim), default=0)
 
 
 def progress(folder: str, storage: Storage) -> Progress:

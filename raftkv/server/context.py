@@ -17,7 +17,16 @@ from raftkv.server.blocking import BlockedClients
 from raftkv.server.catalog import CatalogService
 from raftkv.server.client_state import Accounting, Client, ClientRegistry
 from raftkv.server.database_claims import DatabaseClaims
-from raftkv.server.disk import Archiver, Backups, BackupState, DiskStatus, Integrity, MoveHold, SaveTracker
+from raftkv.server.disk import (
+    Archiver,
+    Backups,
+    BackupState,
+    DiskStatus,
+    Integrity,
+    MoveHold,
+    RestoreState,
+    SaveTracker,
+)
 from raftkv.server.faults import FaultInjector
 from raftkv.server.memory import Cursors, MemoryBudget
 from raftkv.server.plugins import PluginService
@@ -103,6 +112,8 @@ class Node(Protocol):
     """None when the node archives nothing."""
     scheduled_backups: BackupState | None
     """None without ``backup_to``."""
+    restorable: RestoreState | None
+    """None without ``backup_to`` and ``archive_dir``."""
     replicas: RedisReplicas
     """Redis replicas that replicate from this node."""
     pubsub: PubSub

@@ -115,7 +115,7 @@ class ServerNode:
         self.proxy = Proxy(self)
         self.plugins = PluginService(self)
         offsite = OffsiteCopies(self, group.raft)
-        self.scheduled_backups = offsite.state
+        self.scheduled_backups, self.restorable = offsite.state, offsite.restorable
 
         # This is the order of settings changes, of steps and of shutdown.
         self._components = ComponentSet(

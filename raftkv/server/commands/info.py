@@ -208,7 +208,7 @@ def _persistence(node: Node, status: ReplicationStatus) -> Fields:
 
 def backup_fields(node: Node, status: ReplicationStatus) -> Fields:
     """Return the fields about the archive and backups, which are also inputs of the node's health."""
-    return {**_archive(node, status), **_scheduled_backups(node)}
+    return {**_archive(node, status), **_restorable(node), **_scheduled_backups(node)}
 
 
 def _scheduled_backups(node: Node) -> Fields:
@@ -223,6 +223,24 @@ def _scheduled_backups(node: Node) -> Fields:
         if state.last_success_ms
         else -1,
         "backup_error": state.error.replace("\r", " ").replace("\n", " "),
+    }
+
+
+def _restorable(node: Node) -> Fields:
+    state, interval_s = node.restorable, node.settings.restore_test_interval_s
+    if state is None:
+        return {}
+    test: Fields = {
+        "restore_test_interval_seconds": interval_s,
+        "restore_test_last_success_time": state.tested_ms // 1000,
+        "restore_test_error": state.test_error.replace("\r", " ").replace("\n", " "),
+    }
+    return {
+        "timeline": state.timeline,
+        "restorable_first_time": state.first_s,
+        "restorable_last_time": state.last_s,
+        "restore_test_enabled": int(interval_s > 0),
+        **(test if interval_s else {}),
     }
 
 

@@ -2,7 +2,7 @@
 
 from raftkv.server.disk.archiver import Archiver, ArchiveState
 from raftkv.server.disk.archiver_setup import make_archiver
-from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups, BackupState
+from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups, BackupState, RestoreState
 from raftkv.server.disk.failure import (
     EXIT_DISK,
     REPLY_GRACE_S,
@@ -13,6 +13,7 @@ from raftkv.server.disk.failure import (
     schedule_exit,
 )
 from raftkv.server.disk.integrity import Integrity
+from raftkv.server.disk.log_search import last_up_to_term, stamp_after
 from raftkv.server.disk.monitor import DiskMonitor
 from raftkv.server.disk.move_hold import MoveHold
 from raftkv.server.disk.replay import ReplayTracker
@@ -40,6 +41,7 @@ __all__ = [
     "MoveHold",
     "RecoveredDisk",
     "ReplayTracker",
+    "RestoreState",
     "SaveTracker",
     "SharedArchiver",
     "TierStorage",
@@ -48,8 +50,10 @@ __all__ = [
     "exit_for_damaged_tier",
     "exit_if_exhausted",
     "is_disk_error",
+    "last_up_to_term",
     "make_archiver",
     "open_disk",
     "schedule_exit",
     "share_with_children",
+    "stamp_after",
 ]

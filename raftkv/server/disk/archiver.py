@@ -1,7 +1,8 @@
 """Continuous archiving: copies committed log entries into an archive (:mod:`persistence.archive`).
 
 The event loop reads slices of applied entries from the log, and a separate thread compresses, writes and syncs them.
-Archive problems never stop the node: a failure is logged and retried, and a hung disk blocks only that thread.
+Archive problems never stop the node: a failure is logged and retried, and a hung disk blocks only that thread. A
+periodic base backup has its own thread and retries, so it holds up no entries.
 
 The log retains unarchived entries up to a limit. If the limit is exceeded or the log's history changes, the archive has
 a **gap**, which is logged as an error. The archive then starts a new *run* (a gapless sequence of entries) with a fresh
@@ -17,22 +18,25 @@ import asyncio
 import queue
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
-from persistence.archive import ArchiveWriter, WriterState
+from persistence.archive import ArchiveWriter, WriterState, run_directory, save_base
 from persistence.backup import BackupHeader, ContentObserver
 from persistence.directory import to_directory_error
 from persistence.entries import ArchivedEntry
 from persistence.errors import ArchiveError, PersistenceError
-from persistence.files import Files
+from persistence.files import Files, OsFiles
 from raftkv import __version__
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import timestamp_of
 from raftkv.machine.summary import StateSummary
 from raftkv.offline.backup import Read
-from raftkv.replicator import OpenSnapshot, Report
+from raftkv.offline.repository import Progress
+from raftkv.replicator import OpenSnapshot, ReadReady, Report
+from raftkv.server.disk.log_search import REGULAR, Log, divergence, stamp_after
 from raftkv.server.runtime import Component
 from raftkv.util.clock import Clock
 
@@ -46,18 +50,10 @@ RETRY_S: Final = 1.0
 RETRY_S_MAX: Final = 60.0
 """The limit of the retry delay, which doubles after each failure."""
 STOP_S: Final = 5.0
-"""How long a stopping node waits for its last archive file to be written."""
-REGULAR: Final = 0
-"""The first byte of a state machine entry. Only these entries have a timestamp."""
+"""How long a stopping node waits for one step of archiving its last entries."""
+STOP_TOTAL_S: Final = 15.0
 
-
-class Log(Protocol):
-    """The node's log, accessed only from the event loop thread."""
-
-    @property
-    def first_index(self) -> int: ...
-    def entries(self, low: int, count: int) -> Sequence[tuple[bytes, int, int]]: ...
-    def term_at(self, index: int) -> int | None: ...
+SaveBase: TypeAlias = Callable[[BackupHeader, Read], object]
 
 
 class ArchiveSource(Protocol):
@@ -69,6 +65,7 @@ class ArchiveSource(Protocol):
     def applied(self) -> int: ...
     @property
     def incarnation(self) -> str: ...
+    def read_barrier(self, done: ReadReady) -> None: ...
     def open_snapshot(self) -> OpenSnapshot | None: ...
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None: ...
 
@@ -89,7 +86,6 @@ class Writer(Protocol):
     @property
     def state(self) -> WriterState: ...
     def begin_run(self, origin: BackupHeader | None, read: Read, observer: ContentObserver, /) -> None: ...
-    def add_base(self, origin: BackupHeader, read: Read, observer: ContentObserver, /) -> object: ...
     def add(self, entries: Iterable[ArchivedEntry]) -> None: ...
     def flush(self) -> int: ...
     def close(self) -> None: ...
@@ -104,17 +100,28 @@ class ArchiveState:
     """The last index covered by a complete entries file or base backup."""
     base_index: int = 0
     behind_since: float | None = None
-    """The monotonic time at which the oldest unarchived entry was noticed, or None if there is none."""
+    """The monotonic time at which the oldest unarchived entry was written, or None if there is none."""
     error: str = ""
     """Why the last attempt failed, or empty if it succeeded."""
     failures: int = 0
     gaps: int = 0
     written_bytes: int = 0
     files: int = 0
+    reached_ms: int = 0
+    """On the node that writes, the time up to which the archive is complete."""
 
     def lag_s(self, now: float) -> float:
         """Return the age of the oldest unarchived entry, or 0.0 if there is none."""
         return 0.0 if self.behind_since is None else max(0.0, now - self.behind_since)
+
+
+@dataclass(slots=True)
+class _Retry:
+    """The back-off of one kind of work."""
+
+    error: str = ""
+    at: float = 0.0
+    delay_s: float = RETRY_S
 
 
 class Archiver(Component):
@@ -138,13 +145,25 @@ class Archiver(Component):
         self._clock = clock
         self._report = report
         self._call_soon = call_soon_threadsafe
-        self._files = files
+        self._files = files or OsFiles()
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._writer: Writer | None = None  # owned by the thread while a job runs
         self._view: WriterState | None = None
-        self._busy = self._stopping = self._snapshot_requested = False
-        self._retry_at = 0.0
-        self._retry_s = RETRY_S
+        self._busy = self._snapshot_requested = self._is_confirming = False
+        self._loss = ""
+        self._is_verified = False
+        """Whether the end of the open archive has been compared with the log."""
+        self._is_current = False
+        """Whether this node has caught up with a confirmed leader since the archive was opened."""
+        self._complete = Progress()
+        """The last entry of the cluster at some time."""
+        self._wrote_at = 0.0
+        self._retry, self._base_retry = _Retry(), _Retry()
+        self._saving: BackupHeader | None = None
+        self._saved: BackupHeader | None = None
+        """The periodic base backup that is being written, and the last one of this run."""
+        self._stop_at: int | None = None
+        """The last entry to archive, once the node is stopping."""
         self._retain_from = 0
         """The first entry to retain for a base backup that is being written, or 0."""
         self._newest = 0
@@ -161,9 +180,7 @@ class Archiver(Component):
         """Return the first log index that the archiver still needs, so that compaction keeps it. Return 1, which keeps
         the whole log, until the archive's position is known.
         """
-        if self._retain_from:
-            return self._retain_from
-        return max(1, self._view.archived.index) if self._view is not None else 1
+        return self._retain_from or max(1, self.state.index)
 
     # ------------------------------------------------------------ steps, on the loop
     def step(self) -> None:
@@ -171,31 +188,79 @@ class Archiver(Component):
         now = self._clock.monotonic()
         if self.state.behind_since is None and self._source.applied > self.state.index:
             self.state.behind_since = now
-        if self._busy or self._stopping or now < self._retry_at:
+        if self._busy or now < self._retry.at:
             return
         try:
             self._step(now)
         except Exception as error:  # noqa: BLE001 -- no archiving error may stop the node
             self._failed(error)
 
+    def begin_again(self, loss: str) -> None:
+        """Begin a new run, because the archive has lost files that its newest entries need."""
+        self._loss = loss
+
     def _step(self, now: float) -> None:
-        """Start the next archiving job. Jobs that fall due with time (taking a base backup, flushing buffered entries)
-        go before copying new log entries. Otherwise they would never run on a busy node, which has new entries at every
-        step.
-        """
         view = self._view
         if view is None or self._writer is None:
+            self._is_verified = self._is_current = False
             self._submit(self._open)
         elif view.incarnation != self._source.incarnation:
             self._settle_incarnation(view)
-        elif gap := self._gap_reason(view):
-            self._begin_run(gap)
-        elif (base := self._due_base(view)) is not None:
-            self._submit(lambda: self._add_base(base))
-        elif view.buffered_bytes and now - (self.state.behind_since or 0.0) >= self._options.file_s:
+        elif self._is_verified or self._verify(view):
+            if gap := self._gap_reason(view):
+                self._begin_run(gap)
+            else:
+                self._continue_run(view, now)
+
+    def _continue_run(self, view: WriterState, now: float) -> None:
+        """Jobs that fall due with time go before copying entries, or they would never run on a busy node."""
+        is_stopping = self._stop_at is not None
+        base_waits = not is_stopping and self._step_base(view, now)
+        is_old = now - (self.state.behind_since or 0.0) >= self._options.file_s
+        if view.buffered_bytes and (is_old or base_waits):
             self._submit(self._flush)
         elif entries := self._collect(view):
             self._submit(lambda: self._add(entries))
+        elif is_stopping:
+            self._submit(self._flush if view.buffered_bytes else self._close)
+        elif not view.buffered_bytes:
+            self._idle(view, now)
+
+    def _idle(self, _view: WriterState, _now: float, /) -> None:
+        self._succeeded(self._retry)
+
+    def _verify(self, view: WriterState) -> bool:
+        """Return whether the archive ends in this node's history. If it does not, start what is needed."""
+        if view.archived.index <= self._source.applied:
+            reason = divergence(self._source.log, view)
+        elif self._is_current:
+            reason = f"the archive has entry {view.archived.index}, but the log ends with {self._source.applied}"
+        else:
+            self.confirm()  # the node may only be catching up
+            return False
+        if reason:
+            self._diverged(reason)
+        else:
+            self._is_verified = True
+            self._publish(view)
+        return not reason
+
+    def _diverged(self, reason: str) -> None:
+        self._begin_run(f"{reason}: the histories diverge")
+
+    def confirm(self) -> None:
+        """Find out from a leader with a quorum whether this node has every entry."""
+        if not self._is_confirming:
+            self._is_confirming = True
+            self._source.read_barrier(self.confirmed)
+
+    def confirmed(self, leader_ms: int, error: RaftKVError | None) -> None:
+        """Take the result of a read barrier."""
+        self._is_confirming = False
+        if error is None:
+            self._is_current = True
+            if self._source.log.last_index == self._source.applied:  # a later entry may have an earlier timestamp
+                self._complete = Progress(self._source.applied, leader_ms - 1)
 
     def _settle_incarnation(self, view: WriterState) -> None:
         """Record the node's incarnation in an archive that has none, or raise ArchiveError if it has another."""
@@ -216,6 +281,8 @@ class Archiver(Component):
         at, log = view.added, self._source.log
         if not view.run and self._newest:
             return "the archive has become empty; check that its file system is mounted"
+        if self._loss:
+            return self._loss
         if not view.run or view.unusable:
             return view.unusable or "nothing is archived yet"
         if at.index > self._source.applied:
@@ -227,17 +294,15 @@ class Archiver(Component):
             return f"entries {at.index + 1} to {log.first_index - 1} left the log before they were archived"
         return f"entry {at.index} has term {term}, but was archived with term {at.term}: the histories diverge"
 
-    def _pending(self, view: WriterState) -> list[ArchivedEntry]:
-        """Return the next entries, or none if they cannot be appended."""
-        is_own = view.incarnation == self._source.incarnation
-        return self._collect(view) if is_own and not self._gap_reason(view) else []
+    def _last_to_archive(self) -> int:
+        return min(self._source.applied, self._stop_at or self._source.applied)
 
     def _collect(self, view: WriterState) -> list[ArchivedEntry]:
         found: list[ArchivedEntry] = []
         size, stamp_ms, low = 0, view.stamp_ms, view.added.index + 1
-        count = SLICE_ENTRIES
-        while size < SLICE_BYTES and low <= self._source.applied:
-            read = self._source.log.entries(low, min(count, self._source.applied + 1 - low))
+        count, last = SLICE_ENTRIES, self._last_to_archive()
+        while size < SLICE_BYTES and low <= last:
+            read = self._source.log.entries(low, min(count, last + 1 - low))
             for payload, index, term in read:
                 if payload[0] == REGULAR:
                     stamp_ms = max(stamp_ms, timestamp_of(payload))
@@ -249,12 +314,15 @@ class Archiver(Component):
         return found
 
     def _begin_run(self, reason: str) -> None:
+        if self._view is not None and self._view.buffered_bytes:
+            self._submit(self._flush)
+            return
         snapshot, log = self._source.open_snapshot(), self._source.log
         fits = log.first_index <= 1 if snapshot is None else log.term_at(snapshot.index) == snapshot.term
         if not fits:
             if snapshot is not None:
                 snapshot.file.close()
-            self._request_snapshot()
+            self._request_snapshot(self._retry)
             return
         view = self._view or WriterState()
         if archived := max(self._newest, view.archived.index):
@@ -268,39 +336,86 @@ class Archiver(Component):
             )
             self._newest = 0
         self._retain_from = 1 if snapshot is None else snapshot.index + 1
-        self._submit(lambda: self._begin(snapshot))
+        self._is_verified = True
+        self._forget_bases()
+        self._submit(lambda: self._begin(snapshot), is_write=snapshot is not None)
 
-    def _due_base(self, view: WriterState) -> OpenSnapshot | None:
-        """Return the snapshot to archive as a base backup, or None if no base backup is due or no suitable snapshot
-        exists yet.
-
-        If a base backup is due and the newest snapshot is too old, ask the node for a new one. If there is neither a
-        base backup nor any snapshot yet, wait for the node to take one on its own.
-        """
-        if self._clock.wall_ms() - view.base_taken_ms < self._options.base_s * 1000:
-            return None
-        if not view.base_index < view.added.index <= self._source.applied:
-            return None
-        snapshot = self._source.open_snapshot()
-        if snapshot is not None:
-            if view.base_index < snapshot.index <= view.added.index:
-                return snapshot
-            snapshot.file.close()
-            if snapshot.index > view.added.index:
-                return None  # archive the entries up to the snapshot first
-        if view.base_taken_ms or snapshot is not None:
-            self._request_snapshot()
-        return None
-
-    def _request_snapshot(self) -> None:
+    def _request_snapshot(self, retry: _Retry) -> None:
         if not self._snapshot_requested:
             self._snapshot_requested = True
-            self._source.take_snapshot(self._snapshot_taken)
+            self._source.take_snapshot(partial(self._snapshot_taken, retry))
 
-    def _snapshot_taken(self, _index: int, error: RaftKVError | None) -> None:
+    def _snapshot_taken(self, retry: _Retry, _index: int, error: RaftKVError | None) -> None:
         self._snapshot_requested = False
         if error is not None:
-            self._failed(error)
+            self._back_off(retry, error)
+
+    def _start_afresh(self) -> None:
+        self._retry, self._loss = _Retry(self.state.error), ""
+        self._forget_bases()
+
+    # ------------------------------------------------------------ periodic base backups
+    def _step_base(self, view: WriterState, now: float) -> bool:
+        """Start a base backup if one is due. Return whether it waits for the buffered entries.
+
+        If the newest snapshot is too old, ask the node for a new one. If there is neither a base backup nor any
+        snapshot yet, wait for the node to take one on its own.
+        """
+        if self._clock.wall_ms() - view.base_taken_ms < self._options.base_s * 1000:
+            self._succeeded(self._base_retry)  # an upload that was reported as failed may have arrived
+            return False
+        if self._saving or now < self._base_retry.at or not view.base_index < view.added.index <= self._source.applied:
+            return False
+        snapshot = self._source.open_snapshot()
+        if snapshot is not None:
+            if view.base_index < snapshot.index <= view.archived.index:
+                self._saving = self._origin(snapshot)
+                self._in_background(partial(self._save_base, self._base_saver(view), self._saving, snapshot))
+                return False
+            snapshot.file.close()
+            if snapshot.index > view.archived.index:
+                return snapshot.index <= view.added.index
+        if view.base_taken_ms or snapshot is not None:
+            self._request_snapshot(self._base_retry)
+        return False
+
+    def _base_saver(self, view: WriterState, /) -> SaveBase:
+        directory = run_directory(self._options.directory, view.run)
+        return lambda origin, read: save_base(self._files, directory, origin, read, StateSummary())
+
+    def _in_background(self, work: Callable[[], None]) -> None:
+        threading.Thread(target=work, name="archiver-base", daemon=True).start()
+
+    def _save_base(self, save: SaveBase, origin: BackupHeader, snapshot: OpenSnapshot) -> None:
+        error: Exception | None = None
+        try:
+            with closing(snapshot.file):
+                save(origin, _reader(snapshot))
+        except Exception as raised:  # noqa: BLE001 -- reported on the event loop
+            error = raised
+        with suppress(RuntimeError):  # the event loop is closed
+            self._call_soon(partial(self._base_done, origin, error))
+
+    def _base_done(self, origin: BackupHeader, error: Exception | None) -> None:
+        if origin is not self._saving or self._view is None:
+            return
+        self._saving = None
+        if error is None:
+            self._saved, self.state.base_index = origin, origin.index
+            self._view = self._with_base(self._view)
+            self._succeeded(self._base_retry)
+        else:
+            self._back_off(self._base_retry, error)
+
+    def _with_base(self, view: WriterState) -> WriterState:
+        """Add the base backup that was written beside the writer."""
+        if self._saved is None or self._saved.index < view.base_index:
+            return view
+        return replace(view, base_index=self._saved.index, base_taken_ms=self._saved.taken_ms)
+
+    def _forget_bases(self) -> None:
+        self._saving = self._saved = None
+        self._base_retry = _Retry()
 
     # ------------------------------------------------------------ jobs, on the thread
     def _open(self) -> None:
@@ -332,14 +447,6 @@ class Archiver(Component):
         self.state.written_bytes += written
         self.state.files += bool(written)
 
-    def _add_base(self, snapshot: OpenSnapshot) -> None:
-        assert self._writer is not None
-        try:
-            self._flush()
-            self._writer.add_base(self._origin(snapshot), _reader(snapshot), StateSummary())
-        finally:
-            snapshot.file.close()
-
     def _origin(self, snapshot: OpenSnapshot) -> BackupHeader:
         return BackupHeader(
             self._cluster_id,
@@ -352,96 +459,124 @@ class Archiver(Component):
         )
 
     # ------------------------------------------------------------ to the thread and back
-    def _submit(self, job: Callable[[], None]) -> None:
+    def _submit(self, job: Callable[[], None], *, is_write: bool = False) -> None:
+        """``is_write`` says that the job proves the storage writable, although it adds no entries."""
         self._busy = True
-        self._jobs.put(job)
+        self._jobs.put(partial(self._run, job, is_write=is_write))
 
     def _work(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            error: Exception | None = None
-            try:
+        with suppress(RuntimeError):  # the event loop is closed
+            while (job := self._jobs.get()) is not None:
                 job()
-            except Exception as raised:  # noqa: BLE001 -- reported on the event loop
-                error = raised
-                if self._writer is not None:
-                    self._writer.close()
-                    self._writer = None
-            try:
-                self._call_soon(partial(self._done, error, None if self._writer is None else self._writer.state))
-            except RuntimeError:
-                return  # the event loop is closed
 
-    def _done(self, error: Exception | None, view: WriterState | None) -> None:
+    def _run(self, job: Callable[[], None], *, is_write: bool) -> None:
+        error, files = None, self.state.files
+        try:
+            job()
+        except Exception as raised:  # noqa: BLE001 -- reported on the event loop
+            error = raised
+            if self._writer is not None:
+                self._writer.close()
+                self._writer = None
+        view = None if self._writer is None else self._writer.state
+        self._call_soon(partial(self._done, error, view, wrote=is_write or self.state.files > files))
+
+    def _done(self, error: Exception | None, view: WriterState | None, *, wrote: bool) -> None:
         self._busy = False
         if self._stopped is not None:
             self._stopped.set()
         if error is not None:
             self._failed(error)
-            return
         if view is None:  # the writer was closed
             return
-        self._view, self._retain_from = view, 0
+        if self._retain_from:  # a new run has begun
+            self._loss = ""
+        self._view, self._retain_from = self._with_base(view), 0
         self._newest = max(self._newest, view.archived.index)
-        state = self.state
-        caught_up = view.archived.index >= self._source.applied
-        wrote = view.archived.index > state.index or view.run != state.run or view.base_index != state.base_index
+        if self._is_verified:
+            self._publish(self._view)
         if wrote:
-            state.behind_since = None if caught_up else self._clock.monotonic()
-        if wrote or caught_up:
-            self._clear_error()
-        state.run, state.index, state.base_index = view.run, view.archived.index, view.base_index
-        if view.added.index < self._source.applied:
+            self._wrote_at = self._clock.monotonic()
+            self._succeeded(self._retry)
+        if view.added.index < self._source.applied and self._stop_at is None:
             self.step()
 
-    def _clear_error(self) -> None:
-        """Clear the error state after a successful write, or when there is nothing to write."""
-        if self.state.error:
+    # ------------------------------------------------------------ status
+    def _publish(self, view: WriterState) -> None:
+        state = self.state
+        state.run, state.base_index, state.reached_ms = view.run, view.base_index, self._reached_ms(view)
+        self._set_archived(view.archived.index)
+
+    def _reached_ms(self, view: WriterState) -> int:
+        return view.archived_stamp_ms
+
+    def _set_archived(self, index: int) -> None:
+        state, applied = self.state, self._source.applied
+        if index >= applied:
+            state.behind_since = None
+        elif index != state.index:
+            with suppress(PersistenceError, RaftKVError, OSError):  # the next step reports a log that cannot be read
+                stamp_ms = stamp_after(self._source.log, index, applied)
+                age_ms = 0 if stamp_ms is None else max(0, self._clock.wall_ms() - stamp_ms)
+                state.behind_since = self._clock.monotonic() - age_ms / 1000
+        state.index = index
+
+    def _succeeded(self, retry: _Retry) -> None:
+        if retry.error:
             self._report.info("archiving has resumed", directory=self._options.directory)
-        self.state.error = ""
-        self._retry_s = RETRY_S
+        retry.error, retry.delay_s = "", RETRY_S
+        self.state.error = self._retry.error or self._base_retry.error
 
     def _failed(self, error: Exception) -> None:
+        self._back_off(self._retry, error)
+        self._retain_from = 0
+
+    def _back_off(self, retry: _Retry, error: Exception) -> None:
         if isinstance(error, OSError):
             error = to_directory_error(error, self._options.directory, "archive")
         text = str(error) if isinstance(error, PersistenceError) else getattr(error, "message", repr(error))
-        state = self.state
-        state.failures += 1
-        if text != state.error or self._retry_s >= RETRY_S_MAX:
+        if text != retry.error or retry.delay_s >= RETRY_S_MAX:
             self._report.warning(
                 "archive failed; the node keeps running and will retry",
                 directory=self._options.directory,
                 reason=text,
-                retry_s=self._retry_s,
+                retry_s=retry.delay_s,
             )
-        state.error = text
-        self._retry_at = self._clock.monotonic() + self._retry_s
-        self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
-        self._retain_from = 0
+        retry.error, retry.at = text, self._clock.monotonic() + retry.delay_s
+        retry.delay_s = min(2 * retry.delay_s, RETRY_S_MAX)
+        self.state.failures += 1
+        self.state.error = self._retry.error or self._base_retry.error
 
     # ------------------------------------------------------------ shutdown
     async def stop(self) -> None:
-        """Write the buffered entries to the archive and stop, waiting at most STOP_S seconds. Entries that were not
-        archived stay in the Raft log for the node's next start.
+        """Archive the remaining entries, even during a back-off, until an attempt fails or the time is up. Entries that
+        were not archived stay in the Raft log for the node's next start.
         """
-        self._stopping = True
-        self._stopped = asyncio.Event()
+        self._stop_at, self._stopped = self._source.applied, asyncio.Event()
         try:
-            async with asyncio.timeout(STOP_S):
-                if self._busy:
-                    await self._stopped.wait()
-                if self._writer is not None and self._view is not None:
-                    self._stopped.clear()
-                    self._submit(partial(self._close, self._pending(self._view)))
-                    await self._stopped.wait()
+            async with asyncio.timeout(STOP_TOTAL_S):
+                await self._finish_job(self._stopped)
+                self._retry.at = 0.0
+                while self._writer is not None or self._has_entries_left():
+                    self.step()
+                    if not self._busy:
+                        break
+                    await self._finish_job(self._stopped)
         except TimeoutError:
             self._report.warning("the archive's storage is not responding; unarchived entries remain in the log")
+        self._busy = True  # no step may start another job
         self._jobs.put(None)
 
-    def _close(self, entries: Sequence[ArchivedEntry] = ()) -> None:
+    def _has_entries_left(self) -> bool:
+        return self.state.index < self._last_to_archive()
+
+    async def _finish_job(self, finished: asyncio.Event) -> None:
+        if self._busy:
+            finished.clear()
+            await asyncio.wait_for(finished.wait(), STOP_S)
+
+    def _close(self) -> None:
         assert self._writer is not None
-        if entries:
-            self._add(entries)
-        self._flush()
         self._writer.close()
         self._writer = None
 

@@ -7,8 +7,9 @@ from collections.abc import Callable
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
-from raftkv.replicator import OpenSnapshot, Report
-from raftkv.server.disk.archiver import Archiver, ArchiverOptions, Log
+from raftkv.replicator import OpenSnapshot, ReadReady, Report
+from raftkv.server.disk.archiver import Archiver, ArchiverOptions
+from raftkv.server.disk.log_search import Log
 from raftkv.server.disk.shared_archiver import SharedArchiver
 from raftkv.util.clock import Clock
 
@@ -58,6 +59,9 @@ class _ReplicaSource:
     @property
     def incarnation(self) -> str:
         return self._raft.replica.membership.incarnation
+
+    def read_barrier(self, done: ReadReady) -> None:
+        self._raft.read_barrier(done)
 
     def open_snapshot(self) -> OpenSnapshot | None:
         return self._raft.open_snapshot()

@@ -34,6 +34,27 @@ class BackupState:
 
 
 @dataclass(slots=True)
+class RestoreState:
+    """What the backups and the archive can restore, for INFO and metrics. A time is 0 if none is known."""
+
+    first_ms: int = 0
+    last_ms: int = 0
+    tested_ms: int = 0
+    """When the restore test last passed, on every shard."""
+    test_error: str = ""
+    timeline: str = ""
+
+    @property
+    def first_s(self) -> int:
+        """Rounded up, because nothing earlier can be restored."""
+        return -(-self.first_ms // 1000)
+
+    @property
+    def last_s(self) -> int:
+        return max(self.first_s, self.last_ms // 1000)
+
+
+@dataclass(slots=True)
 class _HeldSnapshot:
     snapshot: OpenSnapshot
     last_used: float

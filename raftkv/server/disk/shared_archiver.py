@@ -2,11 +2,16 @@
 
 A follower learns from its leader how far the archive has come, and retains the entries after that in its log. So
 whichever member leads next can continue without a gap.
+
+While there is nothing to archive, the leader confirms that it has a quorum, and records the time in the storage.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import closing
+from functools import partial
+from math import inf
 from typing import Any
 
 from persistence.archive import WriterState
@@ -16,49 +21,51 @@ from raftkv.backups.channel import (
     AddBase,
     AddEntries,
     BeginRun,
+    Confirm,
     Destination,
     Flush,
+    ForkError,
     OpenArchive,
-    Read,
     Request,
     Result,
     Worker,
 )
-from raftkv.server.disk.archiver import Archiver
+from raftkv.offline.backup import Read
+from raftkv.offline.repository import Progress
+from raftkv.server.disk.archiver import Archiver, SaveBase
+from raftkv.server.disk.log_search import last_up_to_term
+
+
+def _call(worker: Worker, request: Request, read: Read) -> Result:
+    return worker.call(request, lambda question: read(question.offset, question.length))
 
 
 class _RemoteWriter:
     """Implements :class:`raftkv.server.disk.archiver.Writer` with the writer in a child process."""
 
-    def __init__(self, destination: Destination) -> None:
-        self._worker = Worker()
+    def __init__(self, worker: Worker, destination: Destination) -> None:
+        self._worker = worker
         self.state = WriterState()
         try:
-            self._call(OpenArchive(destination))
+            self.call(OpenArchive(destination))
         except BaseException:
             self.close()
             raise
 
-    def begin_run(self, origin: BackupHeader | None, read: Callable[[int, int], bytes], _: ContentObserver, /) -> None:
-        self._call(BeginRun(origin), read)
-
-    def add_base(self, origin: BackupHeader, read: Callable[[int, int], bytes], _: ContentObserver, /) -> None:
-        self._call(AddBase(origin), read)
+    def begin_run(self, origin: BackupHeader | None, read: Read, _: ContentObserver, /) -> None:
+        self.call(BeginRun(origin), read)
 
     def add(self, entries: Iterable[ArchivedEntry]) -> None:
-        self._call(AddEntries(list(entries)))
+        self.call(AddEntries(list(entries)))
 
     def flush(self) -> int:
-        return self._call(Flush()).written_bytes if self.state.buffered_bytes else 0
+        return self.call(Flush()).written_bytes if self.state.buffered_bytes else 0
 
     def close(self) -> None:
         self._worker.close()
 
-    def _call(self, request: Request, read: Callable[[int, int], bytes] = lambda _offset, _length: b"") -> Result:
-        def answer(question: Read) -> None:
-            self._worker.channel.send(read(question.offset, question.length))
-
-        result = self._worker.call(request, answer)
+    def call(self, request: Request, read: Read = lambda _offset, _length: b"") -> Result:
+        result = _call(self._worker, request, read)
         assert result.writer is not None
         self.state = result.writer
         return result
@@ -67,16 +74,28 @@ class _RemoteWriter:
 class SharedArchiver(Archiver):
     """An archiver that works only while :attr:`destination` names one."""
 
-    def __init__(self, *args: Any, **options: Any) -> None:
+    def __init__(self, *args: Any, new_worker: Callable[[], Worker] = Worker, **options: Any) -> None:
         super().__init__(*args, **options)
         self.destination: Destination | None = None
         """Where this node is to write, or None unless it is the leader."""
+        self.on_fork: Callable[[Destination, ForkError], Exception] = lambda _destination, error: error
+        """Called when the destination turns out to hold another history. It returns the error to report."""
+        self._new_worker = new_worker
         self._opened: Destination | None = None
+        self._compared: Destination | None = None
         self._hand_over_at: int | None = None
         """The last entry to archive before the writer is closed."""
+        self._recorded = Progress()
+        """What this node has last recorded in the storage."""
 
-    def first_needed(self) -> int:
-        return self._retain_from or max(1, self.state.index)
+    @property
+    def is_continuing(self) -> bool:
+        """Whether the archive in :attr:`destination` has been found to hold this node's history."""
+        return self.destination is not None and self._compared == self.destination
+
+    def _publish(self, view: WriterState) -> None:
+        self._compared = self._opened
+        super()._publish(view)
 
     def follow(self, run: int, index: int, base_index: int, error: str) -> None:
         """Adopt the state that the leader reports."""
@@ -84,26 +103,93 @@ class SharedArchiver(Archiver):
         if self._writer is None and not self._busy:
             state.error = error
             if run:  # otherwise the leader has yet to open the archive
-                if index > state.index:
-                    state.behind_since = None
-                state.run, state.index, state.base_index = run, index, base_index
+                state.run, state.base_index = run, base_index
+                self._set_archived(index)
+
+    def step(self) -> None:
+        if not self._busy and self._opened != self.destination:
+            self._retry.at = 0.0
+            if self._writer is None:
+                self._turn_to(self.destination)
+        super().step()
+
+    def _turn_to(self, destination: Destination | None) -> None:
+        if destination is None or self._opened is None or destination.folder != self._opened.folder:
+            self._newest = self.state.reached_ms = 0
+        self._opened, self._hand_over_at, self._is_verified = destination, None, False
+        self._recorded = Progress()
+        self._start_afresh()
 
     def _step(self, now: float) -> None:
         view = self._view
         if self._writer is None or view is None:
-            self._opened, self._hand_over_at = self.destination, None
+            self._hand_over_at = None
             if self._opened is not None:
-                self._submit(self._open)
+                super()._step(now)
         elif self._opened == self.destination and self._hand_over_at is None:
             super()._step(now)
         else:  # finish what this node has applied, in case no leader follows, as when the whole cluster stops
             if self._hand_over_at is None:
                 self._hand_over_at = self._source.applied
-            if view.added.index < self._hand_over_at and (entries := self._pending(view)):
+            if self._is_verified and not self._gap_reason(view) and (entries := self._collect(view)):
                 self._submit(lambda: self._add(entries))
             else:
                 self._submit(self._flush if view.buffered_bytes else self._close)
 
+    def _last_to_archive(self) -> int:
+        last = min(super()._last_to_archive(), self._hand_over_at or self._source.applied)
+        epochs = () if self._opened is None else self._opened.lineage.epochs
+        return last_up_to_term(self._source.log, epochs[-1].term, last) if epochs else last
+
+    def _has_entries_left(self) -> bool:
+        return self._opened != self.destination or super()._has_entries_left()
+
+    def _diverged(self, reason: str) -> None:
+        assert self._opened is not None
+        raise ForkError(f"{self._opened.folder} holds another history: {reason}", self._opened.lineage.fork_from())
+
+    def _failed(self, error: Exception) -> None:
+        if isinstance(error, ForkError):
+            if self._opened is None or self._opened != self.destination or self._stop_at is not None:
+                self._retry.at, self._retain_from = inf, 0  # the next leader has taken over
+                return
+            self._is_verified, self._compared = False, None
+            error = self.on_fork(self._opened, error)
+        super()._failed(error)
+
+    def _idle(self, view: WriterState, now: float) -> None:
+        assert self._opened is not None
+        if not self._opened.lineage.epochs:
+            super()._idle(view, now)
+        elif self._complete.index == view.archived.index and self._complete != self._recorded:
+            self._submit(self._record_progress, is_write=True)
+        elif now >= self._wrote_at + self._options.file_s:
+            self.confirm()
+
+    def _reached_ms(self, view: WriterState) -> int:
+        return max(super()._reached_ms(view), self._recorded.complete_ms)
+
+    def _base_saver(self, _view: WriterState, /) -> SaveBase:
+        assert self._opened is not None
+        return partial(self._upload_base, self._opened)
+
+    # ------------------------------------------------------------ jobs, on the threads
     def _open(self) -> None:
         assert self._opened is not None
-        self._writer = _RemoteWriter(self._opened)
+        self._writer = _RemoteWriter(self._new_worker(), self._opened)
+
+    def _upload_base(self, destination: Destination, origin: BackupHeader, read: Read) -> None:
+        with closing(self._new_worker()) as worker:
+            _call(worker, AddBase(destination, origin), read)
+
+    def _record_progress(self) -> None:
+        assert isinstance(self._writer, _RemoteWriter)
+        complete, index = self._complete, self._writer.state.archived.index
+        progress = complete if complete.index == index else Progress(index)
+        self._writer.call(Confirm(progress))
+        self._recorded = progress
+
+    def _close(self) -> None:
+        if self._is_verified:
+            self._record_progress()
+        super()._close()

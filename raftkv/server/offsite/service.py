@@ -1,195 +1,308 @@
-"""Decides which node writes to the shared storage, and tells the others how that is going.
+"""Decides which node writes to the shared storage and to which timeline, and tells the others how that is going.
 
-Each group's leader writes its archive. The leader of shard 0, or of an unsharded cluster, runs the backup schedule
-(:mod:`raftkv.backups.schedule`). Nothing of this is in the log: a new leader reads from the storage what has been done.
+Each group's leader writes its archive, and the leader of shard 0 takes the backups. Only the lineage is in the log: a
+new leader reads from the storage what has been done. Shard 0 begins a new timeline if any shard finds a fork, and the
+others follow it, so that the directories of one history belong together.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import socket
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from raftkv.backups.channel import BackUp, Destination, Register, Result
+from raftkv.backups.channel import Destination, ForkError, Survey, SurveyDirectory
 from raftkv.consensus.node import RaftNode
-from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
-from raftkv.offline.repository import FIRST_FORMAT, Group, group_name
+from raftkv.machine.lineage import Fork, Lineage
+from raftkv.offline.repository import FIRST_FORMAT, Group
+from raftkv.server.client_state import completed
 from raftkv.server.connections import ConnectionHost
-from raftkv.server.disk import BackupState, SharedArchiver
-from raftkv.server.offsite.connection import BackupConnection, relay
-from raftkv.server.offsite.job import Job
+from raftkv.server.disk import BackupState, RestoreState, SharedArchiver
+from raftkv.server.offsite.backups import ScheduledBackups, further_shards
+from raftkv.server.offsite.encryption import EncryptionCheck
+from raftkv.server.offsite.epochs import Epochs
+from raftkv.server.offsite.restore_test import RestoreTester
+from raftkv.server.offsite.survey import Surveyor
 from raftkv.server.runtime import Component
 from raftkv.server.shards import Done, Method
-from raftkv.versions import V10
+from raftkv.versions import V10, V11
 
 POLL_S: Final = 1.0
-RETRY_S: Final = 2.0
-RETRY_S_MAX: Final = 300.0
-"""The limit of the delay after a failed backup, which doubles each time."""
 UPGRADE_S: Final = 10.0
 """How long a node that has started may take to reach the cluster version before it reports an error."""
+TIMELINE_WAIT_S: Final = 10.0
+"""How long a shard's new leader waits to hear the timeline from shard 0, before it goes on with its own."""
+DRAIN_S: Final = 1.0
+_DRAIN_POLL_S: Final = 0.01
+_UPGRADE: Final = "needs cluster version {}; upgrade every node, and raise max_cluster_version if it is set"
 
 
 class _Status(Struct, frozen=True):
     backup: BackupState | None = None
     archive: tuple[int, int, int, str] | None = None
     """The arguments of :meth:`SharedArchiver.follow`."""
+    timeline: str = ""
+    fork_ms: int = 0
+    is_settled: bool = True
+    """Whether the leader has found that timeline to be its own."""
+    conflict: Fork | None = None
+    """Set if it has found another history there."""
+    reached_ms: int = 0
+    test: tuple[int, str] = (0, "")
+    """When this group's restore test last passed, and its error."""
+    cluster: RestoreState | None = None
 
 
 _STATUS: Final[Method[None, _Status]] = Method("offsite status", None, _Status, leader_only=True)
 
 
 class OffsiteCopies(Component):
-    """Runs the scheduled backups, and directs the shared archiver. Without either setting it does nothing."""
+    """Directs the scheduled backups, the shared archiver and the checks of both."""
 
     def __init__(self, node: ConnectionHost, raft: RaftNode) -> None:
         self._node = node
         self._raft = raft
         self._archiver = node.archiver if isinstance(node.archiver, SharedArchiver) else None
-        self.state = None if node.settings.backup_to is None else BackupState()
-        self._group: Group | None = None
-        """This node's group while it is the leader, and may write."""
-        self._job: Job | None = None
-        self._connections: set[asyncio.Task[object]] = set()
-        self._due = self._poll_at = 0.0
-        self._retry_s = RETRY_S
+        self._backups = None if node.settings.backup_to is None else ScheduledBackups(node, raft, self._found_fork)
+        self.state = None if self._backups is None else self._backups.state
+        self.restorable = None if self.state is None and node.archiver is None else RestoreState()
+        self._cluster = RestoreState()
+        """The state of the shared storage, to which ``restorable`` adds this node's own archive."""
+        self._epochs = Epochs(node, raft)
+        self._encryption = EncryptionCheck(node, raft)
+        self._surveyor = Surveyor(node, self._archiver)
+        self._own_surveyor = Surveyor(node, node.archiver)
+        self._tester = RestoreTester(node, raft) if node.settings.restore_test_interval_s else None
+        self._role: Destination | None = None
+        """What this node writes as, while it is the leader and may write. It has no prefix."""
+        self._conflict: ForkError | None = None
+        self._leads_since = inf
+        self._shards: dict[int, _Status] = {}
+        """On a leader, what shard 0 has reported, or on that of shard 0, what the others have."""
+        self._poll_at: dict[int | None, float] = {}
+        if self._archiver is not None:
+            self._archiver.on_fork = self._found_fork
         node.shards.register(_STATUS, self._serve_status)
 
     def step(self) -> None:
-        if self.state is None and self._archiver is None:
-            return
         now = self._node.clock.monotonic()
-        self._update_role(now)
-        if self.state is not None and self._group is not None and self._job is None and now >= self._due:
-            self._start_job(self._group)
-        if now >= self._poll_at:
-            self._poll()
+        if self._tester is not None:
+            self._tester.poll()
+        if self._backups is not None or self._archiver is not None:
+            self._update_role(now)
+            if self._role is not None:
+                self._lead(self._role, now)
+            self._poll(now)
+        elif self._raft.is_leader and self._lineage.epochs:
+            self._epochs.establish()  # or the next leader with the settings could not tell where the last one ended
+        if self.restorable is not None:
+            self._update_restorable(self.restorable)
 
     async def drain(self) -> None:
-        if self._job is not None:
-            self._job.cancel()
-        for task in self._connections:
-            task.cancel()
+        """Stop the jobs, and prepare the archiver's last writes while this node still leads."""
+        if self._archiver is not None and self._raft.is_leader:
+            with suppress(TimeoutError, RaftKVError):
+                async with asyncio.timeout(DRAIN_S):
+                    while self._update_role(self._node.clock.monotonic()):  # noqa: ASYNC110 -- steps have ended
+                        await asyncio.sleep(_DRAIN_POLL_S)
+                    self._archiver.confirmed(await completed(self._raft.read_barrier), None)
+        self._own_surveyor.reset()
+        self._reset_jobs()
 
     # ------------------------------------------------------------ the role
-    def _update_role(self, now: float) -> None:
-        node, group = self._node, self._group
-        incarnation, shards = self._raft.replica.membership.incarnation, node.machine.shards
-        if not self._raft.is_leader or not incarnation or node.shards.data_refusal():
-            group = None
-            if self._raft.is_leader and node.machine.cluster_version < V10 and now > node.started + UPGRADE_S:
-                self._report_old_version()
-        elif group is None or group.shard != shards.number:
-            cluster_id = self._raft.me.cluster_id
-            group = Group(
-                FIRST_FORMAT, cluster_id, incarnation, node.clock.wall_ms(), shards.number, shards.directory.id
-            )
-        if group is self._group:
-            return
-        self._group, self._due, self._retry_s = group, 0.0, RETRY_S
-        if self._job is not None:
-            self._job.cancel()
-        if self._archiver is not None:
-            self._archiver.destination = None if group is None else self._destination(node.settings.archive_dir, group)
+    @property
+    def _lineage(self) -> Lineage:
+        """The replicated lineage, unless it is that of the cluster from which this one was restored."""
+        lineage = self._node.machine.lineage.current
+        return lineage if lineage.incarnation == self._raft.replica.membership.incarnation else Lineage()
 
-    def _report_old_version(self) -> None:
-        error = f"it needs cluster version {V10}; upgrade every node, and raise max_cluster_version if it is set"
+    def _update_role(self, now: float) -> bool:
+        """Return whether this node leads, but has to wait before it writes."""
+        node = self._node
+        if not self._raft.is_leader or not self._raft.replica.membership.incarnation or node.shards.data_refusal():
+            if self._raft.is_leader and node.machine.cluster_version < V10 and now > node.started + UPGRADE_S:
+                self._report(f"it {_UPGRADE.format(V10)}")
+            self._leads_since = inf
+            self._shards.clear()
+            self._encryption.reset()
+            self._set_role(None)
+            return False
+        self._leads_since = min(self._leads_since, now)
+        lineage, refusal = self._epochs.establish(), self._encryption.refusal(now)
+        if refusal:
+            self._report(refusal)
+        may_write = lineage is not None and refusal == "" and self._agrees_on_timeline(lineage, now)
+        self._set_role(lineage if may_write else None)
+        return not may_write and not refusal
+
+    def _set_role(self, lineage: Lineage | None) -> None:
+        node, shards, role = self._node, self._node.machine.shards, self._role
+        if lineage is None:
+            role = None
+        elif role is None or (role.lineage, role.group.shard) != (lineage, shards.number):
+            names = self._raft.me.cluster_id, self._raft.replica.membership.incarnation
+            group = Group(FIRST_FORMAT, *names, node.clock.wall_ms(), shards.number, shards.directory.id)
+            role = Destination(b"", group, node.settings.backup_recipients, lineage)
+        if role is not self._role:
+            self._role, self._conflict = role, None
+            self._reset_jobs()
+            if self._archiver is not None:
+                self._archiver.destination = self._destination(node.settings.archive_dir)
+
+    def _reset_jobs(self) -> None:
+        for jobs in (self._backups, self._surveyor, self._tester):
+            if jobs is not None:
+                jobs.reset()
+
+    def _report(self, error: str) -> None:
         if self.state is not None:
             self.state.error = error
         if self._archiver is not None:
             self._archiver.state.error = error
 
-    def _destination(self, prefix: os.PathLike[str] | str | None, group: Group) -> Destination:
-        return Destination(os.fsencode(prefix or ""), group, self._node.settings.backup_recipients)
+    def _destination(self, prefix: os.PathLike[str] | str | None) -> Destination | None:
+        return None if self._role is None or prefix is None else replace(self._role, prefix=os.fsencode(prefix))
 
-    # ------------------------------------------------------------ backups
-    def _start_job(self, group: Group) -> None:
-        settings, shards = self._node.settings, self._node.shards
-        destination = self._destination(settings.backup_to, group)
-        groups, targets = {0: group.name}, dict[int, list[TunnelTarget]]()
-        owners = {item.shard for item in shards.ranges()}
-        for shard in shards.shards():  # one that is joining or leaving need not be running while it has no slots
-            if shard.number and (shard.state == "active" or shard.number in owners):
-                groups[shard.number] = group_name(shard.cluster_id, shards.identity(shard.number).incarnation)
-                targets[shard.number] = shards.targets(shard.number)[:1]
-        archive = os.fsencode(settings.shared_archive or "")
-        request = BackUp(destination, settings.backup_interval_s, settings.backup_keep, groups, archive)
-        connect = partial(self._connect, targets)
-        self._job = Job(Register(destination) if group.shard else request, connect, self._succeeded, self._done)
-
-    def _connect(self, targets: dict[int, list[TunnelTarget]], shard: int, stream: socket.socket) -> None:
-        """Connect ``stream`` to the node that was chosen for a shard. It must not change, since it has the snapshot."""
-        loop = asyncio.get_running_loop()
-        if shard and not targets[shard]:
-            stream.close()
-            return
-        task: asyncio.Task[object] = loop.create_task(
-            relay(stream, self._raft.links.tunnels, targets[shard][0])
-            if shard
-            else loop.connect_accepted_socket(lambda: BackupConnection(self._node), stream)
+    # ------------------------------------------------------------ timelines
+    def _found_fork(self, destination: Destination, error: ForkError) -> RaftKVError:
+        """Note that a new timeline is needed, and return the error to report until then."""
+        if not destination.lineage.epochs:
+            return RaftKVError(f"{error.message}. A new timeline {_UPGRADE.format(V11)}")
+        self._conflict = error
+        return RaftKVError(
+            f"{error.message}; {'shard 0' if destination.group.shard else 'the leader'} is to begin a new timeline"
         )
-        self._connections.add(task)
-        task.add_done_callback(self._connections.discard)
 
-    def _succeeded(self, finished_ms: int) -> None:
-        assert self.state is not None
-        self.state.last_success_ms = finished_ms
+    def _agrees_on_timeline(self, lineage: Lineage, now: float) -> bool:
+        """Begin a new timeline or follow shard 0 to one, as needed. Return False if this shard must wait for that."""
+        if not self._node.shards.number:
+            if self._conflict is not None and self._role is not None:
+                self._epochs.fork(self._role.lineage, self._conflict.fork, self._conflict.message)
+            for number, status in self._shards.items():
+                if status.conflict is not None and status.timeline == lineage.timeline:
+                    self._epochs.fork(lineage, Fork(0, status.conflict.since_ms), f"shard {number} has forked")
+            return True
+        head = self._shards.get(0)
+        if head is None or not head.is_settled:
+            return self._role is not None or now >= self._leads_since + TIMELINE_WAIT_S
+        if head.timeline != lineage.timeline:
+            self._epochs.fork(lineage, Fork(0, head.fork_ms), "shard 0 has begun it", head.timeline)
+            if not lineage.epochs:
+                self._report(f"the timeline of shard 0 {_UPGRADE.format(V11)}")
+        return head.timeline == lineage.timeline
 
-    def _done(self, result: Result) -> None:
-        job, state, log, now = self._job, self.state, self._node.log, self._node.clock.monotonic()
-        assert job is not None and state is not None  # noqa: PT018 -- a job needs the state
-        self._job = None
-        if job.is_cancelled:
+    # ------------------------------------------------------------ the leader's jobs
+    def _lead(self, role: Destination, now: float) -> None:
+        archiver, backups, settings = self._archiver, self._backups, self._node.settings
+        if self._conflict is not None:
             return
-        if result.error:
-            log.warning(
-                "backup failed; the node keeps running and will retry", reason=result.error, retry_s=self._retry_s
-            )
-            self._due = now + self._retry_s
-            self._retry_s = min(2 * self._retry_s, RETRY_S_MAX, max(RETRY_S, self._node.settings.backup_interval_s))
-        else:
-            self._due, self._retry_s = inf if isinstance(job.request, Register) else now + result.due_in_s, RETRY_S
-        if isinstance(job.request, BackUp):
-            state.error = result.error
-        if result.warning:
-            log.warning("backup is verified, but incomplete", path=result.taken, reason=result.warning)
-        elif result.taken:
-            log.info("backup is verified", path=result.taken)
+        if archiver is not None and not archiver.is_continuing and settings.archive_dir == settings.backup_to:
+            if self.state is not None and archiver.state.error:
+                self.state.error = archiver.state.error
+            return  # a fork from files without a claim shows only in the archive
+        backup_to = self._destination(settings.backup_to)
+        if backups is not None and backup_to is not None:
+            backups.step(backup_to, now)
+        archive = archiver.destination if archiver and archiver.is_continuing and archiver.state.index else None
+        numbers = [] if role.group.shard else sorted(further_shards(self._node))
+        groups = [self._status(), *(self._shard_status(number) for number in numbers)]
+        reached_ms = min(status.reached_ms for status in groups)
+        if backups is None or not backups.has_claimed:
+            backup_to = None
+        if archive or backup_to:
+            request = Survey(archive, backup_to, (0, *numbers), 0 if backups else settings.backup_keep_s)
+            self._surveyor.step(request, (backups and backups.runs, reached_ms > 0))
+        if (found := self._surveyor.found) is None:
+            return
+        if self._tester is not None and archiver is not None and archive is not None:
+            self._tester.step(archive, archiver.state.index, found.tested_ms)
+        if not role.group.shard:
+            first_ms, last_ms = self._surveyor.times(reached_ms) or (0, 0)
+            times, errors = zip(*(status.test for status in groups), strict=True)
+            self._cluster = RestoreState(first_ms, last_ms, min(times), max(errors), role.lineage.timeline)
 
     # ------------------------------------------------------------ status
-    def _serve_status(self, _request: None, done: Done) -> None:
-        state = None if self._archiver is None else self._archiver.state
-        done(
-            _Status(self.state, None if state is None else (state.run, state.index, state.base_index, state.error)),
-            None,
+    def _update_restorable(self, state: RestoreState) -> None:
+        archiver, own, timeline = self._node.archiver, self._node.settings.own_archive, self._lineage.timeline
+        if timeline != state.timeline:  # what was known is about another directory
+            if self.state is not None:
+                self.state.last_success_ms = 0
+            if self._tester is not None:
+                self._tester.tested_ms = 0
+        cluster = self._cluster if self._cluster.timeline == timeline else RestoreState()
+        times = [cluster.first_ms, cluster.last_ms] if cluster.last_ms else []
+        if own is not None and archiver is not None and archiver.state.index:
+            self._own_surveyor.step(SurveyDirectory(os.fsencode(own)))
+            times += self._own_surveyor.times(archiver.state.reached_ms)
+        state.first_ms, state.last_ms = min(times, default=0), max(times, default=0)
+        state.tested_ms, state.test_error, state.timeline = cluster.tested_ms, cluster.test_error, timeline
+
+    def _shard_status(self, number: int) -> _Status:
+        status = self._shards.get(number)
+        return status if status is not None and status.timeline == self._lineage.timeline else _Status()
+
+    def _status(self) -> _Status:
+        archiver, tester, lineage = self._archiver, self._tester, self._lineage
+        state = None if archiver is None else archiver.state
+        is_current = self._role is not None and self._role.lineage == lineage
+        is_own = (archiver is not None and archiver.is_continuing) or bool(self._backups and self._backups.has_claimed)
+        return _Status(
+            self.state,
+            None if state is None else (state.run, state.index, state.base_index, state.error),
+            lineage.timeline,
+            lineage.forked.since_ms,
+            is_current and is_own and self._conflict is None,
+            self._conflict.fork if is_current and self._conflict is not None else None,
+            0 if state is None else state.reached_ms,
+            (0, "a leader has no restore_test_interval_s; give every node the same")
+            if tester is None
+            else (tester.tested_ms, tester.error),
+            self._cluster,
         )
 
-    def _poll(self) -> None:
-        """Ask this group's leader. The leader of another shard asks shard 0 about the backups."""
+    def _serve_status(self, _request: None, done: Done) -> None:
+        done(self._status(), None)
+
+    def _poll(self, now: float) -> None:
+        """Ask this group's leader. The leaders of shard 0 and of each other shard ask one another."""
         raft, shards = self._raft, self._node.shards
         if raft.is_leader:
-            if self.state is not None and shards.number:
-                self._poll_at = inf
-                shards.call(0, _STATUS, None, partial(self._learn, is_own_group=False))
-        elif raft.leader_id and (target := raft.links.tunnel_target(raft.leader_id)) is not None:
-            self._poll_at = inf
-            shards.call_node(target, _STATUS, None, partial(self._learn, is_own_group=True))
+            for number in [0] if shards.number else further_shards(self._node):
+                if now >= self._poll_at.get(number, 0.0):
+                    self._poll_at[number] = inf
+                    shards.call(number, _STATUS, None, partial(self._learn, number))
+        elif (
+            now >= self._poll_at.get(None, 0.0)
+            and raft.leader_id
+            and (target := raft.links.tunnel_target(raft.leader_id))
+        ):
+            self._poll_at[None] = inf
+            shards.call_node(target, _STATUS, None, partial(self._learn, None))
 
-    def _learn(self, status: _Status, error: RaftKVError | None, *, is_own_group: bool) -> None:
-        self._poll_at = self._node.clock.monotonic() + POLL_S
-        if error is not None or (is_own_group and self._raft.is_leader):
+    def _learn(self, shard: int | None, status: _Status, error: RaftKVError | None) -> None:
+        """Take the answer of another shard, or with None, of this group's leader."""
+        self._poll_at[shard] = self._node.clock.monotonic() + POLL_S
+        if error is not None or (shard is None) == self._raft.is_leader:
             return
+        if shard is not None:
+            self._shards[shard] = status
+        elif self._archiver is not None:
+            self._archiver.follow(
+                *status.archive or (0, 0, 0, "the leader has another archive_dir; give every node the same")
+            )
+            if self._tester is not None:
+                self._tester.tested_ms, self._tester.error = status.test
+        if shard:
+            return
+        self._cluster = status.cluster or self._cluster
         if self.state is not None:
             reported = status.backup or BackupState(error="the leader has no backup_to; give every node the same")
             self.state.error = reported.error
             self.state.last_success_ms = reported.last_success_ms or self.state.last_success_ms
-        if self._archiver is not None and is_own_group:
-            self._archiver.follow(
-                *status.archive or (0, 0, 0, "the leader has another archive_dir; give every node the same")
-            )

@@ -8,10 +8,10 @@ from chaos.disk import Disk
 from persistence.backup import BackupHeader
 from persistence.entries import ArchivedEntry
 from persistence.files import join
-from persistence.shared_archive import SharedArchiveWriter
 from persistence.storage import Storage
 from raftkv.backups.channel import BackUp, Destination
 from raftkv.backups.schedule import Schedule
+from raftkv.backups.timeline import Timeline
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.summary import StateSummary
 from raftkv.offline import backup as files
@@ -48,6 +48,7 @@ class Stored:
         self.prefix, self.storage = str(prefix), storage or Storage()
         self.group = repository.Group(repository.FIRST_FORMAT, cluster_id, incarnation, at(started))
         self.folder = repository.register(self.prefix, self.group, self.storage)
+        self.destination = Destination(self.prefix.encode(), self.group, tuple(map(str, self.storage._recipients)))
         self.log = join(self.folder, repository.LOG)
         self.storage.make_dir(self.log)
 
@@ -57,7 +58,7 @@ class Stored:
         return BackupHeader(cluster_id, "n1", index, origin.term, size, at(index), "test"), read
 
     def leader(self):
-        return SharedArchiveWriter(self.log, self.group.cluster_id, self.storage, StateSummary.stamp_of)
+        return Timeline(self.destination, self.storage, "log").archive()
 
     def archive(self, last, writer=None, *, base=False):
         """Archive up to entry ``last``, as a new leader unless ``writer`` is given."""
@@ -77,8 +78,9 @@ class Stored:
             during()
             return {0: info}
 
-        request = BackUp(Destination(b"", self.group, ()), interval_s, keep, {0: self.group.name}, self.prefix.encode())
-        return Schedule(request, self.storage, self.folder, lambda: at(index)).run(save, lambda _finished_ms: None)
+        request = BackUp(self.destination, interval_s, keep, {0: self.group.name}, self.prefix.encode(), applied=10**6)
+        timeline = Timeline(self.destination, self.storage, "backups")
+        return Schedule(request, timeline, lambda: at(index)).run(save, lambda _finished_ms: None)
 
     def backups(self):
         """Verify the backups that count, and return their indexes."""

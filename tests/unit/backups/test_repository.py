@@ -8,15 +8,19 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 from pyrage import x25519
 
 from persistence.archive import runs
 from persistence.points import verify
 from persistence.storage import Storage
+from raftkv.backups.timeline import Timeline
 from raftkv.errors import RaftKVError
+from raftkv.machine.lineage import Epoch, Fork, Lineage
 from raftkv.machine.summary import StateSummary
 from raftkv.offline import repository
-from tests.unit.backups.stored import Stored, restore
+from raftkv.offline.checked_json import encode_checked
+from tests.unit.backups.stored import Stored, at, restore
 
 GOLDEN = Path(__file__).parents[2] / "golden"
 
@@ -96,6 +100,13 @@ def write_sample(folder, identity):
     stored.archive(3, base=True)
     stored.back_up(4, keep=1)
     stored.archive(12)
+    lineage = Lineage()
+    for term in (2, 3):
+        lineage = lineage.begin("aa", Epoch(f"e{term}", term, 10 + term, 9 + term, at(10 + term), "place", 1000))
+        destination = replace(stored.destination, lineage=lineage)
+        Timeline(destination, stored.storage, "log").confirm(repository.Progress(12, at(12.5)))
+    Timeline(replace(destination, lineage=lineage.fork("0f", Fork(12, at(13)))), stored.storage, "backups")
+    Path(stored.folder, repository.PASSED_TEST).write_bytes(encode_checked(repository.PassedTest(2, 12, at(13))))
     found = (path for path in sorted(folder.rglob("*")) if path.is_file())
     return {str(path.relative_to(folder)): base64.b64encode(path.read_bytes()).decode() for path in found}
 
@@ -111,15 +122,22 @@ def test_an_old_encrypted_repository_is_still_restored(tmp_path, version):
     assert [restore(tmp_path / "old", index, storage=storage)[1] for index in (3, 11, None)] == [3, 11, 12]
     ((_, record),) = repository.scheduled_backups(str(tmp_path / "old" / "shop_aa"), storage)
     assert (record.keys, record.indexes) == (1, {"shop_aa": 4})
+    if version >= 2:
+        assert repository.progress(str(tmp_path / "old" / "shop_aa"), storage) == repository.Progress(12, at(12.5))
+        assert repository.read_group(str(tmp_path / "old" / "shop_aa_0f"), storage).fork_index == 12
     if version == repository.FORMAT_VERSION:
         written = write_sample(tmp_path / "new", identity)
         assert written.keys() == sample["files"].keys()
-        assert written["shop_aa/group.json"] == sample["files"]["shop_aa/group.json"]
+        assert all(
+            written[name] == sample["files"][name]
+            for name in written
+            if name.endswith(".json") and "/backups/" not in name
+        )
 
 
 def test_any_change_to_a_group_file_is_noticed(tmp_path):
     data = Path(Stored(tmp_path).folder, repository.GROUP).read_bytes()
-    for at in range(len(data)):
-        for changed in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
+    for cut in range(len(data)):
+        for changed in (data[:cut], data[:cut] + bytes([data[cut] ^ 1]) + data[cut + 1 :]):
             with pytest.raises(RaftKVError, match="is damaged"):
                 repository.decode(changed, repository.Group, "group.json")

@@ -57,6 +57,10 @@ class Node:
         self.incarnation = ""
         self.newest = None
         self.snapshot_error = None
+        self.barrier_error = RaftKVError("no leader")
+
+    def read_barrier(self, done):
+        done(0, self.barrier_error)
 
     def write(self, count, size=20):
         for _ in range(count):
@@ -94,12 +98,13 @@ class Node:
 
 class Clock:
     now = 100.0
+    start_ms = 1_700_000_000_000
 
     def monotonic(self):
         return self.now
 
     def wall_ms(self):
-        return 1_700_000_000_000 + int(self.now * 1000)
+        return self.start_ms + int(self.now * 1000)
 
 
 class Harness:
@@ -137,7 +142,7 @@ class Harness:
         self.clock.now += seconds
         while True:
             self.archiver.step()
-            if not self.archiver._busy:
+            if not self.archiver._busy and not self.archiver._saving:
                 return
             self.finish_job()
 
@@ -521,6 +526,47 @@ def test_stopping_flushes_the_buffered_entries():
     assert harness.disk.locks == {}
 
 
+def test_stopping_archives_a_whole_backlog_during_a_back_off(monkeypatch):
+    monkeypatch.setattr(module, "SLICE_BYTES", 1000)
+    harness = Harness()
+    harness.disk.read_only = True
+    harness.node.write(300)
+    harness.settle()
+    assert harness.state.error
+    harness.disk.read_only = False
+    stop(harness)
+    assert harness.archived() == harness.node.entries()
+
+
+def test_the_lag_is_the_age_of_the_oldest_write_that_is_not_archived(monkeypatch):
+    monkeypatch.setattr(module, "SLICE_BYTES", 1000)
+    harness = Harness()
+    harness.node.write(300)
+    harness.clock.start_ms, harness.clock.now = 0, 300
+    harness.archiver.step()
+    while not harness.state.index:
+        harness.finish_job()
+    assert (harness.state.index, harness.state.lag_s(300)) == (64, 300 - 65)
+    harness.settle(10)
+
+
+@pytest.mark.parametrize(("writes", "reason"), [(5, "the log ends with 25"), (15, "archived with other content")])
+def test_a_disk_that_returns_to_a_snapshot_begins_a_new_run(writes, reason):
+    harness = Harness()
+    harness.node.write(30)
+    harness.settle()
+    harness.settle(10)
+    before, harness.node = harness.archived(), Node()
+    harness = harness.crash()
+    harness.node.barrier_error = None
+    harness.node.write(20)
+    harness.node.write(writes, size=21)
+    harness.settle()
+    harness.settle(10)
+    assert reason in harness.reports.reason("GAP")[0]["reason"]
+    assert (harness.archived(number=0), harness.archived()) == (before, harness.node.entries())
+
+
 def test_a_hung_disk_blocks_neither_the_node_nor_its_shutdown(monkeypatch):
     monkeypatch.setattr(module, "STOP_S", 0.05)
     harness = Harness()
@@ -567,7 +613,7 @@ def keep_writing(harness, seconds):
         harness.node.write(1)
         harness.clock.now += 1
         harness.archiver.step()
-        while harness.archiver._busy:
+        while harness.archiver._busy or harness.archiver._saving:
             harness.finish_job()
 
 

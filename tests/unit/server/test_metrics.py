@@ -108,6 +108,7 @@ def node():
         clients=ClientRegistry(),
         archiver=None,
         scheduled_backups=None,
+        restorable=None,
         shards=SimpleNamespace(enabled=False, data_loss=""),
         settings=Settings(),
         saves=SimpleNamespace(last_ok=True),

@@ -91,6 +91,7 @@ def node():
         client_address=lambda _: "127.0.0.1:7379",
         archiver=None,
         scheduled_backups=None,
+        restorable=None,
         eventual=None,
         plugins=SimpleNamespace(running=0),
         shards=SimpleNamespace(enabled=False, data_loss=""),

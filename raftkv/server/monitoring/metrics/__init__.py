@@ -13,7 +13,13 @@ from raftkv.server.monitoring.metrics.eventual import eventual_metrics
 from raftkv.server.monitoring.metrics.health import health_metrics
 from raftkv.server.monitoring.metrics.node import commands_metrics, connections_metrics, node_metrics, tls_metrics
 from raftkv.server.monitoring.metrics.sharding import sharding_metrics
-from raftkv.server.monitoring.metrics.storage import archive_metrics, backup_metrics, disk_metrics, tiering_metrics
+from raftkv.server.monitoring.metrics.storage import (
+    archive_metrics,
+    backup_metrics,
+    disk_metrics,
+    restore_metrics,
+    tiering_metrics,
+)
 
 METRICS: Final = (
     *node_metrics(),
@@ -32,6 +38,7 @@ METRICS: Final = (
     *disk_metrics(),
     *archive_metrics(),
     *backup_metrics(),
+    *restore_metrics(),
     *eventual_metrics(),
     *sharding_metrics(),
 )

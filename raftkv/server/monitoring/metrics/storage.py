@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raftkv.server.context import hot_keys
-from raftkv.server.disk import ArchiveState, BackupState
+from raftkv.server.disk import ArchiveState, BackupState, RestoreState
 from raftkv.server.monitoring.metrics.declaration import Kind, Labels, Metric, Reader, Scrape, Value, unlabeled
 
 
@@ -205,5 +205,45 @@ def backup_metrics() -> tuple[Metric, ...]:
             "gauge",
             "The setting backup_interval_s.",
             read(lambda _, scrape: scrape.node.settings.backup_interval_s),
+        ),
+    )
+
+
+def restore_metrics() -> tuple[Metric, ...]:
+    """Return the metrics of what can be restored."""
+
+    def read(value: Callable[[RestoreState], float], *, of_test: bool = False) -> Reader:
+        def rows(scrape: Scrape) -> Iterable[tuple[Labels, Value]]:
+            state = scrape.node.restorable
+            if state is None or (of_test and not scrape.node.settings.restore_test_interval_s):
+                return []
+            return [((), value(state))]
+
+        return rows
+
+    return (
+        Metric(
+            "raftkv_restorable_first_timestamp_seconds",
+            "gauge",
+            "The first time that this timeline can restore, or 0. It exists only with backup_to or archive_dir.",
+            read(lambda state: state.first_s),
+        ),
+        Metric(
+            "raftkv_restorable_last_timestamp_seconds",
+            "gauge",
+            "The last time that this timeline can restore, or 0.",
+            read(lambda state: state.last_s),
+        ),
+        Metric(
+            "raftkv_restore_test_working",
+            "gauge",
+            "0 if the last restore test failed. It exists only with restore_test_interval_s.",
+            read(lambda state: int(not state.test_error), of_test=True),
+        ),
+        Metric(
+            "raftkv_restore_test_last_success_timestamp_seconds",
+            "gauge",
+            "When the restore test last passed, or 0.",
+            read(lambda state: state.tested_ms // 1000, of_test=True),
         ),
     )

@@ -240,6 +240,7 @@ class FakeNode:
     backups: Backups = field(default_factory=lambda: Backups(lambda: 0.0))
     move_hold: MoveHold = field(default_factory=lambda: MoveHold(lambda: 0.0))
     archiver: Archiver | None = None
+    restorable: object = None
     scheduled_backups: BackupState | None = None
     replicas: FakeReplicas = field(default_factory=FakeReplicas)
     pubsub: PubSub = field(default_factory=lambda: PubSub(PeerSubscriptions(None, lambda: (), None)))

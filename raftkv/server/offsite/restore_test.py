@@ -1,0 +1,68 @@
+"""The scheduled restore test: a group's leader digests its state, and a child process restores that entry."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from raftkv.backups.channel import Destination, RestoreTest, Result
+from raftkv.consensus.node import RaftNode
+from raftkv.consensus.snapshots.fork import ForkedDigester
+from raftkv.machine.full_digest import full_digest
+from raftkv.server.connections import ConnectionHost
+from raftkv.server.offsite.job import JobSlot
+
+RETRY_S: Final = 600.0
+
+
+class RestoreTester:
+    """Runs the test. The storage records when it last passed, so a new leader keeps to the schedule."""
+
+    def __init__(self, node: ConnectionHost, raft: RaftNode) -> None:
+        self._node = node
+        self._raft = raft
+        self._digester = ForkedDigester(lambda: full_digest(node.machine), lambda _values: None, self._failed)
+        self._slot = JobSlot()
+        self._index = 0
+        self._digest: int | None = None
+        self._retry_at = 0.0
+        self.tested_ms = 0
+        self.error = ""
+
+    def reset(self) -> None:
+        self._slot.cancel()
+        self._index, self._digest, self._retry_at = 0, None, 0.0
+
+    def poll(self) -> None:
+        """Collect the digest. A node that no longer leads must do so too."""
+        if self._digester.running:
+            self._digest = self._digester.poll()
+
+    def step(self, destination: Destination, archived: int, recorded_ms: int) -> None:
+        """``archived`` is the archive's last entry, and ``recorded_ms`` the time of a passed test in the storage."""
+        settings, clock = self._node.settings, self._node.clock
+        self.tested_ms = max(self.tested_ms, recorded_ms)
+        if self._digester.running or not self._slot.is_free:
+            return
+        if self._index and self._digest is not None:
+            if archived >= self._index:
+                identity = os.fsencode(settings.restore_test_identity_file or "")
+                self._slot.start(RestoreTest(destination, self._index, self._digest, identity), self._done)
+                self._index = 0
+        elif self.error or abs(clock.wall_ms() - self.tested_ms) >= 1000 * settings.restore_test_interval_s:
+            status = self._raft.status()
+            if clock.monotonic() >= self._retry_at and not status.apply_paused and not status.halted:
+                self._index, self._digest = status.applied_index, None
+                self._digester.start()
+
+    def _done(self, result: Result) -> None:
+        if result.error:
+            self._failed(result.error)
+        else:
+            self.tested_ms, self.error = result.tested_ms, ""
+            self._node.log.info("restore test passed")
+
+    def _failed(self, reason: str) -> None:
+        self.error = reason
+        self._retry_at = self._node.clock.monotonic() + min(RETRY_S, self._node.settings.restore_test_interval_s)
+        self._node.log.error("restore test failed", reason=reason)

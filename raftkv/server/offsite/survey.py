@@ -1,0 +1,56 @@
+"""Keeps the first and the last restorable time current."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from raftkv.backups.channel import Result, Survey, SurveyDirectory
+from raftkv.server.connections import ConnectionHost
+from raftkv.server.disk import Archiver
+from raftkv.server.offsite.job import JobSlot
+
+INTERVAL_S: Final = 300.0
+PAUSE_S: Final = 5.0
+"""The minimum time between two surveys, once something is restorable."""
+
+
+class Surveyor:
+    """Lists the storage now and then. In between, the last restorable time follows the archiver."""
+
+    def __init__(self, node: ConnectionHost, archiver: Archiver | None) -> None:
+        self._node = node
+        self._archiver = archiver
+        self._slot = JobSlot()
+        self.reset()
+
+    def reset(self) -> None:
+        self._slot.cancel()
+        self.found: Result | None = None
+        self._due = self._pause_until = 0.0
+        self._seen: object = None
+
+    def step(self, request: Survey | SurveyDirectory, changes: object = None) -> None:
+        """Start a survey if one is due, if the archive has a new base, or if the arguments have changed."""
+        now, state = self._node.clock.monotonic(), None if self._archiver is None else self._archiver.state
+        seen = (request, changes, state and (state.run, state.base_index, state.reached_ms > 0))
+        if self._slot.is_free and now >= self._pause_until and (now >= self._due or seen != self._seen):
+            self._seen, self._due = seen, now + INTERVAL_S
+            self._slot.start(request, partial(self._done, state.run if state else 0))
+
+    def times(self, reached_ms: int) -> tuple[int, ...]:
+        """Return the first and the last restorable time, if any. The archive has been written up to ``reached_ms``."""
+        found = self.found
+        if found is None or not found.last_ms:
+            return ()
+        return found.first_ms, found.last_ms if found.warning else max(found.last_ms, reached_ms)
+
+    def _done(self, run: int, result: Result) -> None:
+        now = self._node.clock.monotonic()
+        if result.error:
+            self._node.log.warning("cannot list or prune the backups and the archive", reason=result.error)
+            self._due = self._pause_until = now + INTERVAL_S / 10
+            return
+        self.found, self._pause_until = result, now + (PAUSE_S if result.last_ms else 0)
+        if result.warning and self._archiver is not None and self._archiver.state.run == run:
+            self._archiver.begin_again(result.warning)
