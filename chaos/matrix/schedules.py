@@ -1,4 +1,4 @@
-"""The crash matrix scenario for scheduled backups in a directory: registering, recording a backup, and retention."""
+"""The crash matrix scenario for scheduled backups in a directory: claiming it, recording a backup, and retention."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from chaos.matrix.faults import CellDisk
 from persistence.backup import Backup, BackupInfo, save_backup
 from persistence.errors import CorruptionError
 from persistence.files import join
-from persistence.shared_archive import SharedArchiveWriter
 from persistence.storage import Storage, parent_of
 from raftkv.backups.channel import BackUp, Destination
 from raftkv.backups.schedule import Schedule
 from raftkv.backups.take import new_directory
+from raftkv.backups.timeline import Timeline
+from raftkv.machine.lineage import Epoch, Lineage
 from raftkv.offline import repository
 
 PREFIX: Final = "data/prefix"
 GROUP: Final = repository.Group(repository.FORMAT_VERSION, CLUSTER, "aa", 1)
-REQUEST: Final = BackUp(Destination(PREFIX.encode(), GROUP, ()), 1, 1, {0: GROUP.name}, b"")
 
 
 class ScheduleScenario:
-    """Takes two backups and keeps one. Every record must have its backup, and a reported one must not be lost."""
+    """Two leaders take a backup each, and keep one. Every record must have its backup, and none reported be lost."""
 
     def __init__(self) -> None:
         self.reported_ms = 0
@@ -33,15 +33,19 @@ class ScheduleScenario:
         """Do nothing, because the run creates the prefix."""
 
     def run(self, disk: CellDisk) -> None:
-        storage = Storage(local=disk)
-        folder = repository.register(PREFIX, GROUP, storage)
-        SharedArchiveWriter(join(folder, repository.LOG), CLUSTER, storage, lambda _content: 0)
+        storage, lineage = Storage(local=disk), Lineage()
         for index in (10, 20):
-            self._back_up(storage, folder, index)
+            lineage = lineage.begin(GROUP.incarnation, Epoch(f"e{index}", index, index, index - 1, 0))
+            destination = Destination(PREFIX.encode(), GROUP, (), lineage)
+            if index == 10:
+                archive = Timeline(destination, storage, "log")
+                archive.archive()
+                archive.claim(index)
+            self._back_up(storage, destination, index)
         with new_directory(join(PREFIX, "by-hand"), storage):
             pass
 
-    def _back_up(self, storage: Storage, folder: str, index: int) -> None:
+    def _back_up(self, storage: Storage, destination: Destination, index: int) -> None:
         def save(path: str) -> dict[int, BackupInfo]:
             info = save_backup(storage, parent_of(path), path, *base(index))
             storage.confirm(path)
@@ -50,7 +54,8 @@ class ScheduleScenario:
         def report(finished_ms: int) -> None:
             self.reported_ms = finished_ms
 
-        Schedule(REQUEST, storage, folder, lambda: 1000 * index).run(save, report)
+        request = BackUp(destination, 1, 1, {0: GROUP.name}, b"", applied=index)
+        Schedule(request, Timeline(destination, storage, "backups"), lambda: 1000 * index).run(save, report)
 
     def open(self, disk: CellDisk) -> None:
         """Do nothing, because the next run of the schedule is the recovery."""
