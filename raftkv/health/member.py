@@ -55,10 +55,9 @@ KINDS: Final = {
     "snapshot_failed": Kind(18, Effect.ATTENTION, "its last snapshot failed; its log gives the cause"),
     "archive_failing": Kind(19, Effect.BACKUP, "archiving fails"),
     "archive_late": Kind(20, Effect.BACKUP, "the archive is late"),
-    "archive_gap": Kind(21, Effect.BACKUP, "the archive has a gap"),
-    "backup_failing": Kind(22, Effect.BACKUP, "the last scheduled backup failed"),
-    "backup_late": Kind(23, Effect.BACKUP, "no backup has succeeded for two intervals"),
-    "restore_test_failed": Kind(24, Effect.BACKUP, "the last restore test failed"),
+    "backup_failing": Kind(21, Effect.BACKUP, "the last scheduled backup failed"),
+    "backup_late": Kind(22, Effect.BACKUP, "no backup has succeeded for two intervals"),
+    "restore_test_failed": Kind(23, Effect.BACKUP, "the last restore test failed"),
     "unknown": Kind(255, Effect.UNHEALTHY, "it has a problem that this release does not know"),
 }
 """The kinds of problems by name, the most serious first."""
@@ -130,7 +129,6 @@ def find_problems(fields: Mapping[str, Any]) -> list[Problem]:
         "snapshot_failed": fields.get("rdb_last_bgsave_status") == "err",
         "archive_failing": explained("archive_failing", fields.get("archive_error")),
         "archive_late": lag_s > lag_s_max and f"the archive is {lag_s:.0f} s behind",
-        "archive_gap": explained("archive_gap", fields.get("archive_gap")),
         "backup_failing": explained("backup_failing", fields.get("backup_error")),
         "backup_late": backup_age_s > 2 * number("backup_interval_seconds") > 0,
         "restore_test_failed": explained("restore_test_failed", fields.get("restore_test_error")),

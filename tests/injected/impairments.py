@@ -13,7 +13,6 @@ _backup_fields = {}
 BACKUP_FIELDS = {
     "archive_failing": {"archive_error": "no space"},
     "archive_late": {"archive_lag_seconds": "9000.0"},
-    "archive_gap": {"archive_gap": "entry 7"},
     "backup_failing": {"backup_error": "no space"},
     "backup_late": {"backup_interval_seconds": 60, "backup_age_seconds": 121},
     "restore_test_failed": {"restore_test_error": "another digest"},

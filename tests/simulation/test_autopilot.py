@@ -103,6 +103,19 @@ def test_a_learner_that_keeps_crashing_is_not_promoted(make_world):
     world.settle()
 
 
+def test_a_learner_is_not_promoted_while_it_reports_a_serious_problem(make_world):
+    world = make_world(3)
+    leader = world.leader().replica
+    leader.autopilot.reported_problem = lambda member: leader.placement.problem_of(member, strict=True)
+    placement = world.operator.start_new().replica.placement
+    placement.set_problem("disk_full")
+    world.desire("n1", "n2", "n3", "n4")
+    world.run(3 * STABLE_S)
+    assert (world.latest.voters, world.status.waiting) == (("n1", "n2", "n3"), "n4 is unhealthy: its disk is full")
+    placement.set_problem("backup_failing")
+    world.settle()
+
+
 def test_the_time_while_autopilot_was_off_does_not_count_as_stable(make_world):
     world = make_world(3)
     learner = world.operator.start_new()

@@ -67,6 +67,9 @@ class Membership:
         """
         down = sum(bool(member["voter"]) and not member["connected"] for member in self.members)
         text = _pluralize(self.voters, "voter") + (f", {down} not connected" if down else "")
+        connected = [member for member in self.members if member["voter"] and member["connected"]]
+        if unhealthy := sum(member.get("state", "up") != "up" for member in connected):
+            text, down = f"{text}, {unhealthy} unhealthy", down + unhealthy
         if not self.fields["leader_id"]:
             return text
         spare = (self.voters - 1) // 2 - down

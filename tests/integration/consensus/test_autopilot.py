@@ -14,6 +14,7 @@ from raftkv.admin.endpoint import Endpoint
 from raftkv.errors import RaftKVError
 from tests.forks import FORKS
 from tests.integration.load_checks import check_load
+from tests.ports import free_ports
 
 
 def run(cluster, *words, at=None):
@@ -201,6 +202,18 @@ def test_a_node_without_a_leader_cannot_permit_the_restart_of_another(make_clust
     cluster.join(1)
     done = run(cluster, "restart-permit", "n1", "--timeout", "5", at=1)
     assert (done.returncode, "no leader was found" in done.stderr) == (1, True)
+
+
+def test_a_caller_that_reaches_only_a_minority_cannot_restart_a_member_of_the_majority(make_cluster):
+    cluster = make_cluster(3, faults=True)
+    with cluster.connect(0) as connection:
+        connection.request("FAULT", "CUT", "n2", "n3")
+    cluster.wait_until(lambda: not cluster.status(0)["leader_id"], "n1 is alone")
+    nodes = [endpoints(cluster)[0], *(Endpoint("127.0.0.1", port) for port in free_ports(2))]
+    with pytest.raises(RaftKVError, match="no leader was found"):
+        request_restart(nodes, "n2")
+    cluster.kill(2)
+    request_restart(nodes, "n2", stopped=["n3"])
 
 
 def test_invalid_requests_name_their_cause(make_cluster):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import nullcontext
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +14,8 @@ from raftkv.admin.connection import ReplyError
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.cluster import survey
 from raftkv.cli.cluster.members import health_text
-from raftkv.health import Report, assess
+from raftkv.consensus import placement
+from raftkv.health import KINDS, Report, assess, restart_refusal
 from tests.unit.cli.test_cluster import group, member
 
 DEAD = member("n4", "learner", connected=0)
@@ -46,10 +49,57 @@ def follower(name, status=None, confirmed=False, **fields):
         ([leader(DEAD, status={"incarnation_conflict": "on n4"})], "degraded: n1 reports: on n4"),
         ([leader(), follower("n2", {"incarnation_conflict": "on n4"}, confirmed=True)], "degraded: n2 reports: on n4"),
         ([follower("n2", {"bootstrapping": "start n3"}, leader_id="")], "unavailable: n2 reports: start n3"),
+        ([leader(status={"digest_conflict": "no majority"})], "degraded: n1 reports: digest conflict"),
+        ([leader(status={"bad_values": ["key"]})], "degraded: n1 reports: it holds values"),
+        ([leader(status={"commit_index": 5000, "applied_index": 1})], "degraded: n1 is lagging: 4999 committed"),
+        ([leader(status={"problems": ["future: new"]})], "degraded: n1 reports: new"),
+        ([leader(status={"problems": ["data_loss: restore it"]})], "unavailable: restore it"),
+        ([replace(leader(), info={"archive_error": "no space"})], "degraded: n1 reports: archiving fails: no space"),
+        ([leader(member("n4", problem="stalled"))], "degraded: n4 reports: its disk has stalled"),
+        ([leader(member("n4", last_contact_ms=2000))], "degraded: n4 is unresponsive"),
+        ([leader(member("n4", last_contact_ms=2000), heartbeat_ms=1000)], "healthy"),
     ],
 )
 def test_verdict(reports, first):
     assert health_text(assess(reports)).startswith(first)
+
+
+def test_an_unhealthy_voter_lowers_the_fault_tolerance():
+    text = health_text(assess([leader(), follower("n2", {"may_lack_entries": 1}, confirmed=True)]))
+    assert "3 voters, 1 unhealthy, none more may fail" in text
+
+
+def test_a_broken_link_between_followers_degrades_the_cluster():
+    cut = replace(follower("n2", confirmed=True), membership=group(members=[member("n3", lag=-1, connected=0)]))
+    assert assess([leader(), cut, follower("n3", confirmed=True)]).reasons == ["n2 has no link to n3"]
+
+
+def test_the_restorable_times_are_those_of_the_copy_that_reaches_furthest():
+    def archiving(report, first, last):
+        return replace(
+            report, info={"archive_enabled": "1", "restorable_first_time": first, "restorable_last_time": last}
+        )
+
+    reports = [archiving(leader(), "1", "60"), archiving(follower("n2", confirmed=True), "90", "120")]
+    assert "\nrestorable from 1970-01-01 00:01:30 to 1970-01-01 00:02:00 UTC\n" in health_text(assess(reports))
+    assert "\nno restorable time is known\n" in health_text(assess([archiving(leader(), "0", "0")]))
+
+
+def test_members_with_full_disks_may_restart_in_turn():
+    voters = ("n1", "n2", "n3")
+    full = dict.fromkeys(voters, "disk_full")
+    assert not restart_refusal("n1", voters, full, is_growing=False)
+    assert restart_refusal("n1", voters, full | {"n1": ""}, is_growing=False)
+    assert restart_refusal("n1", voters, full | {"n2": "lagging"}, is_growing=False)
+
+
+def test_every_kind_of_problem_has_its_own_code_and_is_documented():
+    manual = (Path(__file__).parents[3] / "docs/operations/monitoring.md").read_text(encoding="utf-8")
+    assert len(
+        {kind.code for kind in KINDS.values()} - {placement.HEALTHY, placement.STALLED, placement.CUT_OFF}
+    ) == len(KINDS)
+    for name, kind in KINDS.items():
+        assert re.search(rf"\| `{kind.effect.name.lower()}` \|.*`{name}`", manual), name
 
 
 def placed(round_trip_us, **fields):
