@@ -170,6 +170,10 @@ class ReplicationStatus:
     """Whether the latest configuration is still uncommitted."""
     cut: tuple[str, ...] = ()
     """The peers that this node blocks to simulate a partition."""
+    may_lack_entries: bool = False
+    """Whether this node may have lost acknowledged entries, and has not caught up with a leader since."""
+    election_waiting: str = ""
+    """Why this node is not elected although a majority would vote for it, with the remedy; otherwise empty."""
     stalled: bool = False
     """Whether the log or apply has waited too long for the disk."""
     problem: str = ""

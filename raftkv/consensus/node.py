@@ -174,7 +174,6 @@ class RaftNode:
         self.replica.snapshots.receiver.on_end = self._on_received
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
         self.replica.state_repair.on_repaired.append(self._on_repaired)
-        self.replica.autopilot.reported_problem = lambda member: self.replica.placement.problem_of(member, strict=True)
         self.replica.placement.understands = self._understands_placement
         self.replica.placement.on_transfer = self._on_preferred_transfer
 
@@ -547,6 +546,8 @@ class RaftNode:
             configuration_index=configuration.index,
             changing=replica.membership.busy,
             cut=self.links.severed,
+            may_lack_entries=replica.may_lack_entries,
+            election_waiting=replica.election.waiting,
             stalled=replica.stall.stalled or replica.stall.apply_stalled,
             problem=replica.placement.problem_of(self.me.node_id),
             zone=replica.placement.zone,

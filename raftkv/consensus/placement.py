@@ -32,7 +32,7 @@ from raftkv.consensus.replication import Replication
 from raftkv.consensus.stall import StallGuard
 from raftkv.consensus.transport.messages import PlacementReport
 from raftkv.errors import RaftKVError
-from raftkv.health import KINDS, is_healthy
+from raftkv.health import KINDS, is_healthy, most_serious
 
 REPORT_S: Final = 1.0
 STABLE_S: Final = 10.0
@@ -218,7 +218,7 @@ class Placement:
         if not self._is_fresh(peer):
             return "lagging" if strict and self.is_active and self.understands(name) else ""
         is_behind = peer.misses >= MISSES_MAX or (strict and (not peer.keeps_up or peer.health == CUT_OFF))
-        return "lagging" if is_behind and (is_healthy(peer.problem) or peer.problem == "disk_full") else peer.problem
+        return most_serious([peer.problem, "lagging"]) if is_behind else peer.problem
 
     def rank(self, name: str) -> int:
         """Rank a voter as the successor of this leader, which has to give up leadership now.
@@ -291,7 +291,7 @@ class Placement:
         problem = self.problem_of(core.node_id)
         if not is_healthy(problem):
             return KINDS[problem].code
-        if core.apply_paused or core.state_invalid or self._membership.repairing:
+        if core.apply_paused or core.state_invalid:
             return KINDS["paused"].code  # at once, before the server has noticed
         if now < self._stalled_until:
             return STALLED

@@ -4,7 +4,7 @@ Commands, probes, metrics, the console, autopilot and the operator only collect 
 """
 
 from raftkv.health.cluster import DEGRADED, FAILED, HEALTHY, UNAVAILABLE, Health, Report, assess, best_view
-from raftkv.health.member import KINDS, Effect, Problem, find_problems, is_healthy, why_not_serving
+from raftkv.health.member import KINDS, Effect, Problem, find_problems, is_healthy, most_serious, why_not_serving
 from raftkv.health.restarts import restart_refusal
 from raftkv.health.shards import assess_shards
 
@@ -23,6 +23,7 @@ __all__ = [
     "best_view",
     "find_problems",
     "is_healthy",
+    "most_serious",
     "restart_refusal",
     "why_not_serving",
 ]

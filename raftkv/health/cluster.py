@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import combinations
 from typing import Any, Final, Literal
 
-from raftkv.health.member import LAG_MAX, Effect, Problem, find_problems, is_healthy
+from raftkv.health.member import LAG_MAX, Effect, Problem, find_problems, is_healthy, most_serious
 
 HEALTHY: Final = "healthy"
 DEGRADED: Final = "degraded"
@@ -132,11 +132,11 @@ def assess(reports: Sequence[Report]) -> Health:
         if member["role"] == "none":
             continue
         if state not in FAILED:
-            running[name] = state if state == "lagging" else listed[0].kind if listed else ""
+            running[name] = state if state == "lagging" else most_serious([item.kind for item in listed])
         if detail:
             problems.append(f"{'' if member['voter'] else 'learner '}{name} is {state}: {detail}")
         found[name] = [item for item in listed if not detail or item.effect < Effect.UNHEALTHY]
-    outage = _outage(view, members, confirmed=confirmed)
+    outage = _outage(view, members, reports, confirmed=confirmed)
     outages = [outage] if outage else []
     outages += [f"writes that need disk space are rejected: {alarm}" for alarm in view.status.get("alarms", ())]
     outages += [item.text for item in view.problems if item.kind in {"memory_full", "data_loss"}]
@@ -261,7 +261,7 @@ def _why_behind(member: Fields, problems: list[Problem], *, failed_barrier: bool
     return next((problem.text for problem in problems if problem.kind == "lagging"), "")
 
 
-def _outage(view: Report, members: list[Fields], *, confirmed: bool) -> str:
+def _outage(view: Report, members: list[Fields], reports: Sequence[Report], *, confirmed: bool) -> str:
     """Return the reason why writes cannot be committed and applied, or an empty string if they can."""
     voters = [member for member in members if member["voter"]]
     up, quorum = sum(voter["state"] not in FAILED for voter in voters), len(voters) // 2 + 1
@@ -274,6 +274,8 @@ def _outage(view: Report, members: list[Fields], *, confirmed: bool) -> str:
         waiting = ", ".join(view.status["waiting_for"])
         return "apply is paused after a failed entry" + (f", waiting for {waiting}" if waiting else "")
     if not leader:
+        if waits := [f"{item.node}: {text}" for item in reports if (text := item.status.get("election_waiting"))]:
+            return f"no leader: {waits[0]}"
         return f"no leader: {up} of {len(voters)} voters are up, but no quorum has elected one; check their links"
     if not confirmed and view.confirmed is not None:
         return f"leader {leader} gets no confirmation from a quorum; check the members' links and disks"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
@@ -39,7 +39,7 @@ class Kind(NamedTuple):
 KINDS: Final = {
     "halted": Kind(6, Effect.NOT_SERVING, "it has stopped serving"),
     "paused": Kind(2, Effect.NOT_SERVING, "it is paused or under repair"),
-    "repairing": Kind(7, Effect.NOT_SERVING, "it waits to be readmitted"),
+    "repairing": Kind(7, Effect.NOT_SERVING, "it is being readmitted"),
     "data_loss": Kind(8, Effect.NOT_SERVING, "its shard has lost its data"),
     "not_member": Kind(9, Effect.NOT_SERVING, "it has not joined"),
     "stopping": Kind(1, Effect.UNHEALTHY, "it is shutting down"),
@@ -87,6 +87,13 @@ class Problem(NamedTuple):
 def is_healthy(kind: str) -> bool:
     """Return whether a member is healthy, given the kind of its most serious problem or an empty string."""
     return not kind or KINDS[kind].effect < Effect.UNHEALTHY
+
+
+def most_serious(kinds: Collection[str]) -> str:
+    """Return the kind that stands for all of a member's problems, or an empty string if there are none."""
+    # A repair ends with the member's promotion, so it must not hide a problem that should hold the promotion back.
+    found = [kind for kind in KINDS if kind in kinds]
+    return min(found, key=lambda kind: (is_healthy(kind), kind == "repairing"), default="")
 
 
 def why_not_serving(problems: Iterable[Problem]) -> str:

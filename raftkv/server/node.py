@@ -17,6 +17,7 @@ from persistence.directory import DataDirectory
 from raftkv import __version__, fast
 from raftkv.config import Settings
 from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.health import most_serious
 from raftkv.replicator import Applied
 from raftkv.server.access import AccessControl, BootstrapUsers
 from raftkv.server.client_state import Accounting, ClientRegistry
@@ -148,7 +149,7 @@ class ServerNode:
         """Let the other members know this node's most serious problem."""
         if self.now >= self._health_due:
             self._health_due = self.now + HEALTH_CHECK_S
-            self.group.raft.replica.placement.set_problem(next((item.kind for item in own_problems(self)), ""))
+            self.group.raft.replica.placement.set_problem(most_serious([item.kind for item in own_problems(self)]))
 
     def _expose(self, group: RaftGroup) -> None:
         """Make commands and connections use the components of this Raft group.

@@ -103,16 +103,15 @@ def test_a_learner_that_keeps_crashing_is_not_promoted(make_world):
     world.settle()
 
 
-def test_a_learner_is_not_promoted_while_it_reports_a_serious_problem(make_world):
+@pytest.mark.parametrize("harmless", ["backup_failing", "repairing"])
+def test_a_learner_is_not_promoted_while_it_reports_a_serious_problem(make_world, harmless):
     world = make_world(3)
-    leader = world.leader().replica
-    leader.autopilot.reported_problem = lambda member: leader.placement.problem_of(member, strict=True)
     placement = world.operator.start_new().replica.placement
     placement.set_problem("disk_full")
     world.desire("n1", "n2", "n3", "n4")
     world.run(3 * STABLE_S)
     assert (world.latest.voters, world.status.waiting) == (("n1", "n2", "n3"), "n4 is unhealthy: its disk is full")
-    placement.set_problem("backup_failing")
+    placement.set_problem(harmless)
     world.settle()
 
 

@@ -266,7 +266,7 @@ def _row(member: Fields, membership: Membership) -> list[str]:
         last_contact,
         member["client_address"] or "?",
         member["peer_address"] or "?",
-        member["disk"] or "?",
+        member["disk"][:16] or "?",
         ", ".join(notes),
     ]
 

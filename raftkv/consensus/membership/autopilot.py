@@ -25,6 +25,7 @@ from typing import Final
 from raftkv.consensus.core import Core
 from raftkv.consensus.membership.configuration import Change, Configuration, Permit
 from raftkv.consensus.membership.manager import Done, Membership
+from raftkv.consensus.placement import Placement
 from raftkv.consensus.replication import Replication
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.health import KINDS, is_healthy, restart_refusal
@@ -41,15 +42,14 @@ PERMIT_S: Final = 120.0
 class Autopilot:
     """Tracks the health of the members on the leader, and proposes the changes that follow from it."""
 
-    def __init__(self, core: Core, replication: Replication, membership: Membership) -> None:
+    def __init__(self, core: Core, replication: Replication, membership: Membership, placement: Placement) -> None:
         self._core = core
         self._replication = replication
         self._membership = membership
+        self._placement = placement
         self.stable_s = max(STABLE_S, 2 * core.timing.election_max_s)
         self.boot_of: Callable[[str], str] = lambda _member: ""
         """Returns the id of a member's current process, or an empty string if it is unknown."""
-        self.reported_problem: Callable[[str], str] = lambda _member: ""
-        """Returns the kind of the most serious problem in a member's last report, or an empty string."""
         self._term = -1
         self._due_index = self._next_due_index = 0
         """The commit index at the last two samples. A healthy member holds the older one."""
@@ -79,7 +79,11 @@ class Autopilot:
         holds_log = (
             progress and not (progress.needs_snapshot or progress.probing) and progress.match_index >= self._due_index
         )
-        return self.reported_problem(member) if holds_log or member == self._core.node_id else "lagging"
+        kind = (
+            self._placement.problem_of(member, strict=True) if holds_log or member == self._core.node_id else "lagging"
+        )
+        # A readmitted learner is under repair until it is promoted.
+        return "" if kind == "repairing" and member not in self._core.voters else kind
 
     def _is_healthy(self, member: str) -> bool:
         return self._is_running(member) and is_healthy(self._kind_of_problem(member))

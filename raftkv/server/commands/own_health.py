@@ -48,6 +48,8 @@ def _fields(node: Node) -> dict[str, Any]:
         "data_loss": node.shards.data_loss,
         "not_member": "" if status.is_member else _how_to_join(node, status),
         "digest_conflict": node.integrity.unresolved,
+        "may_lack_entries": status.may_lack_entries,
+        "election_waiting": status.election_waiting,
         "stalled": status.stalled,
         "commit_index": status.commit_index,
         "applied_index": status.applied_index,

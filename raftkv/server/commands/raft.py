@@ -101,6 +101,8 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"failed_index": status.failed_index,
         b"waiting_for": [item.encode() for item in status.waiting_for],
         b"repairing": status.repairing.encode(),
+        b"may_lack_entries": int(status.may_lack_entries),
+        b"election_waiting": status.election_waiting.encode(),
         b"incarnation": status.incarnation.encode(),
         b"incarnation_conflict": status.incarnation_conflict.encode(),
         b"bootstrapping": status.bootstrapping.encode(),

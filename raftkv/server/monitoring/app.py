@@ -206,7 +206,9 @@ async def _ready(request: web.Request) -> web.StreamResponse:
 
 async def _ready_eventual(request: web.Request) -> web.StreamResponse:
     node = request.app[_NODE]
-    reason = "no database is eventual" if node.eventual is None else node.eventual.why_not_ready()
+    reason = (
+        "no database is eventual" if node.eventual is None else node.eventual.why_not_ready() or node.access.lacks_users
+    )
     body: dict[str, Any] = {"status": "not ready" if reason else "ready", "node": node.settings.node_id}
     return _json(body | ({"reason": reason} if reason else {}) | _findings(node), 503 if reason else 200)
 
@@ -241,7 +243,7 @@ async def _probe(node: Node, barriers: _Barriers) -> str:
     if reason := why_not_serving(own_problems(node)):
         return reason
     if not status.leader_id:
-        return status.incarnation_conflict or status.bootstrapping or "no leader is known"
+        return status.incarnation_conflict or status.bootstrapping or status.election_waiting or "no leader is known"
     if not status.voter:
         return "this node is a learner: it is not ready for clients until it has caught up and been promoted"
     error = await barriers.run()

@@ -226,6 +226,8 @@ class TestRaft:
             b"autopilot_waiting": b"",
             b"leader_preference": b"",
             b"problems": [],
+            b"may_lack_entries": 0,
+            b"election_waiting": b"",
             b"alarms": [],
             b"cut": [],
             b"halted": b"",

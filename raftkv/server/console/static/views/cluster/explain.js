@@ -39,8 +39,9 @@ export function explain(cluster) {
   const { leader, quorum, voters } = cluster;
   const majority = `${quorum} of ${voters} voters`;
   const connected = connectedVoters(cluster);
+  const reasons = cluster.reasons.map((reason) => `${reason}.`).join(" ");
   if (!leader && connected >= quorum) {
-    const text = `There is no leader. The first node to win the votes of ${majority} leads the next term. Writes wait until then.`;
+    const text = `There is no leader. The first node to win the votes of ${majority} leads the next term. Writes wait until then. Status: ${reasons}`;
     return { title: "Electing a leader", tone: "warn", text };
   }
   if (!leader) {
@@ -49,7 +50,6 @@ export function explain(cluster) {
       "Linearizable reads and writes fail here until nodes return. Eventual databases stay writable.";
     return { title: "No quorum", tone: "danger", text };
   }
-  const reasons = cluster.reasons.map((reason) => `${reason}.`).join(" ");
   if (cluster.health === "unavailable") return { title: "Unavailable", tone: "danger", text: `Writes fail: ${reasons}` };
   const spare = cluster.healthy_voters - quorum;
   const margin = spare > 0 ? `The cluster can lose ${spare} voter${spare > 1 ? "s" : ""}.` : "It has no healthy voter to spare.";
