@@ -31,15 +31,19 @@ LOG_LINES_SHOWN: Final = 40
 T = TypeVar("T")
 
 
+class DeadlineError(AssertionError):
+    """A condition did not hold in time."""
+
+
 def wait_until(condition: Callable[[], T | None], what: str, within_s: float = 30.0) -> T:
-    """Poll ``condition`` and return its first truthy value. Raise AssertionError on a timeout."""
+    """Poll ``condition`` and return its first truthy value. Raise DeadlineError on a timeout."""
     deadline = time.monotonic() + within_s
     while True:
         value = condition()
         if value:
             return value
         if time.monotonic() > deadline:
-            raise AssertionError(f"timed out after {within_s:g} s waiting for: {what}")
+            raise DeadlineError(f"timed out after {within_s:g} s waiting for: {what}")
         time.sleep(POLL_S)
 
 
@@ -96,6 +100,8 @@ class Cluster:
         self.password = str(settings.get("requirepass", ""))
         self.processes: list[subprocess.Popen[bytes] | None] = [None] * len(self.members)
         self.paused: set[int] = set()
+        self.probe_timeout_s = probe.REQUEST_TIMEOUT_S
+        """How long a node may take to answer one probe."""
         self.may_diverge = False
         """Set by tests that make a replica diverge. Otherwise :meth:`wait_converged` fails even for a repaired
         divergence.
@@ -223,16 +229,21 @@ class Cluster:
         """Return a node's RAFT.STATUS, or only the given ``fields``, as text. Return None if the node does
         not reply.
         """
-        return probe.status(self.members[node].client, *fields, password=self.password)
+        return probe.status(self.members[node].client, *fields, password=self.password, timeout_s=self.probe_timeout_s)
+
+    def serves(self, node: int) -> bool:
+        """Return whether a node answers a linearizable read."""
+        return probe.serves(self.members[node].client, password=self.password, timeout_s=self.probe_timeout_s)
 
     def leader(self, within_s: float = 30.0) -> int:
         """Wait for a leader that serves a linearizable read, and return its index."""
 
         def found() -> tuple[int] | None:
-            indexes = self.running
+            if not (indexes := self.running):
+                self.assert_alive()
             here = [self.members[node].client for node in indexes]
-            best = probe.leader(here, password=self.password)
-            if best is None or not probe.serves(here[best], password=self.password):
+            best = probe.leader(here, password=self.password, timeout_s=self.probe_timeout_s)
+            if best is None or not self.serves(indexes[best]):
                 return None
             return (indexes[best],)
 
@@ -251,7 +262,7 @@ class Cluster:
 
         def ready() -> bool:
             self.assert_alive()
-            return all(probe.serves(self.members[node].client, password=self.password) for node in self.running)
+            return all(map(self.serves, self.running))
 
         leader = self.leader(within_s)
         wait_until(ready, "every running node serves", max(0.0, deadline - time.monotonic()))

@@ -307,7 +307,9 @@ class Load:
         """Return a client for a single node that raises on a connection failure instead of retrying."""
         stopped = threading.Event()
         stopped.set()
-        reader = RedisPyClient([address], 0, stopped, database=database, password=self.password, user=self.user)
+        reader = RedisPyClient(
+            [address], 0, stopped, database=database, password=self.password, user=self.user, timeout_s=LONG_TIMEOUT_S
+        )
         return self._padding(reader, database)
 
 

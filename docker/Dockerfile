@@ -49,7 +49,8 @@ ENV PATH=/opt/raftkv/bin:$PATH RAFTKV_CONFIG=/opt/raftkv/image/raftkv.toml RAFTK
 EXPOSE 7379 8379 17379
 # /health, not /ready, because many supervisors restart unhealthy containers. A restart helps a halted node, but harms one
 # that is loading its data or waiting for its peers.
-HEALTHCHECK --interval=5s --timeout=5s --retries=6 CMD ["python", "-IS", "/opt/raftkv/image/probe.py", "/health"]
+HEALTHCHECK --interval=5s --timeout=5s --retries=6 --start-period=5m \
+    CMD ["python", "-IS", "/opt/raftkv/image/probe.py", "/health"]
 ENTRYPOINT ["raftkv"]
 CMD ["server"]
 

@@ -42,15 +42,11 @@ services:
 
   chaos:
     <<: *node
-    depends_on:
-      n1: {condition: service_healthy}
-      n2: {condition: service_healthy}
-      n3: {condition: service_healthy}
-      n4: {condition: service_healthy}
-      n5: {condition: service_healthy}
+    # The run waits for the nodes itself. If Compose gave up on one, it would exit with 1, which means an invalid history.
+    depends_on: [n1, n2, n3, n4, n5]
     command: >-
       chaos run --workload ${WORKLOAD:-append} --nemesis ${NEMESIS:-partition,slow,lossy} --time ${TIME:-60}
-      --toxiproxy http://toxiproxy:8474 --node-log /nodes/{node}/node.log
+      --wait ${WAIT:-600} --toxiproxy http://toxiproxy:8474 --node-log /nodes/{node}/node.log
       --cluster toxiproxy:7401,toxiproxy:7402,toxiproxy:7403,toxiproxy:7404,toxiproxy:7405
     healthcheck: {disable: true}
     volumes: [runs:/var/lib/raftkv, "n1:/nodes/n1:ro", "n2:/nodes/n2:ro", "n3:/nodes/n3:ro", "n4:/nodes/n4:ro", "n5:/nodes/n5:ro"]

@@ -7,12 +7,14 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
-from chaos.cluster import wait_until
-from chaos.run.targets import CONVERGED_WITHIN_S, Ability
+from chaos.cluster import POLL_S, DeadlineError, wait_until
+from chaos.run.targets import CONVERGED_WITHIN_S, PROBE_TIMEOUT_S, Ability
 from chaos.run.tier_probe import TierProbe
 from chaos.toxiproxy.mesh import Mesh
 from raftkv.admin import probe
@@ -24,8 +26,8 @@ NODE: Final = re.compile(r"n\d+")
 """The pattern of the service names of nodes in a compose file."""
 CLIENT_PORT: Final = "7379/tcp"
 TOXIPROXY_PORT: Final = "8474/tcp"
-FIRST_CONTACT_S: Final = 10.0
-"""Longer than a later probe, because a node hashes a password when it first sees it."""
+
+T = TypeVar("T")
 
 
 class AttachedCluster:
@@ -36,36 +38,50 @@ class AttachedCluster:
     kind: str = "attached"
 
     def __init__(
-        self, addresses: Sequence[str], password: str = "", toxiproxy: str = "", user: str = "", node_log: str = ""
+        self,
+        addresses: Sequence[str],
+        password: str = "",
+        toxiproxy: str = "",
+        user: str = "",
+        node_log: str = "",
+        wait_s: float = 0.0,
     ) -> None:
-        """Connect to the cluster. Raise ConfigError if no node replies.
+        """Wait until all nodes serve. Raise ConfigError if none replies within ``wait_s``, or else DeadlineError.
 
         ``node_log`` is the path of the log files, with ``{node}`` as a placeholder for the node id.
         """
         self._node_log = node_log
         self.tiers: Sequence[TierProbe] = ()
         self.abilities: frozenset[Ability] = frozenset({"commands", "links"} if toxiproxy else {"commands"})
-        self._mesh = Mesh.found(toxiproxy) if toxiproxy else None
+        self._mesh = _find_mesh(toxiproxy, wait_s) if toxiproxy else None
         self.addresses: Sequence[str] = list(addresses)
         self.user, self.password = user, password
         try:
             self._endpoints = [split_address(address) for address in self.addresses]
         except ValueError as error:
             raise ConfigError(f"--cluster {error}; use dev, redis, valkey, compose or HOST:PORT,...") from error
-        found = [
-            probe.status(endpoint, "node", password=password, user=user, timeout_s=FIRST_CONTACT_S)
-            for endpoint in self._endpoints
-        ]
-        if not any(found):
+        try:
+            wait_until(lambda: any(self._fields(node, "node") for node in self.present), "a node", wait_s)
+        except DeadlineError:
             raise ConfigError(
                 f"no raftkv node answers at {', '.join(self.addresses)}; check that it is running, and check the user, the password, --tls and the certificates"
-            )
-        self.names: Sequence[str] = [
-            (item or {}).get("node", address) for item, address in zip(found, self.addresses, strict=True)
-        ]
+            ) from None
+        found = self._wait_each(lambda node: self._fields(node, "node"), "answers", wait_s)
+        self.names: Sequence[str] = [item["node"] for item in found]
+        self._wait_each(self._serves, "serves", wait_s)
 
-    def _fields(self, node: int, *fields: str) -> dict[str, str] | None:
-        return probe.status(self._endpoints[node], *fields, password=self.password, user=self.user)
+    def _fields(self, node: int, *fields: str, timeout_s: float = PROBE_TIMEOUT_S) -> dict[str, str] | None:
+        return probe.status(self._endpoints[node], *fields, password=self.password, user=self.user, timeout_s=timeout_s)
+
+    def _serves(self, node: int) -> bool:
+        return probe.serves(self._endpoints[node], password=self.password, user=self.user, timeout_s=PROBE_TIMEOUT_S)
+
+    def _wait_each(self, condition: Callable[[int], T | None], what: str, at_least_s: float = 0.0) -> list[T]:
+        """Wait for one node after the other, so that a missed probe does not undo those of the nodes before it."""
+        within_s = max(at_least_s, CONVERGED_WITHIN_S)
+        return [
+            wait_until(partial(condition, node), f"{self.addresses[node]} {what}", within_s) for node in self.present
+        ]
 
     @property
     def present(self) -> list[int]:
@@ -95,10 +111,16 @@ class AttachedCluster:
         raise NotImplementedError
 
     def leader(self) -> int:
-        return probe.wait_leader(self._endpoints, password=self.password, user=self.user, within_s=CONVERGED_WITHIN_S)
+        return probe.wait_leader(
+            self._endpoints,
+            password=self.password,
+            user=self.user,
+            within_s=CONVERGED_WITHIN_S,
+            timeout_s=PROBE_TIMEOUT_S,
+        )
 
     def status(self, node: int) -> dict[str, str] | None:
-        return self._fields(node, "role", "term")
+        return self._fields(node, "role", "term", timeout_s=probe.REQUEST_TIMEOUT_S)
 
     def execute(self, node: int, *args: str) -> Any:
         with Connection(*self._endpoints[node], timeout_s=10.0) as connection:
@@ -108,18 +130,16 @@ class AttachedCluster:
     def heal(self) -> None:
         if self._mesh is not None:
             self._mesh.heal()
-
-        def serve() -> bool:
-            return all(probe.serves(endpoint, password=self.password, user=self.user) for endpoint in self._endpoints)
-
-        wait_until(serve, "all nodes serve", CONVERGED_WITHIN_S)
+        self._wait_each(self._serves, "serves")
 
     def settle(self) -> None:
-        def same() -> bool:
-            found = [self._fields(node, "applied_index", "commit_index") for node in self.present]
-            return all(found) and len({value for item in found if item for value in item.values()}) == 1
-
-        wait_until(same, "all nodes have applied the same entries", CONVERGED_WITHIN_S)
+        """Wait for the entries that are committed now. Other clients may keep adding more."""
+        found = self._wait_each(lambda node: self._fields(node, "commit_index"), "answers")
+        index = max(int(item["commit_index"]) for item in found)
+        self._wait_each(
+            lambda node: int((self._fields(node, "applied_index") or {}).get("applied_index", -1)) >= index,
+            f"has applied entry {index}",
+        )
 
     def _log_of(self, name: str) -> Path:
         return Path(self._node_log.replace("{node}", name))
@@ -144,7 +164,7 @@ class ComposeCluster(AttachedCluster):
     has one.
     """
 
-    def __init__(self, project: str, password: str = "", user: str = "") -> None:
+    def __init__(self, project: str, password: str = "", user: str = "", wait_s: float = 0.0) -> None:
         """Find the containers of ``project``, or of the only project if the name is empty. Raise ConfigError on
         failure.
         """
@@ -154,13 +174,13 @@ class ComposeCluster(AttachedCluster):
         toxiproxy = ""
         if "toxiproxy" in services:
             toxiproxy = f"http://{_published(services['toxiproxy'], TOXIPROXY_PORT)}"
-            clients = Mesh.found(toxiproxy).clients
+            clients = _find_mesh(toxiproxy, wait_s).clients
             addresses = [_published(services["toxiproxy"], f"{split_address(clients[name])[1]}/tcp") for name in nodes]
         else:
             addresses = [_published(container, CLIENT_PORT) for container in self._containers]
         self._down: set[int] = set()
         self._paused: set[int] = set()
-        super().__init__(addresses, password, toxiproxy, user)
+        super().__init__(addresses, password, toxiproxy, user, wait_s=wait_s)
         self.kind = "compose"
         self.abilities |= {"processes"}
 
@@ -208,6 +228,18 @@ class ComposeCluster(AttachedCluster):
             with log.open("a", encoding="utf-8") as file:
                 file.write(_docker("logs", container, include_stderr=True))
         return list(self.names)
+
+
+def _find_mesh(url: str, wait_s: float) -> Mesh:
+    """Attach to a toxiproxy that may still be starting. Raise ConfigError after ``wait_s``."""
+    deadline = time.monotonic() + wait_s
+    while True:
+        try:
+            return Mesh.found(url)
+        except ConfigError:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(POLL_S)
 
 
 def _docker(*args: str, include_stderr: bool = False) -> str:

@@ -7,12 +7,16 @@ from __future__ import annotations
 
 import shlex
 import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
 from raftkv.admin.tls_options import connects
+from raftkv.errors import RaftKVError
 
 app = typer.Typer(
     help="Run Jepsen-style tests: inject faults into a cluster under load and check the history.", no_args_is_help=True
@@ -159,6 +163,12 @@ def run(
             help="Shell command to run at the start and end of each fault, with CHAOS_PHASE, CHAOS_FAULT and CHAOS_WHAT in its environment.",
         ),
     ] = "",
+    wait: Annotated[
+        int,
+        typer.Option(
+            "--wait", metavar="SECONDS", min=0, help="Wait this long for your cluster and its toxiproxy to start."
+        ),
+    ] = 0,
     node_log: Annotated[
         str,
         typer.Option(
@@ -174,11 +184,10 @@ def run(
     """Run clients against a cluster while injecting faults, then check the history.
 
     Writes history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: valid; 1: invalid, or the cluster
-    did not recover; 2: the run could not start; 3: unknown, because part of the history could not be checked,
-    or the run did not exercise what it was to test.
+    never recovered; 2: the run could not start or finish; 3: unknown, because part of the history could not be checked,
+    the cluster recovered late, or the run did not exercise what it was to test.
     """
     from chaos.run.start import RunOptions, start
-    from raftkv.errors import RaftKVError
 
     options = RunOptions(
         workload,
@@ -205,12 +214,10 @@ def run(
         redis_wait,
         features,
         hash_tags,
+        wait,
     )
-    try:
+    with _without_verdict("raftkv chaos"):
         validity = start(options)
-    except RaftKVError as error:
-        print(f"raftkv chaos: {error}", file=sys.stderr)
-        raise typer.Exit(2) from None
     raise typer.Exit(EXIT_CODES[validity])
 
 
@@ -309,14 +316,10 @@ def table(
     """
     from chaos.document import MarkedRegion
     from chaos.run import table as made
-    from raftkv.errors import RaftKVError
 
-    try:
+    with _without_verdict("raftkv chaos table", ValueError):
         section = None if document is None else MarkedRegion(document, "chaos")
         validity, text = made.run(nemesis.split(",") if nemesis else made.GROUPS, seconds, times, runs)
-    except (ValueError, RaftKVError) as error:
-        print(f"raftkv chaos table: {error}", file=sys.stderr)
-        raise typer.Exit(2) from None
     if section is None:
         print(text)
     else:
@@ -338,13 +341,9 @@ def plants(
     Exit code 1 if a bug was not detected.
     """
     from chaos.run.bug_detection import detect_all
-    from raftkv.errors import RaftKVError
 
-    try:
+    with _without_verdict("raftkv chaos plants"):
         caught = detect_all(name, runs)
-    except RaftKVError as error:
-        print(f"raftkv chaos plants: {error}", file=sys.stderr)
-        raise typer.Exit(2) from None
     if not caught:
         raise typer.Exit(1)
 
@@ -360,6 +359,18 @@ def list_() -> None:
         for name, item in found.items():
             print(f"  {name:20}{item.about}")
         print()
+
+
+@contextmanager
+def _without_verdict(command: str, *expected: type[Exception]) -> Iterator[None]:
+    """Exit with code 2 after any error. Python's own code for an exception, 1, would mean an invalid history."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 -- reported here
+        if not isinstance(error, (RaftKVError, *expected)):
+            traceback.print_exc()
+        print(f"{command}: {error}", file=sys.stderr)
+        raise typer.Exit(2) from None
 
 
 def _masked_command_line(password: str) -> str:

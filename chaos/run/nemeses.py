@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, TypeAlias
 
-from chaos.cluster import wait_until
+from chaos.cluster import DeadlineError, wait_until
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import Ability, LocalCluster, Target
 from raftkv.admin import probe, tls
@@ -86,6 +86,14 @@ def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, nod
             raise ConfigError(f"--nemesis {name} needs {lacking}; use a cluster of at least {needed} nodes")
         found |= {key: nemesis for key, nemesis in usable.items() if nodes >= nemesis.nodes_min}
     return list(found.values())
+
+
+def _require(condition: Callable[[], bool], what: str, within_s: float) -> None:
+    """Wait for a reaction that safety depends on. A later recovery does not excuse its absence."""
+    try:
+        wait_until(condition, what, within_s)
+    except DeadlineError as error:
+        raise AssertionError(str(error)) from None
 
 
 # ---------------------------------------------------------------- links
@@ -290,7 +298,7 @@ def _disk_failed(target: LocalCluster, _rng: Random) -> Iterator[str]:
             target.execute(leader, "RAFT.SESSION", "OPEN")  # a write, without which an idle shard would never sync
         return process.poll() is not None
 
-    wait_until(has_exited, "the node exits after its disk has failed")
+    _require(has_exited, "the node exits after its disk has failed", target.timeout_s)
     if process.returncode != EXIT_DISK:
         raise AssertionError(f"{target.names[leader]} exited with code {process.returncode} instead of {EXIT_DISK}")
     yield target.names[leader]
@@ -346,7 +354,7 @@ def _wipe(target: LocalCluster, node: int) -> Iterator[str]:
         readiness = probe.readiness((LOOPBACK, target.cluster.http_ports[node]), tls=bool(tls.arguments()))
         return "wiped or replaced" in readiness.get("reason", "")
 
-    wait_until(is_kept_out, f"the peers of {name} refuse its empty data directory", target.timeout_s)
+    _require(is_kept_out, f"the peers of {name} refuse its empty data directory", target.timeout_s)
     yield name
     target.remove(node)
     target.add(node)

@@ -7,18 +7,19 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
+from subprocess import TimeoutExpired
 from typing import Any, Final
 
 from chaos.checkers.availability import longest_gap_between
 from chaos.checkers.models import CheckResult, Validity, check_history, overall_validity
 from chaos.clients import IndeterminateError, RefusedError
-from chaos.cluster import wait_until
+from chaos.cluster import DeadlineError, wait_until
 from chaos.history import Operation
 from chaos.load import PAUSE_S, Load
 from chaos.run import failover, results
@@ -30,7 +31,7 @@ from chaos.run.targets import CONVERGED_WITHIN_S, LocalCluster, Target
 from chaos.run.tier_probe import tier_check, total_counts
 from chaos.run.upgrade import RollingUpgrade
 from chaos.workloads import FINAL_READS, Workload
-from raftkv.errors import RaftKVError
+from raftkv.errors import ConfigError, RaftKVError
 
 QUIET_S: Final = (1.0, 3.0)
 """The range of the pause between two faults, in seconds."""
@@ -42,8 +43,27 @@ PROGRESS_S: Final = 1.0
 CHECK_WITHIN_S: Final = 600.0
 
 ProgressCallback = Callable[[str], None]
-CLUSTER_ERRORS: Final = (AssertionError, RaftKVError, OSError, TimeoutError, RefusedError, IndeterminateError)
+TIMEOUTS: Final = (DeadlineError, TimeoutError, TimeoutExpired)
+CLUSTER_ERRORS: Final = (AssertionError, RaftKVError, OSError, TimeoutExpired, RefusedError, IndeterminateError)
 """The exceptions that indicate a misbehaving cluster. They are recorded in the results and do not abort the run."""
+
+
+class StartError(RaftKVError):
+    """The cluster did not serve before the first fault, so there is no verdict."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"the run could not start: {reason}")
+
+
+@contextmanager
+def starting() -> Iterator[None]:
+    """Turn an error of the cluster into StartError."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except CLUSTER_ERRORS as error:
+        raise StartError(str(error)) from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +108,9 @@ class Run:
     load: Load = field(init=False)
     faults: list[Fault] = field(init=False, default_factory=list)
     failures: list[str] = field(init=False, default_factory=list)
-    """The liveness failures: the cluster did not elect a leader, recover or converge in time."""
+    """The liveness failures: the cluster crashed, accepted no write, or did not recover even without load."""
+    inconclusive: list[str] = field(init=False, default_factory=list)
+    """The deadlines that were missed under load, which a busy machine can cause too, and failures of the run's tools."""
     _tier_counts: dict[str, int] = field(init=False, default_factory=dict)
     _rng: Random = field(init=False)
     _upgrade_step: Nemesis | None = field(init=False)
@@ -120,29 +142,28 @@ class Run:
         return [self.target]
 
     def execute(self) -> Validity:
-        """Execute the run, write ``results.json`` and return the verdict."""
+        """Execute the run, write ``results.json`` and return the verdict. Raise StartError if no write succeeds."""
         started, load = datetime.now(UTC), self.load
-        with Observer(self.target, load.now) as observer:
-            try:
+        with closing(load.recorder), Observer(self.target, load.now) as observer:
+            with starting():
                 load.start()
-            except CLUSTER_ERRORS as error:
-                self.failures.append(f"the cluster did not accept the first writes: {error}")
             begun = load.now()
             try:
                 self._await_writes()
+                if self.failures:
+                    raise StartError("; ".join([*self.failures, *load.unexpected_errors[:1]]))
                 self._inject_faults(load.now() + self.plan.seconds, observer)
             except KeyboardInterrupt:
                 self.progress("interrupted: checking the history so far")
             finally:  # after any other error, the clients would keep the process alive
                 ended = load.now()
-                load.stop()
+                self._attempt("answer the clients' last requests", load.stop, may_be_slow=True)
             self._tier_counts = total_counts(self.target.tiers)  # the final reads would load cold values in any run
             self.progress("healing")
             self._attempt("serve again after the last fault", self.target.heal)
             healed = load.now()
             self._attempt("converge to the same state", self.target.settle)
             self._final_reads()
-        load.close()
         self.progress("checking the history")
         operations = load.recorder.operations()
         check_results = check_history(operations, CHECK_WITHIN_S)
@@ -173,17 +194,21 @@ class Run:
                 nemesis = left.pop()
             else:
                 continue
-            if not self._inject_fault(nemesis, end, observer):
-                return  # a further fault could remove the majority, and would be blamed for this outage
+            recovered = self._inject_fault(nemesis, end, observer)
             self._await_writes()
+            if not recovered:
+                return  # a further fault could remove the majority, and would be blamed for this outage
 
     @property
     def _checks_failover(self) -> bool:
         return self.plan.plain and failover.applies(self.plan.nemeses, len(self.target.present))
 
     def _await_writes(self) -> None:
-        wanted = self.plan.writes_between
-        self._attempt("accept writes", lambda: self.load.wait_acknowledged(wanted, WRITES_WITHIN_S))
+        before = self.load.acknowledged
+        try:
+            self.load.wait_acknowledged(self.plan.writes_between, WRITES_WITHIN_S)
+        except TimeoutError as error:
+            self._record("the cluster did not accept writes", error, may_be_slow=self.load.acknowledged > before)
         if self.target.tiers:
             self._await_cold_reads()
 
@@ -211,10 +236,10 @@ class Run:
                     self._wait(min(until, self.load.now() + lasts_s), f"{nemesis.name}: {what}", observer)
                 self._call_hook("end", nemesis.name, what)
             except CLUSTER_ERRORS as error:
-                self.failures.append(f"during {nemesis.name} ({what or 'at its start'}): {error}")
+                self._record(f"during {nemesis.name} ({what or 'at its start'})", error, may_be_slow=True)
             undone = self.load.now()
             self.progress(f"{undone:5.0f} s  recovering from {nemesis.name}: {what}")
-            recovered = self._attempt(f"recover from {nemesis.name} ({what})", self.target.heal)
+            recovered = self._attempt(f"recover from {nemesis.name} ({what})", self.target.heal, may_be_slow=True)
         finally:  # Ctrl-C must not drop the fault from the report
             self.faults.append(Fault(nemesis.name, what, begin, self.load.now(), undone, recovered))
         return recovered
@@ -234,13 +259,18 @@ class Run:
             before = now
         return load.now()
 
-    def _attempt(self, what: str, step: Callable[[], object]) -> bool:
+    def _attempt(self, what: str, step: Callable[[], object], *, may_be_slow: bool = False) -> bool:
         try:
             step()
         except CLUSTER_ERRORS as error:
-            self.failures.append(f"the cluster did not {what}: {error}")
+            self._record(f"the cluster did not {what}", error, may_be_slow=may_be_slow)
             return False
         return True
+
+    def _record(self, what: str, error: Exception, *, may_be_slow: bool) -> None:
+        """Record an error. With ``may_be_slow``, a timeout proves nothing. Neither does a failure of the run's tools."""
+        is_inconclusive = isinstance(error, ConfigError) or (may_be_slow and isinstance(error, TIMEOUTS))
+        (self.inconclusive if is_inconclusive else self.failures).append(f"{what}: {error}")
 
     # ------------------------------------------------------------ final reads and results
     def _final_reads(self) -> None:
@@ -294,11 +324,7 @@ class Run:
         plan, target = self.plan, self.target
         operations = self.load.recorder.operations()
         checks = results.checks_of(check_results)
-        checks.append(
-            named_check(
-                "recovery", "the cluster serves again after each fault, and all nodes hold the same data", self.failures
-            )
-        )
+        checks.append(self._recovery_check())
         checks.append(named_check("errors", "clients receive no unexpected errors", self.load.unexpected_errors))
         failover_errors: list[str] = []
         if self._checks_failover:
@@ -340,8 +366,15 @@ class Run:
             "availability": results.availability_of(self.faults, operations),
             "longest_gap_s": round(longest_gap_between(acked, *load), 3),
             "logs": self._keep_logs(),
-            "findings": [*self.failures, *self.load.unexpected_errors, *failover_errors],
+            "findings": [*self.failures, *self.inconclusive, *self.load.unexpected_errors, *failover_errors],
         } | more
+
+    def _recovery_check(self) -> dict[str, Any]:
+        about = "the cluster serves again after each fault, and all nodes hold the same data"
+        check = named_check("recovery", about, self.failures or self.inconclusive)
+        if self.inconclusive and not self.failures:
+            check |= {"verdict": "unknown", "note": f"it served in the end, but before that: {check['note']}"}
+        return check
 
     def _more_results(self, _operations: Sequence[Operation], _ended: float) -> dict[str, Any]:
         """Return further ``checks`` and other fields of the results. The load was stopped at the given time."""

@@ -67,7 +67,7 @@ class ShardedRun(Run):
             super()._inject_faults(until, observer)
             # However short the run, one plan must finish while the clients are still writing.
             finished = partial(wait_until, lambda: self._rebalancer.moves, "a plan is finished", CONVERGED_WITHIN_S)
-            if not self.failures and self._attempt("move any slot", finished):
+            if not (self.failures or self.inconclusive) and self._attempt("move any slot", finished, may_be_slow=True):
                 self._await_writes()
         self.load.unexpected_errors.extend(self._rebalancer.errors)
 

@@ -20,7 +20,7 @@ from chaos.run.attached import AttachedCluster, ComposeCluster
 from chaos.run.features import select_features
 from chaos.run.nemeses import Nemesis, select_nemeses
 from chaos.run.other_release import check_other
-from chaos.run.runner import Plan, ProgressCallback
+from chaos.run.runner import Plan, ProgressCallback, starting
 from chaos.run.sharded_run import new_run
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import LocalCluster, Target, hook
@@ -67,10 +67,11 @@ class RunOptions(NamedTuple):
     redis_wait: bool = False
     features: str = ""
     hash_tags: bool = False
+    wait_s: float = 0.0
 
 
 def start(options: RunOptions) -> Validity:
-    """Execute a run and write its report. Raise ConfigError, before anything starts, if the options are invalid."""
+    """Execute a run and write its report. Raise ConfigError if the options are invalid, and StartError."""
     sharded, is_new = options.shards > 1, options.cluster in {"dev", *KINDS}
     if sharded and options.cluster != "dev":
         raise ConfigError("--shards starts a cluster of its own, so it cannot be combined with --cluster")
@@ -94,7 +95,8 @@ def start(options: RunOptions) -> Validity:
     command = options.command if options.seed is not None else f"{options.command} --seed {seed}"
     names = [nemesis.name for nemesis in nemeses]
     check_other(options.other, names, sharded=sharded, tier=options.tier, features=bool(features))
-    attached, nemeses = (None, nemeses) if is_new else _attached(options, nemeses)
+    with starting():
+        attached, nemeses = (None, nemeses) if is_new else _attached(options, nemeses)
     directory = _new_directory(options)
     needs_certificates = attached is None and tls.arguments()
     with (
@@ -103,7 +105,8 @@ def start(options: RunOptions) -> Validity:
         tls.local_authority(directory / "nodes" / "tls") if needs_certificates else nullcontext(),
     ):
         progress(f"seed {seed}: starting")
-        target = attached or _processes(options, nemeses, seed, directory / "nodes", deployment)
+        with starting():
+            target = attached or _processes(options, nemeses, seed, directory / "nodes", deployment)
         try:
             plan = Plan(
                 workloads,
@@ -198,10 +201,15 @@ def _attached(options: RunOptions, nemeses: list[Nemesis]) -> tuple[Target, list
     """
     kind, _, project = options.cluster.partition(":")
     target = (
-        ComposeCluster(project, options.password, options.user)
+        ComposeCluster(project, options.password, options.user, options.wait_s)
         if kind == "compose"
         else AttachedCluster(
-            options.cluster.split(","), options.password, options.toxiproxy, options.user, options.node_log
+            options.cluster.split(","),
+            options.password,
+            options.toxiproxy,
+            options.user,
+            options.node_log,
+            options.wait_s,
         )
     )
     supported = [nemesis for nemesis in nemeses if nemesis.needs in target.abilities]

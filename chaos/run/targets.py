@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, Literal, Protocol, TypeAlias
 
-from chaos.cluster import Cluster, wait_until
+from chaos.cluster import Cluster, DeadlineError, wait_until
 from chaos.patches import NO_PATCH, Patch
 from chaos.power import Power, build
 from chaos.run import tier_probe
@@ -24,6 +24,7 @@ from chaos.toxiproxy.launch import start_server
 from chaos.toxiproxy.mesh import Mesh
 from chaos.trouble import FailingDisk, JumpingClock
 from chaos.workloads import EVENTUAL_DATABASE
+from raftkv.admin import probe
 from raftkv.admin.children import search_path
 from raftkv.admin.topology import LOOPBACK, free_layout, free_ports
 from raftkv.client.conversion import report, reports
@@ -41,6 +42,8 @@ shards, or damage to the disk tier. With ``tier``, the nodes run with tiering. W
 release.
 """
 CONVERGED_WITHIN_S: Final = 90.0
+PROBE_TIMEOUT_S: Final = 15.0
+"""The limit for a probe that a verdict depends on. It exceeds a node's request timeout, so slow does not count as down."""
 SMALL_SIZES: Final = {"segment_bytes": "4mb", "snapshot_log_bytes": "4mb", "disk_reserve_bytes": "1mb"}
 """Small sizes, so that segments roll, snapshots are written and the log is compacted during a run.
 
@@ -115,7 +118,7 @@ class Target(Protocol):
         ...
 
     def heal(self) -> None:
-        """Heal all faults and wait until all nodes serve requests and have caught up. Raise AssertionError on a
+        """Heal all faults and wait until all nodes serve requests and have caught up. Raise DeadlineError on a
         timeout.
         """
         ...
@@ -170,6 +173,7 @@ class LocalCluster:
         self.cluster = shard or Cluster(
             free_layout(nodes + spares, directory), spares, **local_settings(wanted) | eventual | settings
         )
+        self.cluster.probe_timeout_s = PROBE_TIMEOUT_S
         self.names: Sequence[str] = [member.node_id for member in self.cluster.members]
         self.user, self.password = "", self.cluster.password
         self.addresses: Sequence[str] = self.cluster.addresses
@@ -265,7 +269,7 @@ class LocalCluster:
         return [item for item in self.present if item != node]
 
     def status(self, node: int) -> dict[str, str] | None:
-        return self.cluster.status(node, "role", "term")
+        return probe.status(self.cluster.members[node].client, "role", "term", password=self.password)
 
     def execute(self, node: int, *args: str) -> Any:
         with self.cluster.connect(node) as connection:
@@ -407,8 +411,22 @@ class LocalCluster:
         for node in sorted(self.cluster.paused):
             self.cluster.resume(node)
         self.cluster.start_all()
-        self.cluster.wait_ready(self.timeout_s)
-        wait_until(self._all_vote, "every member is a voter", self.timeout_s)
+        try:
+            self.cluster.wait_ready(self.timeout_s)
+            wait_until(self._all_vote, "every member is a voter", self.timeout_s)
+        except DeadlineError:
+            if exited := self.exit_codes():  # a crash is no delay, and the next call would hide it
+                codes = (f"{self.names[node]} exited with code {code}" for node, code in exited.items())
+                raise AssertionError(", ".join(codes)) from None
+            raise
+
+    def exit_codes(self) -> dict[int, int]:
+        """Return the exit code of each member whose process has ended."""
+        return {
+            node: process.returncode
+            for node, process in enumerate(self.cluster.processes)
+            if process is not None and process.poll() is not None and node not in self.cluster.absent
+        }
 
     def _all_vote(self) -> bool:
         """Return whether every member is a voter. A new or repaired node already serves reads while it is a learner."""

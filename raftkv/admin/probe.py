@@ -43,24 +43,33 @@ def serves(address: Address, *, password: str = "", user: str = "", timeout_s: f
         return False
 
 
-def leader(addresses: Sequence[Address], *, password: str = "", user: str = "") -> int | None:
+def leader(
+    addresses: Sequence[Address], *, password: str = "", user: str = "", timeout_s: float = REQUEST_TIMEOUT_S
+) -> int | None:
     """Return the index in ``addresses`` of the node that claims leadership in the highest term, or None."""
     best: tuple[int, int] | None = None
     for index, address in enumerate(addresses):
-        found = status(address, password=password, user=user)
+        found = status(address, password=password, user=user, timeout_s=timeout_s)
         if found is not None and found.get("role") == "leader":
             best = max(best or (-1, -1), (int(found.get("term", "0")), index))
     return None if best is None else best[1]
 
 
-def wait_leader(addresses: Sequence[Address], *, password: str = "", user: str = "", within_s: float = 30.0) -> int:
+def wait_leader(
+    addresses: Sequence[Address],
+    *,
+    password: str = "",
+    user: str = "",
+    within_s: float = 30.0,
+    timeout_s: float = REQUEST_TIMEOUT_S,
+) -> int:
     """Wait for a leader that serves a linearizable read, and return its index. Raises TimeoutError after
     ``within_s``.
     """
     deadline = time.monotonic() + within_s
     while True:
-        index = leader(addresses, password=password, user=user)
-        if index is not None and serves(addresses[index], password=password, user=user):
+        index = leader(addresses, password=password, user=user, timeout_s=timeout_s)
+        if index is not None and serves(addresses[index], password=password, user=user, timeout_s=timeout_s):
             return index
         if time.monotonic() > deadline:
             raise TimeoutError(f"no leader was available within {within_s:g} s")

@@ -16,6 +16,7 @@ from chaos.run.nemeses import NEMESES, select_nemeses
 from chaos.run.results import Fault
 from chaos.run.start import select_workloads
 from chaos.workloads import FINAL_READS, WORKLOADS
+from raftkv.admin import probe
 from raftkv.errors import ConfigError
 from tests.repetition import in_soak, scaled
 
@@ -181,6 +182,29 @@ def test_sharded_run_moves_the_keys_of_its_workloads(light_chaos, tmp_path, load
     assert {"ownership", "moves"} < {check["name"] for check in found["checks"]}
     assert any(move["keys"] for move in found["moves"])
     assert "Slot migrations" in (directory / "report.html").read_text()
+
+
+def test_a_cluster_that_does_not_start_gives_no_verdict(light_chaos, tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTKV_MAXMEMORY", "plenty")
+    done = light_chaos("run", "--nodes", "1", "-n", "none", cwd=tmp_path)
+    assert done.returncode == 2
+    assert "could not start" in done.stderr
+    assert "plenty" in done.stderr
+
+
+def test_a_run_waits_for_its_cluster_and_a_failed_hook_gives_no_verdict(
+    make_cluster, light_chaos, tmp_path, monkeypatch
+):
+    def start_after_the_first_probe(*_args, **_options):
+        monkeypatch.setattr(probe, "status", status)
+        cluster.start_all()
+
+    cluster, status = make_cluster(1, start=False), probe.status
+    monkeypatch.setattr(probe, "status", start_after_the_first_probe)
+    options = ("--cluster", cluster.addresses[0], "--wait", "60", "-n", "snapshots", "--on-fault", "exit 7")
+    done = light_chaos("run", *options, cwd=tmp_path)
+    assert done.returncode == 2
+    assert "exit status 7" in done.stderr
 
 
 def test_nemesis_name_selects_all_nemeses_with_that_prefix():

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from itertools import count, pairwise
+from subprocess import TimeoutExpired
 from unittest import mock
 
 import pytest
 
 from chaos.checkers.models import check_history, overall_validity
 from chaos.clients import IndeterminateError, RedisPyClient, RefusedError
+from chaos.cluster import DeadlineError
 from chaos.load import Load
 from chaos.report.plots import Axis
 from chaos.report.results import Fault
+from chaos.run.attached import AttachedCluster
 from chaos.run.nemeses import Nemesis
 from chaos.run.results import checks_of
-from chaos.run.runner import Plan, Run
+from chaos.run.runner import Plan, Run, StartError
+from raftkv.errors import ConfigError
 
 RECOVERY_S = 30.0
 
@@ -53,12 +57,73 @@ def test_a_run_that_is_over_before_its_first_fault_still_injects_one(tmp_path):
     assert [fault.name for fault in run.faults] == ["kill-follower"]
 
 
-def test_a_run_without_an_acknowledged_write_fails(tmp_path):
-    target = mock.Mock(kind="dev", names=[], addresses=[], present=[], tiers=(), **{"save_logs.return_value": []})
-    with mock.patch("chaos.run.runner.WRITES_WITHIN_S", 0):
-        run = Run(Plan([], [], 0, 0, 1, tmp_path, ""), target, lambda _text: None)
-        assert run.execute() == "refuted"
-    assert "did not accept writes" in run.failures[0]
+def empty_target():
+    return mock.Mock(kind="dev", names=[], addresses=[], present=[], tiers=(), **{"save_logs.return_value": []})
+
+
+def test_a_run_without_an_acknowledged_write_has_no_verdict(tmp_path):
+    run = Run(Plan([], [], 0, 0, 1, tmp_path, ""), empty_target(), lambda _text: None)
+    with mock.patch("chaos.run.runner.WRITES_WITHIN_S", 0), pytest.raises(StartError, match="did not accept writes"):
+        run.execute()
+
+
+LATE = DeadlineError("n2 serves")
+
+
+@pytest.mark.parametrize(
+    ("fault", "heals", "writes", "verdict"),
+    [
+        (None, [None, None], 20, "ok"),
+        (None, [LATE, None], 20, "unknown"),
+        (None, [None, None], 1, "unknown"),
+        (TimeoutExpired("raftkv", 20), [None, None], 20, "unknown"),
+        (ConfigError("docker cannot be run"), [None, None], 20, "unknown"),
+        (None, [LATE, LATE], 20, "refuted"),
+        (None, [None, None], 0, "refuted"),
+        (None, [LATE, None], 0, "refuted"),
+        (None, [AssertionError("n2 exited"), None], 20, "refuted"),
+        (AssertionError("n2 kept running"), [None, None], 20, "refuted"),
+    ],
+)
+def test_a_slow_cluster_is_unknown_and_a_stuck_one_invalid(tmp_path, fault, heals, writes, verdict):
+    def wait_acknowledged(load, wanted, _within_s):
+        load.recorder.invoke(0, "register", "read", "k", None).ok(None)
+        load.acknowledged += writes if run.faults else wanted
+        if run.faults and writes < wanted:
+            raise TimeoutError
+
+    kill = Nemesis("kill-follower", "", "processes", mock.Mock(side_effect=fault, return_value=nullcontext("n2")))
+    run = Run(Plan([], [kill], 0, 0, 1, tmp_path, ""), empty_target(), lambda _text: None)
+    run.target.heal.side_effect = heals
+    with mock.patch.object(Load, "wait_acknowledged", wait_acknowledged):
+        assert run.execute() == verdict
+
+
+@pytest.fixture
+def slow_nodes(monkeypatch):
+    """Five nodes that take two seconds to answer, miss every third probe and keep committing, except those added to
+    the returned set by port.
+    """
+    probes, dead = count(), set()
+
+    def status(address, *_fields, timeout_s=1.0, **_login):
+        index = next(probes)
+        answers = timeout_s > 2 and index % 3 and address[1] not in dead
+        return {"node": f"n{address[1]}", "commit_index": index, "applied_index": index} if answers else None
+
+    monkeypatch.setattr("chaos.run.attached.probe", mock.Mock(status=status, serves=status))
+    monkeypatch.setattr("chaos.cluster.time", mock.Mock(monotonic=count().__next__))
+    return dead
+
+
+def test_an_existing_cluster_recovers_if_each_node_answers_at_some_time(slow_nodes):
+    target = AttachedCluster([f"unused:{port}" for port in range(1, 6)])
+    assert target.names == ["n1", "n2", "n3", "n4", "n5"]
+    target.heal()
+    target.settle()
+    slow_nodes.add(4)
+    with pytest.raises(DeadlineError, match="unused:4 serves"):
+        target.heal()
 
 
 @pytest.fixture

@@ -36,6 +36,12 @@ def test_only_the_chaos_cluster_allows_faults():
     assert {node["environment"].get("RAFTKV_FAULTS") for node in nodes("compose.yaml")} == {None}
 
 
+def test_a_slow_start_is_left_to_the_chaos_run():
+    chaos = yaml.safe_load((FOLDER / "compose.chaos.yaml").read_text())["services"]["chaos"]
+    assert "service_healthy" not in str(chaos["depends_on"])
+    assert "--wait " in chaos["command"]
+
+
 def test_each_shard_has_its_own_members_ports_and_volumes():
     first, more = (yaml.safe_load((FOLDER / file).read_text()) for file in ("compose.yaml", "compose.shards.yaml"))
     services = more["services"]
