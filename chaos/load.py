@@ -96,6 +96,9 @@ class Load:
     _stopped: threading.Event = field(init=False, default_factory=threading.Event)
     _pace: threading.Condition = field(init=False, default_factory=threading.Condition)
     _full_speed_until: float = field(init=False, default=0.0)
+    _gate: threading.Condition = field(init=False, default_factory=threading.Condition)
+    _is_paused: bool = field(init=False, default=False)
+    _steps_running: int = field(init=False, default=0)
     _threads: list[threading.Thread] = field(init=False, default_factory=list)
 
     def __post_init__(self) -> None:
@@ -218,6 +221,20 @@ class Load:
         finally:
             self._set_full_speed(max(outer, time.monotonic() + LINGER_S))
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keep every client between two operations during the block. Raise TimeoutError if an operation does not end."""
+        try:
+            with self._gate:
+                self._is_paused = True
+                if not self._gate.wait_for(lambda: not self._steps_running, DEADLINE_S + REDIS_TIMEOUT_S):
+                    raise TimeoutError("a client did not finish its operation")
+            yield
+        finally:
+            with self._gate:
+                self._is_paused = False
+                self._gate.notify_all()
+
     def _set_full_speed(self, until: float) -> None:
         with self._pace:
             self._full_speed_until = until
@@ -234,16 +251,27 @@ class Load:
                     continue
                 if session.key_sets > 1:
                     session.prefix = f"{self.prefix}{int(self.now() / TURN_S) % session.key_sets}:"
-                workload.step()
+                self._step(workload)
         finally:
             session.client.close()
+
+    def _step(self, workload: Workload) -> None:
+        with self._gate:
+            self._gate.wait_for(lambda: not self._is_paused)
+            self._steps_running += 1
+        try:
+            workload.step()
+        finally:
+            with self._gate:
+                self._steps_running -= 1
+                self._gate.notify_all()
 
     def _fill(self, ballast: Ballast) -> None:
         due = self.now()
         with closing(ballast.session.client):
             while not self._stopped.wait(due - self.now()):
                 due = self.now() + BALLAST_INTERVAL_S
-                ballast.step()
+                self._step(ballast)
 
     def _pause(self, jitter: float) -> bool:
         """Wait until a client's next operation is due. Return False if the load was stopped."""

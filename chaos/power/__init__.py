@@ -120,12 +120,14 @@ class Power:
         shutil.rmtree(gone)
         self._begin()
 
-    def wipe(self) -> None:
-        """Delete the directory for good, so that no later cut brings it back. The process must already be dead."""
+    def wipe(self, replacement: Path | None = None) -> None:
+        """Delete or replace the directory, so that no later cut brings it back. The process must already be dead."""
         self.cut()  # which takes the files away from any child that outlives the process
         shutil.rmtree(self.shadow)
         if self.data.exists():
             shutil.rmtree(self.data)
+        if replacement is not None:
+            replacement.rename(self.data)
         self._begin()
 
     def _begin(self) -> None:

@@ -15,6 +15,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from chaos.cluster import DeadlineError, wait_until
+from chaos.run import old_disks
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import Ability, LocalCluster, Target
 from raftkv.admin import probe, tls
@@ -39,18 +40,22 @@ class Nemesis:
     """Whether it acts on a whole sharded cluster. In a sharded run, the others act on one shard at a time."""
     nodes_min: int = 1
     """How many members the cluster, or each shard, must have."""
+    loses_writes: bool = False
+    """Whether writes may be lost before it yields. The clients wait meanwhile. Shards would keep writing to each
+    other, so it is not for them.
+    """
 
 
 NEMESES: Final[dict[str, Nemesis]] = {}
 
 
 def nemesis(
-    name: str, about: str, needs: Ability, *, sharded: bool = False, nodes_min: int = 1
+    name: str, about: str, needs: Ability, *, sharded: bool = False, nodes_min: int = 1, loses_writes: bool = False
 ) -> Callable[[FaultGenerator], FaultGenerator]:
     """Return a decorator that registers a nemesis."""
 
     def declare(inject: FaultGenerator) -> FaultGenerator:
-        NEMESES[name] = Nemesis(name, about, needs, contextmanager(inject), sharded, nodes_min)
+        NEMESES[name] = Nemesis(name, about, needs, contextmanager(inject), sharded, nodes_min, loses_writes)
         return inject
 
     return declare
@@ -78,6 +83,9 @@ def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, nod
         usable = {key: nemesis for key, nemesis in some.items() if sharded or not nemesis.sharded}
         if not usable:
             raise ConfigError(f"--nemesis {name} needs a sharded cluster; add --shards 3")
+        usable = {key: nemesis for key, nemesis in usable.items() if not (sharded and nemesis.loses_writes)}
+        if not usable:
+            raise ConfigError(f"--nemesis {name} may lose writes that other shards rely on; leave out --shards")
         usable = {key: nemesis for key, nemesis in usable.items() if tier or nemesis.needs != "tier"}
         if not usable:
             raise ConfigError(f"--nemesis {name} needs nodes with tiering; add --tier")
@@ -358,6 +366,29 @@ def _wipe(target: LocalCluster, node: int) -> Iterator[str]:
     yield name
     target.remove(node)
     target.add(node)
+
+
+@nemesis("old-disks-minority", "restarts a minority of followers on old copies of their disks", "disk", nodes_min=3)
+def _old_disks_minority(target: LocalCluster, rng: Random) -> Iterator[str]:
+    followers = target.others(target.leader())
+    nodes = rng.sample(followers, rng.randint(1, max(1, len(followers) // 2)))
+    old_disks.revert_minority(target, nodes, rng)
+    yield " ".join(target.names[node] for node in nodes)
+
+
+@nemesis(
+    "old-disks-any",
+    "restarts any subset of the nodes on old copies of their disks, while the clients wait",
+    "disk",
+    loses_writes=True,
+)
+def _old_disks_any(target: LocalCluster, rng: Random) -> Iterator[str]:
+    members = rng.sample(target.present, len(target.present))
+    count = rng.randint(1, len(members))
+    absent = members[count:] if 2 * count > len(members) and rng.random() < 0.5 else []
+    old_disks.revert_any(target, members[:count], absent, rng)
+    old, down = (" ".join(target.names[node] for node in nodes) for nodes in (members[:count], absent))
+    yield f"{old}, without {down} at first" if down else old
 
 
 @nemesis("tier-flip", "flips bits in a running node's tier until it exits, and restarts it; needs --tier", "tier")

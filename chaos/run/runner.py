@@ -8,7 +8,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -231,7 +231,9 @@ class Run:
         undone, recovered = None, None
         try:
             try:
-                with nemesis.begin(self.target, self._rng) as what:
+                with ExitStack() as fault:
+                    with self.load.paused() if nemesis.loses_writes else nullcontext():
+                        what = fault.enter_context(nemesis.begin(self.target, self._rng))
                     self._call_hook("begin", nemesis.name, what)
                     self._wait(min(until, self.load.now() + lasts_s), f"{nemesis.name}: {what}", observer)
                 self._call_hook("end", nemesis.name, what)

@@ -25,6 +25,7 @@ GROUPS: Final = (
     "disk,flip",
     "members",
     "wipe",
+    "old-disks-minority",
     "transfer,snapshots",
 )
 """The groups of faults that alternate within one run. Each fault occurs several times a minute."""

@@ -304,13 +304,15 @@ class LocalCluster:
         self._change(["RAFT.REMOVE", self.names[node]], len(self.present) - 1)
         self.cluster.absent.add(node)
 
-    def wipe(self, node: int) -> None:
-        """Kill a node and delete its data directory."""
+    def wipe(self, node: int, replacement: Path | None = None) -> None:
+        """Kill a node and delete its data directory. The directory ``replacement`` then takes its place."""
         self.cluster.kill(node)
         if self._powers:
-            self._powers[node].wipe()
+            self._powers[node].wipe(replacement)
         else:
             shutil.rmtree(self.cluster.members[node].data)
+            if replacement is not None:
+                replacement.rename(self.cluster.members[node].data)
 
     def replicate_eventual_writes(self, node: int) -> None:
         """If a node has eventual data, pause its clients' writes and wait until its peers have all that it acknowledged."""

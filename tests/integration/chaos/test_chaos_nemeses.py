@@ -10,6 +10,7 @@ from tempfile import mkdtemp
 import pytest
 
 from chaos.cluster import wait_until
+from chaos.run import old_disks
 from chaos.run.nemeses import NEMESES, select_nemeses
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import LocalCluster
@@ -29,6 +30,7 @@ SHARDED_RUNS = (
     "disk,flip",
     "members",
     "wipe,power",
+    "old-disks",
     "transfer,snapshots",
     "tier-flip",
     "upgrade",
@@ -123,9 +125,32 @@ def test_a_wiped_member_is_kept_out_and_then_gets_its_data_back(tmp_path):
         assert not local.cluster.members[node].data.exists(), "a power cut must not undo a wipe"
 
 
+@pytest.mark.parametrize(("nodes", "absent"), [([0, 1], [2]), ([0, 1, 2], [])], ids=["majority", "all"])
+def test_old_disks_lose_only_the_writes_after_their_copies(tmp_path, monkeypatch, nodes, absent):
+    def write(_target, _rng):
+        written.append(f"key{len(written)}")
+        old_disks._commit(local, "SET", written[-1], "1")
+
+    written = []
+    monkeypatch.setattr(old_disks, "_write", write)
+    with closing(LocalCluster(tmp_path, 3, frozenset({"power"}), Random(1))) as local:
+        local.execute(local.leader(), "SET", "before", "1")
+        old_disks.revert_any(local, nodes, absent, Random(1))
+        for node in range(3):
+            assert local.execute(node, "MGET", "before", written[len(nodes) - 1], written[-1]) == [b"1", None, b"1"]
+
+
+@pytest.mark.parametrize(("name", "nodes"), [("old-disks-minority", "3"), ("old-disks-any", "1")])
+def test_the_clients_lose_nothing_to_old_disks(light_chaos, tmp_path, name, nodes):
+    options = ("-w", "append,set", "-n", name, "--nodes", nodes, "--time", "1", "--concurrency", "6")
+    done = light_chaos("run", *options, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert results(tmp_path / "runs")[1]["faults"][0]["name"] == name
+
+
 def test_every_nemesis_has_a_sharded_run():
     selected = select_nemeses(",".join(("rebalance", *SHARDED_RUNS)), sharded=True, tier=True)
-    assert {nemesis.name for nemesis in selected} == NEMESES.keys()
+    assert {nemesis.name for nemesis in selected} == NEMESES.keys() - {"old-disks-any"}
 
 
 @pytest.mark.soak
@@ -144,6 +169,7 @@ def test_a_sharded_cluster_survives_each_fault_while_slots_move(tmp_path, releas
 
 
 @pytest.mark.soak
-def test_every_workload_survives_wiped_disks(tmp_path):
-    done = chaos("run", "-w", "all", "-n", "wipe", "--time", str(scaled(40)), cwd=tmp_path)
+@pytest.mark.parametrize("names", ["wipe", "old-disks"])
+def test_every_workload_survives_wiped_and_old_disks(tmp_path, names):
+    done = chaos("run", "-w", "all", "-n", names, "--time", str(scaled(40)), cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

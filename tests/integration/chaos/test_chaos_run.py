@@ -221,7 +221,9 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
         "tier-flip",
     }
     everything = select_nemeses("all,upgrade,rolling-upgrade", sharded=True, tier=True)
-    assert {nemesis.name for nemesis in everything} == NEMESES.keys()
+    assert {nemesis.name for nemesis in everything} == NEMESES.keys() - {"old-disks-any"}
+    with pytest.raises(ConfigError, match="leave out --shards"):
+        select_nemeses("old-disks-any", sharded=True)
     assert [workload.name for workload in select_workloads("queue,append")] == ["queue", "append"]
     with pytest.raises(ConfigError, match="unknown nemesis 'x'"):
         select_nemeses("kill,x")
