@@ -206,15 +206,18 @@ def test_an_aborted_transaction_publishes_nothing(shared_cluster):
 
 
 def test_a_node_that_joins_does_not_deliver_the_messages_of_the_old_log(make_cluster, wait_until):
-    """The node finishes recovery before it is added, and so before it replays the log."""
+    """The node accepts no subscriber until it has replayed the log."""
     cluster = make_cluster(1, spares=1)
     with redis.Redis(port=cluster.ports[0]) as client:
         client.set("raises the cluster version", 1)
         client.pipeline().publish("c", "old").execute()
         cluster.join(1)
         wait_until(lambda: cluster.status(1), "a node that waits to be added")
-        subscription = subscribed(cluster, 1, "c")
+        with pytest.raises(redis.exceptions.ClusterDownError):
+            subscribed(cluster, 1, "c")
         client.execute_command("RAFT.ADD", "n2", f"127.0.0.1:{cluster.members[1].peer_port}")
+        wait_until(lambda: cluster.status(1)["leader_id"], "the leader has reached it")
+        subscription = subscribed(cluster, 1, "c")
         client.pipeline().publish("c", "new").execute()
     assert receive(subscription, 1) == [b"new"]
 
