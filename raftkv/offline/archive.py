@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from persistence.files import Files, OsFiles
@@ -43,9 +43,18 @@ class Inventory:
                     f"{found.path} contains no archived entries: it is not an archive, or nothing was archived yet"
                 )
             problems += [(found.path, str(gap)) for gap in found.gaps]
+            problems += _lost_start(found)
             with translate_errors(found.path):
                 problems += verify_files(found, self._storage)
         return [{"path": path, "reason": reason} for path, reason in problems]
+
+
+def _lost_start(found: Coverage) -> Iterator[tuple[str, str]]:
+    """Notice that the oldest file is gone. Retention would have deleted all up to a base."""
+    for run in [run for run in found.runs if run.entries][:1]:
+        first, last = run.entries[0].first, run.entries[0].last
+        if 1 < first <= last <= run.first and all(gap.last != first - 1 for gap in found.gaps):
+            yield found.path, f"the files before entry {first} are missing; if pruning was interrupted, repeat it"
 
 
 def history_fields(cluster: StoredCluster) -> dict[str, Any]:

@@ -21,6 +21,8 @@ Warn = Callable[[str], None]
 
 BACKUP_INTERVAL_MS: Final = 86_400_000
 """The interval that is assumed for a cluster with a single backup."""
+CLAIM_SILENCE_MS: Final = 600_000
+"""Twice the interval at which a leader without an archive renews its claim."""
 DRILL_SILENCE_MS_MIN: Final = 10_000
 """The default of ``archive_file_s``: a running cluster may be silent for that long."""
 
@@ -39,14 +41,15 @@ class _Life(NamedTuple):
     """The timelines that it descends from."""
 
     def is_succeeded_by(self, other: _Life) -> bool:
-        """Return whether ``other`` began after this one had ended. Without an archive, only a missed backup shows that."""
+        """Return whether ``other`` began after this one had ended. Without an archive, signs of life are far apart."""
         rivals = (life for life in other.ancestors if life.cluster is not self.cluster)
         if any(life.start_ms <= self.end_ms and self.start_ms <= life.end_ms for life in rivals):
             return False  # a copy does not become the successor by forking again
         due_ms = self.end_ms
         if not self.cluster.archives:
             starts = [record.started_ms for _, record in self.cluster.backups]
-            due_ms += starts[-1] - starts[-2] if len(starts) > 1 else BACKUP_INTERVAL_MS
+            interval_ms = starts[-1] - starts[-2] if len(starts) > 1 else BACKUP_INTERVAL_MS
+            due_ms += min(interval_ms, CLAIM_SILENCE_MS) if self.cluster.last_seen_ms else interval_ms
         return self.end_ms < other.start_ms and due_ms < other.end_ms
 
     def was_drill_beside(self, other: _Life, at_ms: int) -> bool:
@@ -80,7 +83,7 @@ def _lives(clusters: Sequence[StoredCluster]) -> list[_Life]:
             start_ms = head.fork_ms or head.started_ms or min(times)
             parent = group_name(head.cluster_id, head.incarnation, head.parent)
             ancestors = next(((life, *life.ancestors) for life in lives if life.cluster.groups[0].name == parent), ())
-            lives.append(_Life(cluster, start_ms, max(start_ms, *times), ancestors))
+            lives.append(_Life(cluster, start_ms, max(start_ms, cluster.last_seen_ms, *times), ancestors))
     return sorted(lives, key=lambda life: life.start_ms)
 
 

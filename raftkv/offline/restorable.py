@@ -58,6 +58,12 @@ class StoredCluster:
             return repository.scheduled_backups(self.path, self.storage)
 
     @cached_property
+    def last_seen_ms(self) -> int:
+        """When a leader last renewed its claim, or 0 below cluster version 11."""
+        with translate_errors(self.path):
+            return repository.last_seen_ms(self.path, self.storage)
+
+    @cached_property
     def coverages(self) -> dict[Group, Coverage]:
         return {group: self.coverage_of(group) for group in self.groups}
 

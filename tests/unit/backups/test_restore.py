@@ -166,6 +166,14 @@ def test_listings_give_the_restorable_times_without_a_key(tmp_path):
         )
 
 
+@pytest.mark.parametrize("first", [1, 6, 11, 16])
+def test_verify_notices_each_lost_file(tmp_path, first):
+    log = five_per_file(tmp_path, 25, bases={15}).log
+    assert "no gaps" in run("archive", "verify", tmp_path)
+    file_of(log, first).unlink()
+    assert "are missing" in run("archive", "verify", tmp_path, code=1)
+
+
 def test_a_restore_says_that_it_fell_short(tmp_path, restoring):
     five_per_file(tmp_path, 10)
     inside, beyond = (restoring("--to-time", format_timestamp(at(index)), "--json") for index in (7.5, 30))
