@@ -26,8 +26,6 @@ USER: Final = 10001
 HTTP_PORT: Final = 8379
 API_PORT: Final = 9379
 PROXY_PORT: Final = 10379
-DRAIN_S: Final = 5
-"""How long the Services may need to send new clients elsewhere."""
 TLS_FOLDER: Final = "/etc/raftkv-tls"
 CLI_TLS: Final = [
     {"name": f"RAFTKVCLI_{name}", "value": f"{TLS_FOLDER}/{file}"}
@@ -137,7 +135,7 @@ def node_template(spec: ClusterSpec, names: ShardNames, tls: Tls | None, chosen:
             "failureThreshold": 3,
         },
         # The Service needs a moment to send new clients elsewhere; then SIGTERM lets a leader hand over.
-        "lifecycle": {"preStop": {"exec": {"command": ["sleep", str(DRAIN_S)]}}},
+        "lifecycle": {"preStop": {"exec": {"command": ["sleep", "5"]}}},
         "volumeMounts": [{"name": "data", "mountPath": VOLUME}],
     }
     secrets = {"secret": (mounted_secret(names.cluster), "/etc/raftkv")}

@@ -8,10 +8,11 @@ from typing import Final
 
 from raftkv.operator.names import SERVING
 from raftkv.operator.observation import Observation, Pod, Shard, annotation
-from raftkv.operator.pods import DRAIN_S
 from raftkv.operator.spec import GROUP
 from raftkv.operator.steps import Patch, Progress
 
+DRAIN_S: Final = 30
+"""The time for load balancers to send new clients elsewhere, and for short connections to end."""
 SINCE: Final = f"{GROUP}/serving-changed"
 """The annotation with the Unix time at which the operator last set a pod's label SERVING."""
 

@@ -10,8 +10,8 @@ import pytest
 from raftkv.operator import nodes, record
 from raftkv.operator.names import SERVING
 from raftkv.operator.observation import Pod
-from raftkv.operator.pods import DRAIN_S
 from raftkv.operator.steps import Delete, SetMembers
+from raftkv.operator.traffic import DRAIN_S
 from tests.unit.operator.world import CLAIM, THREE, World
 
 TYPO = {"settings": {"fsnyc": "no"}}

@@ -9,9 +9,9 @@ import yaml
 
 from raftkv.operator import nodes
 from raftkv.operator.observation import Pod, variables
-from raftkv.operator.pods import DRAIN_S
 from raftkv.operator.spec import RefusedError
 from raftkv.operator.steps import ChangeShards, Delete, Patch, Restart, SetMembers
+from raftkv.operator.traffic import DRAIN_S
 from tests.kubernetes.harness import ROOT
 from tests.unit.operator.world import CLAIM, THREE, World, node
 
