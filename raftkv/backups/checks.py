@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from persistence.archive import header_of
 from persistence.directory import read_file, write_file
 from persistence.files import join
 from persistence.points import Coverage
@@ -25,7 +26,11 @@ def survey(request: Survey | SurveyDirectory, storage: Storage, now_ms: int) -> 
     """Report the restorable times and the last passed test. The warning says that the newest point is lost."""
     if isinstance(request, SurveyDirectory):
         found = restorable(os.fsdecode(request.path), storage)
-        return Result(first_ms=found.first_ms, last_ms=found.last_ms, warning=_loss(found))
+        # A log begins with entries that have no timestamp.
+        ends = (header_of(storage, file.path).last_stamp_ms for held in found.ranges for file in held.run.entries)
+        return Result(
+            first_ms=found.first_ms or next(filter(None, ends), 0), last_ms=found.last_ms, warning=_loss(found)
+        )
     loss, tested_ms = "", 0
     if (archive := request.archive) is not None:
         if request.keep_s:

@@ -91,7 +91,7 @@ SERVER_MAY_IMPORT: Final = {
     "connections": "runtime telemetry tls client_state writes reads access blocking shards context commands",
     "monitoring": "telemetry client_state writes disk context commands shards tier",
     "console": "",
-    "offsite": "runtime disk shards connections",
+    "offsite": "runtime client_state disk shards connections",
     "proxy": "runtime telemetry client_state tracking watch shards commands connections",
     "http_api": "proxy telemetry client_state commands connections monitoring console",
     "grpc": "proxy telemetry commands monitoring http_api",

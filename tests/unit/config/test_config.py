@@ -554,3 +554,18 @@ def test_an_eventual_database_must_exist():
     assert Settings(databases=21, eventual="20").eventual == (20,)
     with pytest.raises(ConfigError, match="set databases = 21"):
         Settings(eventual="20")
+
+
+@pytest.mark.parametrize(
+    ("flags", "remedy"),
+    [
+        ({"restore_test_interval_s": 60, "backup_to": "s3://b/p"}, "needs a shared archive"),
+        (
+            {"restore_test_interval_s": 60, "archive_dir": "s3://b/p", "backup_recipients": "age1" + "q" * 58},
+            "set restore_test_identity_file",
+        ),
+        ({"backup_keep_s": 60, "archive_dir": "/archive"}, "use raftkv archive prune"),
+    ],
+)
+def test_backup_settings_that_could_not_work_are_refused(flags, remedy):
+    assert remedy in refused(flags=flags)

@@ -21,6 +21,7 @@ from raftkv.machine.alarms import Alarms
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import PeerStatus, ReplicationStatus
 from raftkv.server.client_state.registry import ClientRegistry
+from raftkv.server.disk import RestoreState
 from raftkv.server.disk.archiver import ArchiveState
 from raftkv.server.disk.state import DiskStatus
 from raftkv.server.memory import MemoryBudget
@@ -413,3 +414,15 @@ def test_a_scrape_shows_the_archive(node):
         "raftkv_archive_written_bytes_total 9.0",
     ):
         assert f"\n{row}\n" in shown
+
+
+def test_a_scrape_shows_what_can_be_restored(node):
+    node.restorable = RestoreState(first_ms=1500, last_ms=9500, tested_ms=7000, test_error="another digest")
+    assert "\nraftkv_restore_test_working " not in generate_latest(make_registry(node)).decode()
+    node.settings = Settings(archive_dir="s3://bucket/shop", restore_test_interval_s=60)
+    assert {
+        "raftkv_restorable_first_timestamp_seconds 2.0",
+        "raftkv_restorable_last_timestamp_seconds 9.0",
+        "raftkv_restore_test_last_success_timestamp_seconds 7.0",
+        "raftkv_restore_test_working 0.0",
+    } <= set(generate_latest(make_registry(node)).decode().splitlines())
