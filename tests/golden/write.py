@@ -77,6 +77,7 @@ from raftkv.machine.components import control_group
 from raftkv.machine.database_use import claim_group, count_group
 from raftkv.machine.effects import Cause
 from raftkv.machine.idempotency import idempotent_group
+from raftkv.machine.lineage import Epoch, Fork, Lineage
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import evict_group, full_group, jobs_group, settings_group
 from raftkv.machine.modes import modes_group
@@ -104,7 +105,7 @@ from raftkv.store.dump_format import COLD_VERSION, EXTENSIONS_VERSION, FULL_SEAR
 from raftkv.store.jobs import JobLimits
 from raftkv.store.rdb.rebuild import index_commands
 from raftkv.store.slots import key_slot
-from raftkv.versions import V4, V7, V8, V9, V10
+from raftkv.versions import V4, V7, V8, V9, V10, V11
 
 HERE = Path(__file__).parent
 STAMP_MS = 1_700_000_000_000
@@ -503,6 +504,16 @@ def version_10_machine() -> StateMachine:
     return machine
 
 
+def machine_with_lineage() -> StateMachine:
+    """Return a state with two epochs, of which the second has begun a timeline."""
+    machine, lineage = StateMachine(), Lineage()
+    for epoch in (Epoch("e1", 1, 3, 0, STAMP_MS, "here", 60_000), Epoch("e2", 2, 9, 7, STAMP_MS + 5, "there", 1000)):
+        lineage = lineage.begin(INCARNATION, epoch)
+    change = machine.lineage.change_to(lineage.fork("t2", Fork(7, STAMP_MS + 5)))
+    machine.apply(10, header(STAMP_MS, V11) + encode_group(change))
+    return machine
+
+
 def machine_with_more_databases() -> StateMachine:
     """Return a state with 256 databases, and a key in the last."""
     machine = StateMachine()
@@ -676,6 +687,7 @@ def read_snapshot(path: Path) -> Any:
             name.decode(): [plugin.module.hex(), [*map(bytes.decode, plugin.functions)], plugin.digest.hex()]
             for name, plugin in machine.plugins.by_name.items()
         },
+        "lineage": json.loads(msgspec.json.encode(machine.lineage.current)) if machine.lineage.packed() else None,
         "origins": machine.origins.last,
         "shards": _shard_state(machine),
         "history": _history(machine),
@@ -957,6 +969,7 @@ def current() -> Iterator[tuple[str, Any]]:
         lambda path: write_machine_snapshot(path, machine_with_more_databases()),
     )
     yield "snapshot-1-state-6-cluster-10-shards", write_incarnation_snapshot
+    yield "snapshot-1-state-6-cluster-11", lambda path: write_machine_snapshot(path, machine_with_lineage())
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
         yield f"identity-{kind}", lambda path, item=kind: write_identity(path, item)

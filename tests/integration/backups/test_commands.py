@@ -53,6 +53,7 @@ def test_wrong_keys_and_addresses_get_a_quick_and_clear_error(store, monkeypatch
     assert "add a name" in run("backup", "-p", 1, "-o", store.url(""), code=1)
     assert "not a valid address" in refusal(store.url("a//b"))
     assert "hunter2" not in refusal("s3://key:hunter2@bucket/x")
+    assert "HUNTER2" not in run("backup", "verify", store.url("x"), "--identity", "AGE-SECRET-KEY-1HUNTER2", code=1)
     assert "access is denied" in (denied := refusal(AWS_SECRET_ACCESS_KEY="hunter2"))
     assert "SignatureDoesNotMatch" in denied
     assert "hunter2" not in denied
