@@ -40,6 +40,7 @@ from raftkv.store.keyspace import DATABASES, Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
 from raftkv.versions import V10
 
+NOT_STAGED: Final = "are not staged here"
 _EPOCH_MAX: Final = (1 << 62) - 1
 """The highest epoch that a snapshot can hold."""
 
@@ -323,7 +324,7 @@ class ShardState:
             return
         expected = (order.move, order.first, order.last, order.parts)
         if known is None or (known.move, known.first, known.last, len(known.parts)) != expected:
-            raise CommandError(f"the keys of move {order.move} of shard {order.source} are not staged here")
+            raise CommandError(f"the keys of move {order.move} of shard {order.source} {NOT_STAGED}")
         if not self._all_are(FOREIGN, order.first, order.last):  # no source can have given them
             raise CommandError(f"shard {self.number} already owns some of the slots {order.first}-{order.last}")
         # The source may have reported keys as expired up to this time, and they must not return.

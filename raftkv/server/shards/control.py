@@ -89,7 +89,7 @@ class ShardControl:
         if self._role != (role := (number, status.term, status.leader_id)):
             self._cancel()
             self._role = role
-        loops: list[_Loop] = [self.gossip.poll, self.recovery.run]
+        loops: list[_Loop] = [self.gossip.poll, self.gossip.check_updates, self.recovery.run]
         if status.is_leader:
             loops += [self.gossip.log_updates, self.mover.run, self.gossip.report]
             loops += [self.coordinator.run, self.spreader.run] if number == 0 else []

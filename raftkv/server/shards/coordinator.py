@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember
 from raftkv.machine.shards.orders import Enlist, SetDirectory
+from raftkv.server.shards.identity import LostMove
 from raftkv.server.shards.messages import ORDER, ShardReport
 from raftkv.server.shards.replica import MemberView, Replica
 from raftkv.server.shards.rpc import Rpc
@@ -87,6 +88,9 @@ class Coordinator:
                 await replica.sleep(RETRY_S)
 
     async def _advance(self, before: Directory) -> None:
+        await self._rpc.identity.check_moves(self._view.hints())
+        if isinstance(self._rpc.identity.replaced, LostMove):
+            return  # this directory may lack shards, and must not overwrite the copies of the others
         if before.revision != self._revision_since[0]:
             self._revision_since = (before.revision, self._replica.clock.monotonic())
         newest = max((report.revision for report in self._view.reports.values()), default=0)

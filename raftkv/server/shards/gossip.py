@@ -3,6 +3,9 @@
 Reports flow up and updates flow down a tree. Each leader reports to the *hub*, which is the leader of shard 0, and
 long-polls it for changes. Each follower long-polls its own leader. The hub holds no durable state, so while shard 0 is
 down, the lowest shard that answers takes its place.
+
+A leader also passes its whole slot map to each new hub. So a shard that has forgotten a move hears of it, even if only
+one other shard's log remembers it (:mod:`raftkv.server.shards.identity`).
 """
 
 from __future__ import annotations
@@ -48,6 +51,8 @@ class Gossip:
     # ------------------------------------------------------------ receiving updates
     async def poll(self) -> None:
         """Follow the best available source of updates. Runs on every node, and is restarted when the leader changes."""
+        if self._replica.status().is_leader:  # a follower's log may be of an abandoned history
+            await self._recall_moves()
         while True:
             self._upstream = None
             for rank, shard in enumerate(self._upstreams()):
@@ -55,6 +60,15 @@ class Gossip:
                     await self._follow(shard, is_fallback=rank > 0)
                     break
                 self._upstream = None
+            await self._replica.sleep(RETRY_S)
+
+    async def _recall_moves(self) -> None:
+        while True:
+            with suppress(RaftKVError):
+                await self._replica.barrier()
+                if self._replica.state.is_valid:
+                    self._view.learn_logged_ranges()
+                    return
             await self._replica.sleep(RETRY_S)
 
     def _upstreams(self) -> list[int]:
@@ -66,13 +80,15 @@ class Gossip:
 
     async def _follow(self, shard: int, *, is_fallback: bool) -> None:
         """Take updates from a shard until it fails, or until a better source seems to be back."""
+        is_new, is_leader = True, self._replica.status().is_leader
         while True:
             if self._has_own_opinion:
                 self._cursors, self._has_own_opinion = {}, False
-            poll = self._view.poll(self._cursors.get(shard, Cursor()))
+            poll = self._view.poll(self._cursors.get(shard, Cursor()), with_ranges=is_new and is_leader)
             update = await self._rpc.request(shard, POLL, poll, HEARTBEAT_S + TIMEOUT_S)
-            self._cursors[shard] = update.cursor
+            is_new = poll.cursor.source != update.cursor.source and not poll.ranges
             self._view.learn_update(update)
+            self._cursors[shard] = Cursor() if self._view.is_foreign else update.cursor  # it has ignored the slots
             if is_fallback and update.connected:
                 return
             if self._upstream != shard:
@@ -83,10 +99,23 @@ class Gossip:
     async def _serve_poll(self, poll: Poll) -> Update:
         view, clock, status = self._view, self._replica.clock, self._replica.status()
         source = f"{status.node_id} {status.term}"  # a term has one leader, so this differs after a restart
+        view.learn_ranges(poll.ranges)
         deadline, upstream = clock.monotonic() + HEARTBEAT_S, self._upstream
         while not view.has_news(source, poll) and upstream == self._upstream and clock.monotonic() < deadline:
             await view.changed.wait(max(deadline - clock.monotonic(), PAUSE_S))
         return view.update(source, poll, connected=self._replica.state.number == 0 or self._upstream is not None)
+
+    async def check_updates(self) -> None:
+        """Look for moves that this shard has forgotten. Runs on every node."""
+        replica, view, checked = self._replica, self._view, None
+        while True:
+            seen, hints = view.changed.count, view.hints()
+            if (maps := (hints, replica.state.map.ranges())) != checked:
+                with suppress(RaftKVError):
+                    await self._rpc.identity.check_moves(hints)
+                    checked = maps
+                await replica.sleep(PAUSE_S)
+            await view.changed.wait(HEARTBEAT_S, seen)
 
     async def log_updates(self) -> None:
         """Copy the directory and the slot map into this shard's log, from which it starts. Runs on the leader."""
@@ -161,9 +190,9 @@ class Gossip:
                 self._view.learn_silence(shard, self._rpc.unreachable)
                 self._has_own_opinion = True
             raise name_shard(shard, error) from None
-        self._view.learn_report(description.report)
         if description.directory is not None:
             self._view.learn_directory(description.directory)
+        self._view.learn_report(description.report)
         return description
 
 

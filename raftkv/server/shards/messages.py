@@ -29,6 +29,8 @@ class Method(Generic[Q, R]):
     """Whether a request whose response was lost may be sent to another member."""
     needs_quorum: bool = True
     """Whether a node that knows no leader refuses the request."""
+    needs_data: bool = True
+    """Whether a shard that has lost a move refuses the request."""
 
 
 # ---------------------------------------------------------------- the view
@@ -100,6 +102,8 @@ class Poll(Struct, frozen=True, array_like=True):
     cursor: Cursor
     revision: int
     digest: int
+    ranges: list[SlotRange] = []
+    """A leader's slot map, for a recipient that may not have seen it. Releases up to 0.2.0 ignore it."""
 
 
 class DirectoryChange(Struct, frozen=True, array_like=True):
@@ -122,13 +126,13 @@ class Update(Struct, frozen=True, array_like=True):
     """Whether the sender is in shard 0, or is itself receiving updates."""
 
 
-REPORT: Final = Method[ShardReport, None]("report", ShardReport, None, leader_only=True)
-POLL: Final = Method[Poll, Update]("poll", Poll, Update, leader_only=True)
+REPORT: Final = Method[ShardReport, None]("report", ShardReport, None, leader_only=True, needs_data=False)
+POLL: Final = Method[Poll, Update]("poll", Poll, Update, leader_only=True, needs_data=False)
 DESCRIBE: Final = Method[None, Description]("describe", None, Description, leader_only=True)
 
 # ---------------------------------------------------------------- moves
 TargetOrder: TypeAlias = Enlist | Stage | Take | Discard
-ORDER: Final = Method[TargetOrder, None]("order", TargetOrder, None)
+ORDER: Final = Method[TargetOrder, None]("order", TargetOrder, None, needs_data=False)
 PREPARE: Final = Method[int, int]("prepare", int, int, leader_only=True)
 """Asks whether the target has room for so many bytes. The response is its leader's time in ms."""
 

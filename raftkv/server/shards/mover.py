@@ -18,7 +18,7 @@ from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Transfer
 from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.slot_map import SlotRange
-from raftkv.machine.shards.state import Move, ShardState
+from raftkv.machine.shards.state import NOT_STAGED, Move, ShardState
 from raftkv.machine.shards.transfer import unread_parts
 from raftkv.server.shards.messages import ORDER, PREPARE, TargetOrder
 from raftkv.server.shards.replica import Replica
@@ -150,7 +150,7 @@ class Mover:
 
     def _next_batch(self) -> Batch | None:
         state, now = self._replica.state, self._replica.clock.monotonic()
-        if not (state.directory.running and self.may_start_move()):
+        if self._rpc.identity.loss or not (state.directory.running and self.may_start_move()):
             return None
         for transfer in outstanding(state):
             setback = self._failed_targets.get(transfer.target)
@@ -335,4 +335,11 @@ class Mover:
         return now_ms
 
     async def _serve_order(self, order: TargetOrder) -> None:
-        await self._replica.commit(order)
+        try:
+            await self._replica.commit(order)
+        except RaftKVError as error:
+            if isinstance(order, orders.Take) and error.message.endswith(NOT_STAGED):
+                # This shard had confirmed every part, so it has lost them. The hint makes its members notice.
+                own = self._replica.state.number or 0
+                self._view.learn_ranges([SlotRange(order.first, order.last, own, order.epoch)])
+            raise

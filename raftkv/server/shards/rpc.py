@@ -177,7 +177,7 @@ class Rpc:
             reply(self._response(None, error))
             return
         expected = None if request.recipient is None else request.identity or ShardIdentity(*request.recipient)
-        if expected is not None and (refusal := self.identity.refusal(expected)):
+        if expected is not None and (refusal := self.identity.refusal(expected, needs_data=method.needs_data)):
             reply(encode_msgpack(_Response(0, "", "", msgspec.Raw(encode_msgpack(None)), refusal=refusal)))
         elif not (status := self._replica.status()).leader_id and method.needs_quorum:
             reply(self._response(None, None, "knows no leader, so a majority of the members may be down"))

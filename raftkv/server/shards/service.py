@@ -24,7 +24,7 @@ from raftkv.serialization import encode_json
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.runtime import Component, Event, GroupEvents
 from raftkv.server.shards.control import ShardControl
-from raftkv.server.shards.identity import ShardIdentity
+from raftkv.server.shards.identity import LostMove, ShardIdentity
 from raftkv.server.shards.messages import Method, PinLeader, Q
 from raftkv.server.shards.replica import GroupStatus, MemberView, Memory, Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Handler
@@ -92,7 +92,7 @@ class ShardService(Component):
         self._view = control.view
         with suppress(FileNotFoundError, msgspec.DecodeError):
             saved = (settings.data_dir / REPLACED_FILE).read_bytes()
-            control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | None)
+            control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | LostMove | None)
         control.rpc.identity.on_replaced = self._save_replaced
 
     def _save_replaced(self) -> None:
@@ -175,7 +175,7 @@ class ShardService(Component):
 
     @property
     def data_loss(self) -> str:
-        """What to do if this node's group has taken the place of a shard whose data it lacks; otherwise empty."""
+        """What to do if this node's group lacks the data that the other shards expect of it; otherwise empty."""
         return self.control.rpc.identity.loss
 
     def data_refusal(self) -> str:

@@ -1,7 +1,7 @@
 """What one node knows about all shards: their members, leaders and slots.
 
-Only the part about its own shard is certain. The rest consists of hints, which affect where requests are sent but never
-whether they are served. Changes are numbered, so that a node can pass on only what another has not seen.
+Only the part about its own shard is certain. The rest consists of hints, which may be outdated, but never name an owner
+before it has taken the slot. Changes are numbered, so that a node can pass on only what another has not seen.
 """
 
 from __future__ import annotations
@@ -65,6 +65,12 @@ class ClusterView:
     def directory(self) -> Directory:
         """The newest directory that this node has seen, which may be ahead of its shard's log."""
         return self._directory
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether the directory lists another incarnation of this shard, whose moves do not concern this one."""
+        listed = self.identity(self._replica.state.number or 0).incarnation
+        return bool(listed) and listed != self._replica.status().incarnation
 
     def owner(self, slot: int) -> int:
         """Return the shard to send a slot's requests to. A source remains that shard until its move is closed."""
@@ -175,8 +181,16 @@ class ClusterView:
             members = tuple(replace(m, reachable=m.node_id not in unreachable) for m in shard.members)
             self.learn_status(ShardStatus(number, 0 if known is None else known.term, "", members))
 
+    def learn_logged_ranges(self) -> None:
+        """Take in this shard's slot map, without the slots that their target may not have taken yet."""
+        state = self._replica.state
+        logged = SlotMap(state.map.ranges())
+        if (move := state.outgoing) is not None:
+            logged.assign(SlotRange(move.first, move.last, 0, 0))
+        self.learn_ranges(logged.ranges())
+
     def learn_ranges(self, ranges: Iterable[SlotRange]) -> None:
-        for item in ranges:
+        for item in () if self.is_foreign else ranges:
             if self._hints.merge((item,)):
                 self._ranges = None
                 self._range_changes.append((self._advance(), item))
@@ -215,9 +229,9 @@ class ClusterView:
         return self._serial
 
     # ------------------------------------------------------------ passing changes on
-    def poll(self, cursor: Cursor) -> Poll:
+    def poll(self, cursor: Cursor, *, with_ranges: bool = False) -> Poll:
         """Return the request for what this view lacks."""
-        return Poll(cursor, self._directory.revision, self._digest)
+        return Poll(cursor, self._directory.revision, self._digest, self.hints() if with_ranges else [])
 
     def has_news(self, source: str, poll: Poll) -> bool:
         """Return whether :meth:`update` has anything to say. ``source`` names this view."""
