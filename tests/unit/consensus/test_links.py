@@ -49,7 +49,7 @@ async def test_two_members_connect_and_exchange_messages_in_order():
 @on_loop
 async def test_only_peers_that_know_pings_get_them_and_a_ping_is_no_sign_of_life(version):
     async with pair() as (one, other, _):
-        other.links.me = replace(other.links.me, version=version)
+        other.links.me = replace(other.links.me, version=version, version_limit=version)
         signs, on_pong = [], other.links.round_trips.on_pong
         other.links.on_bytes = signs.append
         other.links.round_trips.on_pong = lambda *pong: (on_pong(*pong), other.changes.note())
