@@ -143,8 +143,8 @@ class Timeline:
     def _end_term(self, last: LogPosition) -> None:
         if (name := term_end_name(last)) not in self._log_names:
             self._check_log()
-            self.storage.make_dir(self.log)
-            write_file(self.log, name, b"{}\n", self.storage.unencrypted())
+            with suppress(FileNotFoundError):  # no late file can reach a directory that was deleted
+                write_file(self.log, name, b"{}\n", self.storage.unencrypted())
 
     def _close_parent(self) -> None:
         """If a copy of this leader's disks has taken over the parent, make it leave too, so that it deletes nothing."""
