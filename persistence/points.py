@@ -34,15 +34,14 @@ class RestoreRange:
     last: int
     last_stamp_ms: int
     """The range lacks no entry up to this time, which is later than its last entry if the cluster was idle."""
+    may_begin_earlier: bool
+    """Whether ``first_stamp_ms`` is the end of the first file, because only its content says when it begins."""
 
     def __str__(self) -> str:
         return f"entries {self.first} to {self.last} ({format_timestamp(self.first_stamp_ms)} to {format_timestamp(self.last_stamp_ms)})"
 
     def begins_by(self, time_ms: int) -> bool:
-        """Return whether the range may begin by that time. Names do not say when a shared archive's first file does."""
-        return self.first_stamp_ms <= time_ms or any(
-            file.first == 1 and file.last_term for file in self.run.entries[:1]
-        )
+        return self.may_begin_earlier or self.first_stamp_ms <= time_ms
 
     def holds(self, index: int | None, time_ms: int | None) -> bool:
         if index is not None:
@@ -187,20 +186,31 @@ def _facts(candidates: Iterable[BaseFile | EntriesFile], files: Files) -> Iterat
             elif not file.last_term:
                 header = header_of(files, file.path)
                 yield _Facts(header.cluster_id, header.first_stamp_ms, header.last_stamp_ms)
-            elif file.last_stamp_ms:
-                yield _Facts("", file.last_stamp_ms, file.last_stamp_ms)
+            else:
+                yield _Facts("", 0, file.last_stamp_ms)
         except (CorruptionError, FileNotFoundError):
             continue
 
 
 def _range(run: Run, files: Files, mark: tuple[int, int]) -> RestoreRange:
     unknown = _Facts("", 0, 0)
-    begin = next(_facts((*run.entries, *run.bases) if run.first == 1 else run.bases, files), unknown)
+    starts = _facts((*run.entries, *run.bases) if run.first == 1 else run.bases, files)
+    begin = next((facts for facts in starts if facts.last_stamp_ms or run.first > 1), unknown)
     end = next(_facts(reversed(run.entries), files), unknown)
     ends = [facts.last_stamp_ms for facts in _facts((base for base in run.bases if base.index == run.last), files)]
     last_ms = max(end.last_stamp_ms, *ends, mark[1] if run.first <= mark[0] <= run.last else 0)
-    first_ms = min([begin.first_stamp_ms, *(base.stamp_ms for base in run.bases if base.stamp_ms)])
-    return RestoreRange(run, end.cluster_id or begin.cluster_id, run.first, first_ms, run.last, max(first_ms, last_ms))
+    first_ms = min(
+        [begin.first_stamp_ms or begin.last_stamp_ms, *(base.stamp_ms for base in run.bases if base.stamp_ms)]
+    )
+    return RestoreRange(
+        run,
+        end.cluster_id or begin.cluster_id,
+        run.first,
+        first_ms,
+        run.last,
+        max(first_ms, last_ms),
+        not begin.first_stamp_ms,
+    )
 
 
 def restore_ranges(path: str, files: Files) -> list[RestoreRange]:

@@ -41,6 +41,7 @@ from raftkv.offline.points import (
     parse_point,
     parse_time,
 )
+from raftkv.offline.restorable import restorable
 from raftkv.offline.restore import new_cluster_id, restore
 from raftkv.protocol.encoder import encode_command, encode_commands
 from tests.unit.examples import examples
@@ -276,6 +277,7 @@ def test_a_time_before_the_first_timestamp_is_refused():
         from_archive("/archive", RestoreTarget(stamp_ms=entries[-1].stamp_ms - 1), disk)
     assert from_archive("/archive", RestoreTarget(stamp_ms=entries[-1].stamp_ms), disk).index == 4
     assert from_archive("/archive", RestoreTarget(3), disk).index == 3
+    assert restorable("/archive", disk).first_ms == entries[-1].stamp_ms
 
 
 def test_a_backup_and_another_clusters_archive_are_not_mixed():
