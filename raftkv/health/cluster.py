@@ -12,6 +12,7 @@ from itertools import combinations
 from typing import Any, Final, Literal
 
 from raftkv.health.member import LAG_MAX, Effect, Problem, find_problems, is_healthy, most_serious
+from raftkv.versions import V10
 
 HEALTHY: Final = "healthy"
 DEGRADED: Final = "degraded"
@@ -256,7 +257,9 @@ def _why_behind(member: Fields, problems: list[Problem], *, failed_barrier: bool
         return ""  # these name the cause
     if failed_barrier:
         return "it did not catch up with the leader in time"
-    if member["lag"] > (LAG_MAX if member["match_index"] else 0):
+    # Every voter is unmatched for a moment after an election. One that reports its progress is judged by that instead.
+    reports_progress = member["voter"] and "problem" in member and member.get("supported_version", 0) >= V10
+    if member["lag"] > (LAG_MAX if member["match_index"] or reports_progress else 0):
         return f"{member['lag']} entries behind"
     return next((problem.text for problem in problems if problem.kind == "lagging"), "")
 

@@ -9,8 +9,10 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import THIS_SHARD
 from raftkv.errors import CommandError
+from raftkv.health import why_not_serving
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.commands.common import declare_help, host_port, text
+from raftkv.server.commands.own_health import own_problems
 from raftkv.server.commands.topology import Member, advertised, cluster_name
 from raftkv.server.context import ServerContext
 from raftkv.store.slots import SLOTS, key_slot
@@ -31,12 +33,12 @@ def _topology(context: ServerContext) -> list[Member]:
     group="cluster",
     since="3.0.0",
     scope="server",
-    summary="Return the cluster state, which is ok while this node knows a leader.",
+    summary="Return the cluster state, which is ok while this node can serve and knows a leader.",
 )
 def cluster_info(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
     found = advertised(context.node)
-    serving = bool(status.leader_id) and not status.halted
+    serving = bool(status.leader_id) and not why_not_serving(own_problems(context.node))
     own = next(member for member in found if member.is_self)
     led = {member.shard for member in found if member.is_leader and member.reachable} | {own.shard}
     assigned = sum(len(slots) for member in found for slots in member.slots)

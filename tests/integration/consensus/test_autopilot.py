@@ -183,7 +183,7 @@ def test_one_member_at_a_time_may_restart(make_cluster):
     assert state(cluster).restarting == names[second]
 
 
-@pytest.mark.parametrize("release", ["", "61f1494d"], ids=["current", "61f1494d"])
+@pytest.mark.parametrize("release", ["", "61f1494d", "26f3cce1"], ids=["current", "61f1494d", "26f3cce1"])
 def test_only_the_broken_member_may_restart(make_cluster, releases, release):
     cluster = releases.found(make_cluster(3, start=False), release) if release else make_cluster(3)
     broken = cluster.follower()
@@ -207,7 +207,7 @@ def test_a_node_without_a_leader_cannot_permit_the_restart_of_another(make_clust
 def test_a_caller_that_reaches_only_a_minority_cannot_restart_a_member_of_the_majority(make_cluster):
     cluster = make_cluster(3, faults=True)
     with cluster.connect(0) as connection:
-        connection.request("FAULT", "CUT", "n2", "n3")
+        connection.request("FAULT", "CUT", 120_000, "n2", "n3")
     cluster.wait_until(lambda: not cluster.status(0)["leader_id"], "n1 is alone")
     nodes = [endpoints(cluster)[0], *(Endpoint("127.0.0.1", port) for port in free_ports(2))]
     with pytest.raises(RaftKVError, match="no leader was found"):

@@ -20,4 +20,6 @@ def test_a_failing_backup_and_then_its_age_are_shown(browser, tmp_path):
         console.screenshot("cluster-backups")
         mount.mkdir()
         expect(line).to_have_text(re.compile(r"Last good backup .*; one is due every 3 s\.$"), timeout=90_000)
+        expect(line).to_contain_text(re.compile(r"Restorable from \d.* to \d"), timeout=60_000)
+        console.screenshot("cluster-restorable")
     assert console.problems == []

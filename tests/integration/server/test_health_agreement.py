@@ -101,6 +101,7 @@ def test_an_unhealthy_member_degrades_the_cluster_and_blocks_the_restart_of_anot
         assert b'raftkv_member_healthy{member="n3"} 0' in ask(surfaces.cluster, "RAFT.METRICS")
         assert (surfaces.ready().get("status") == "ready", surfaces.serves_grpc()) == (False, serves), kind
         if kind != "halted":
+            assert (b"cluster_state:ok" in ask(surfaces.cluster, "CLUSTER", "INFO", at=2)) == serves
             ask(surfaces.cluster, "IMPAIR", kind, 0, at=2)
     wait_until(lambda: not surfaces.refusal("n3"), "the unhealthy member may restart")
 

@@ -51,6 +51,8 @@ def follower(name, status=None, confirmed=False, **fields):
         ([follower("n2", {"bootstrapping": "start n3"}, leader_id="")], "unavailable: n2 reports: start n3"),
         ([leader(status={"digest_conflict": "no majority"})], "degraded: n1 reports: digest conflict"),
         ([follower("n2", {"election_waiting": "start n3"}, leader_id="")], "unavailable: no leader: n2: start n3"),
+        ([leader(member("n4", match_index=0, lag=9))], "degraded: n4 is lagging"),
+        ([leader(member("n4", match_index=0, lag=9, problem="", supported_version=11))], "healthy"),
         ([leader(status={"bad_values": ["key"]})], "degraded: n1 reports: it holds values"),
         ([leader(status={"commit_index": 5000, "applied_index": 1})], "degraded: n1 is lagging: 4999 committed"),
         ([leader(status={"problems": ["future: new"]})], "degraded: n1 reports: new"),
