@@ -207,7 +207,7 @@ def test_a_node_without_a_leader_cannot_permit_the_restart_of_another(make_clust
 def test_a_caller_that_reaches_only_a_minority_cannot_restart_a_member_of_the_majority(make_cluster):
     cluster = make_cluster(3, faults=True)
     with cluster.connect(0) as connection:
-        connection.request("FAULT", "CUT", 120_000, "n2", "n3")
+        connection.request("FAULT", "CUT", "*")
     cluster.wait_until(lambda: not cluster.status(0)["leader_id"], "n1 is alone")
     nodes = [endpoints(cluster)[0], *(Endpoint("127.0.0.1", port) for port in free_ports(2))]
     with pytest.raises(RaftKVError, match="no leader was found"):

@@ -52,7 +52,7 @@ export function explain(cluster) {
   }
   if (cluster.health === "unavailable") return { title: "Unavailable", tone: "danger", text: `Writes fail: ${reasons}` };
   const spare = cluster.healthy_voters - quorum;
-  const margin = spare > 0 ? `The cluster can lose ${spare} voter${spare > 1 ? "s" : ""}.` : "It has no healthy voter to spare.";
+  const margin = spare > 0 ? `The cluster can lose ${spare} voter${spare > 1 ? "s" : ""}.` : "The cluster has no voter to spare.";
   if (cluster.health === "healthy") {
     const text =
       voters > 1
