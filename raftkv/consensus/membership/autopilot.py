@@ -5,7 +5,7 @@ Every step is an ordinary single-server change (:mod:`raftkv.consensus.membershi
 depend on this module. Its rules protect availability:
 
 * A desired member joins as a learner, and is promoted once it has been *healthy* for a stable period: it responds, has
-  applied the entries that were committed a second ago, and reports no serious problem (:mod:`raftkv.health`).
+  stored the entries that were committed a second ago, and reports no serious problem (:mod:`raftkv.health`).
 * A voter that is not desired stays until its replacement is a voter, so the cluster never has fewer voters than
   desired because of autopilot. It also stays until most desired members are voters, or if it runs, until all are stable.
 * A desired member is never removed, however long it is down. If it returns with an empty data directory, it is
@@ -73,20 +73,23 @@ class Autopilot:
     def _is_running(self, member: str) -> bool:
         return member == self._core.node_id or self._replication.is_alive(member)
 
-    def _kind_of_problem(self, member: str) -> str:
+    def _kind_of_problem(self, member: str, *, strict: bool = False) -> str:
+        """A permit is ``strict``. A stable period is not, so that one late report under load does not restart it."""
         progress = self._replication.progress.get(member)
         # While the leader probes, the match index may be that of a process that has since lost entries.
         holds_log = (
             progress and not (progress.needs_snapshot or progress.probing) and progress.match_index >= self._due_index
         )
         kind = (
-            self._placement.problem_of(member, strict=True) if holds_log or member == self._core.node_id else "lagging"
+            self._placement.problem_of(member, strict=strict)
+            if holds_log or member == self._core.node_id
+            else "lagging"
         )
         # A readmitted learner is under repair until it is promoted.
         return "" if kind == "repairing" and member not in self._core.voters else kind
 
-    def _is_healthy(self, member: str) -> bool:
-        return self._is_running(member) and is_healthy(self._kind_of_problem(member))
+    def _is_healthy(self, member: str, *, strict: bool = False) -> bool:
+        return self._is_running(member) and is_healthy(self._kind_of_problem(member, strict=strict))
 
     def _problem(self, member: str) -> str:
         """Return why a member is not stable, or an empty string."""
@@ -181,7 +184,7 @@ class Autopilot:
             raise BusyError(f"{latest.permit.node_id} holds the restart permit; retry when it has restarted")
         self._sample(self._core.monotonic())
         is_growing = len(latest.desired) > len(latest.voters) or any(item.promote for item in latest.members)
-        running = {name: self._kind_of_problem(name) for name in filter(self._is_running, latest.ids)}
+        running = {name: self._kind_of_problem(name, strict=True) for name in filter(self._is_running, latest.ids)}
         if refusal := restart_refusal(member, latest.voters, running, is_growing=is_growing):
             raise BusyError(f"{member} must not restart now: {refusal}")
 
@@ -189,7 +192,7 @@ class Autopilot:
         if permit != self._permit:
             self._permit, self._permit_until = permit, now + PERMIT_S
         has_restarted = self.boot_of(permit.node_id) not in {"", permit.boot}
-        return now >= self._permit_until or (has_restarted and self._is_healthy(permit.node_id))
+        return now >= self._permit_until or (has_restarted and self._is_healthy(permit.node_id, strict=True))
 
     def status(self) -> AutopilotStatus:
         latest = self._membership.latest

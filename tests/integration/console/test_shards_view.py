@@ -56,7 +56,7 @@ def test_the_view_follows_a_migration_and_the_loss_of_a_shard(growing):
     expect(headline).to_have_text("Healthy")
     expect(rows).to_have_count(3)
     status = webs[1]("GET /shards").ok
-    assert status == sharded.status(1)
+    assert status == sharded.status(1) | {"health": "healthy", "reasons": []}
     assert sum(shard["keys"] for shard in status["shards"]) == len(KEYS)
     key = sharded.key_in(0)
     assert webs[1]("POST /shards/locate", {"key": key}).ok == {"slot": slot_of(key), "shard": 0}
