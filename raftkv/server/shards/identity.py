@@ -88,11 +88,9 @@ class IdentityCheck:
                 f"this shard's disks went back in time, and it has lost a move of slot {lost.slot} to shard "
                 f"{lost.shard}; {_REMEDY}"
             )
-        if self.replaced is None or not self._replaces(self.replaced):
+        if lost is None or not self._replaces(lost):
             return ""
-        return (
-            f"the other shards know this node as part of shard {self.replaced.number}, whose data it lacks; {_REMEDY}"
-        )
+        return f"the other shards know this node as part of shard {lost.number}, whose data it lacks; {_REMEDY}"
 
     async def check_moves(self, moved: Sequence[SlotRange]) -> None:
         """Record whether this shard lacks its part in any of these moves, or in the one that it lacked before.
