@@ -198,7 +198,7 @@ def _range(run: Run, files: Files, mark: tuple[int, int]) -> RestoreRange:
     begin = next((facts for facts in starts if facts.last_stamp_ms or run.first > 1), unknown)
     end = next(_facts(reversed(run.entries), files), unknown)
     ends = [facts.last_stamp_ms for facts in _facts((base for base in run.bases if base.index == run.last), files)]
-    last_ms = max(end.last_stamp_ms, *ends, mark[1] if run.first <= mark[0] <= run.last else 0)
+    last_ms = max(end.last_stamp_ms, *ends, mark[1] if mark[0] == run.last else 0)
     first_ms = min(
         [begin.first_stamp_ms or begin.last_stamp_ms, *(base.stamp_ms for base in run.bases if base.stamp_ms)]
     )

@@ -174,6 +174,14 @@ def test_verify_notices_each_lost_file(tmp_path, first):
     assert "are missing" in run("archive", "verify", tmp_path, code=1)
 
 
+@pytest.mark.parametrize(("marked", "last"), [(10, 99), (5, 10)])
+def test_idleness_counts_only_at_the_last_entry(tmp_path, monkeypatch, marked, last):
+    """The original may have been idle at entry 5 while a copy went on from there."""
+    folder = five_per_file(tmp_path, 10).folder
+    monkeypatch.setattr(repository, "progress", lambda *_: repository.Progress(marked, at(99)))
+    assert restorable_times(folder, Storage()) == (at(5), at(last))
+
+
 def test_a_restore_says_that_it_fell_short(tmp_path, restoring):
     five_per_file(tmp_path, 10)
     inside, beyond = (restoring("--to-time", format_timestamp(at(index)), "--json") for index in (7.5, 30))
