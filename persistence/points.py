@@ -122,6 +122,9 @@ def coverage(
     own = [run for run in found if run.path != path]
     pieces = [piece for run in own for piece in _split([run], backups, run.path, run.number)]
     pieces = pieces if own else _split(found, backups, path, 0)
+    # An idle original may renew its mark after a copy of its disks has stored a later state.
+    later_ms = [base.stamp_ms - 1 for piece in pieces for base in piece.bases if base.index > mark[0] and base.stamp_ms]
+    mark = mark[0], min([mark[1], *later_ms])
     ranges = [_range(piece, files, mark) for piece in pieces if piece.first]
     return Coverage(path, tuple(pieces), tuple(ranges), tuple(_gaps(pieces, backups, mark[0])))
 

@@ -180,6 +180,8 @@ def test_idleness_counts_only_at_the_last_entry(tmp_path, monkeypatch, marked, l
     folder = five_per_file(tmp_path, 10).folder
     monkeypatch.setattr(repository, "progress", lambda *_: repository.Progress(marked, at(99)))
     assert restorable_times(folder, Storage()) == (at(5), at(last))
+    Stored(tmp_path).back_up(12)
+    assert restorable_times(folder, Storage()) == (at(5), at(12))
 
 
 def test_a_restore_says_that_it_fell_short(tmp_path, restoring):
