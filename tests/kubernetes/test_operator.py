@@ -93,6 +93,14 @@ def test_shards_grow_and_shrink(namespace, operator, cluster, load):
     assert_available(load)
 
 
+def test_a_release_of_the_present_chart_is_adopted(namespace, cluster):
+    namespace.install(chart_values(replicas=1, founders=1))
+    namespace.raftkv("cli", "SET", "kept", "value")
+    cluster.create(replicas=1, secretName="raftkv", adopt=True)
+    cluster.wait_ready()
+    wait_until(lambda: "value" in namespace.raftkv("cli", "-h", "raftkv", "GET", "kept"), "the Service has the new pod")
+
+
 def test_a_release_is_adopted_and_upgraded_with_a_broken_pod(namespace, operator, cluster, load, old_chart):
     namespace.install(chart_values(OLD_IMAGE, settings={"maxclients": 777}), old_chart)
     load.start(namespace)
