@@ -180,10 +180,13 @@ class ElectionGuard:
             return
         if wanted != core.term + 1 or not core.is_voter or core.engine.is_leader or not core.is_majority(len(granted)):
             return
-        if not self.restart.is_certain(self._pre_votes):
-            if not (self._has_waited() and self.restart.is_sufficient(self._pre_votes)):
+        restart, grants = self.restart, self._pre_votes
+        if not restart.is_certain(grants):
+            absent = restart.absent(grants)
+            if absent and not (self._has_waited() and restart.is_sufficient(grants)):
                 return
-            self._skip_forgotten_terms(min(granted))
+            if absent or core.learners:
+                self._skip_forgotten_terms()
         self._pre_vote_term = 0
         self._campaign()
 
@@ -195,9 +198,9 @@ class ElectionGuard:
         waits = BETTER_LOG_WAITS if self._best_log > (core.log.last_term, core.log.last_index) else 1
         return core.monotonic() - self._majority_since >= waits * core.timing.restart_wait_s
 
-    def _skip_forgotten_terms(self, voter: str) -> None:
+    def _skip_forgotten_terms(self) -> None:
         if self._core.timing.restart_wait_s:
-            self.adopt_term(voter, self._core.wall_ms() // 1000)
+            self.adopt_term(self._core.other_members[0], self._core.wall_ms() // 1000)
 
     def _campaign(self) -> None:
         """Make pysyncobj start an election at its next tick, by delivering a ``timeout_now`` message to it."""

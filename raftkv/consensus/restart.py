@@ -14,7 +14,8 @@ leader, a member marks its votes (:class:`RestartedVote`). A candidate needs a m
 An old copy of a whole disk shows no sign of loss, so the third rule can fork the history. The candidate therefore first
 gives the absent voters time to win by the second rule. It then takes its term from the clock. That exceeds the terms
 which the copies have forgotten, so index and term still identify an entry, and a member of the abandoned history can
-neither win an election nor mistake the new entries for its own.
+neither win an election nor mistake the new entries for its own. Learners take no part in elections, so with learners the
+second rule also needs such a term.
 """
 
 from __future__ import annotations
@@ -63,18 +64,18 @@ class RestartGuard:
         return [peer for peer in self._core.peers if peer not in grants and not self.has_lost_disk(peer)]
 
     def is_certain(self, grants: Mapping[str, Grant]) -> bool:
-        """Return whether ``grants``, by voter, meet the first or the second rule."""
+        """Return whether ``grants``, by voter, meet the first rule."""
         return self._suffice(grants, lambda _vote: False)
 
     def is_sufficient(self, grants: Mapping[str, Grant]) -> bool:
         """Return whether ``grants`` meet any of the rules."""
         # A leader holds what was committed up to its term, and an entry of a term follows all that earlier ones committed.
         complete_term = max(self._led_term, self._core.log.last_term - 1)
-        return self._suffice(grants, lambda vote: vote.lost_term <= complete_term)
+        return self._suffice(grants, lambda vote: vote.lost_term <= complete_term) or not self.absent(grants)
 
     def _suffice(self, grants: Mapping[str, Grant], is_trusted: Callable[[RestartedVote], bool]) -> bool:
         core = self._core
         votes = [grants[peer] for peer in core.peers if peer in grants]
         votes.append(self.grant(core.node_id, core.term, is_pre_vote=False))
         trusted = sum(not isinstance(vote, RestartedVote) or is_trusted(vote) for vote in votes)
-        return 2 * trusted >= len(core.peers) + 1 or not self.absent(grants)
+        return 2 * trusted >= len(core.peers) + 1

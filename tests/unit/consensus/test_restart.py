@@ -86,6 +86,13 @@ def test_a_restart_of_all_voters_neither_waits_nor_skips_terms():
     assert [message["type"] for _, message in member.delivered] == ["timeout_now"]
 
 
+def test_a_restart_of_all_voters_skips_the_terms_that_a_learner_may_have_seen():
+    member = Member("restarted")
+    member.core.learners = ("n4",)
+    assert member.campaigns("n2", "n3")
+    assert member.delivered[0][1]["term"] == WALL_MS // 1000
+
+
 @pytest.mark.parametrize(("other_index", "waits_s"), [(2, 2), (9, 2 * BETTER_LOG_WAITS)])
 def test_restarted_voters_wait_for_an_absent_one_and_then_take_the_term_from_the_clock(other_index, waits_s):
     member = Member("restarted")
