@@ -8,6 +8,7 @@ import pytest
 
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
+from raftkv.consensus.election import ElectionGuard
 from raftkv.server.writes import ClusterVersion, cluster_version
 from tests.simulation.engines import Simulator
 
@@ -31,4 +32,6 @@ def test_commands_are_refused_until_the_version_has_risen():
 )
 def test_an_injected_bug_is_found(finds, monkeypatch, owner, name, bug, kinds):
     monkeypatch.setattr(owner, name, bug)
-    finds(Simulator(SHORT, range(1, 60)), kinds)
+    # A restarted leader must also be elected without one of the members, which are usually back before the wait ends.
+    monkeypatch.setattr(ElectionGuard, "_has_waited", lambda _self: True)
+    finds(Simulator(replace(SHORT, faults={"power_all": 1}), range(1, 60)), kinds)

@@ -159,6 +159,7 @@ _boot_guard = ElectionGuard.__init__
 def _forget_the_leader(self: ElectionGuard, core: Core) -> None:
     _boot_guard(self, core)
     self._contact = -1e9
+    self.restart.has_caught_up = True  # or the candidate's wait for absent voters would outlast the lease
 
 
 def _run_again(self: Sessions, run: SessionRequest, now_ms: int) -> None:
