@@ -31,8 +31,13 @@ class Violation(BaseException):
 class InvariantChecker:
     """Observes every step of every node, and raises Violation when an invariant breaks."""
 
-    def __init__(self, on_leader: Callable[[Node, int], None] = lambda _member, _term: None) -> None:
-        """``on_leader`` is called with each newly elected leader and its term."""
+    def __init__(
+        self, on_leader: Callable[[Node, int], None] = lambda _member, _term: None, *, everysec: bool = False
+    ) -> None:
+        """``on_leader`` is called with each newly elected leader and its term. With ``everysec``, a restarted node may
+        lack entries that it has acknowledged.
+        """
+        self._everysec = everysec
         self.on_leader = on_leader
         self.leaders: dict[int, str] = {}
         self.elections = 0
@@ -119,7 +124,7 @@ class InvariantChecker:
         so it may decrease across a restart.
         """
         self._progress[member.key] = (0, 0)
-        if member.log.options.fsync != "always":
+        if self._everysec:
             self._acknowledged.pop(member.key, None)
         self._leading.pop(member.key, None)
         self._voters.pop(member.key, None)
@@ -195,8 +200,7 @@ class InvariantChecker:
             )
             raise Violation("commit without a majority", text)
 
-    @staticmethod
-    def _lacking(leader: Node, voters: tuple[str, ...], index: int, term: int) -> list[str]:
+    def _lacking(self, leader: Node, voters: tuple[str, ...], index: int, term: int) -> list[str]:
         """Return an empty list if a majority of ``voters`` hold the entry at ``index`` and ``term``, and otherwise the
         voters that lack it.
 
@@ -209,7 +213,7 @@ class InvariantChecker:
             node.id
             for node in map(leader.others.__getitem__, voters)
             if node.up
-            and (node.log.options.fsync == "always" or not node.log.may_lack_entries)
+            and not (self._everysec and node.log.may_lack_entries)
             and (known.get(node.id, "") or node.disk_id * (not node.former)) == node.disk_id
             and (node is leader or node.replica.core.applied < index)
             and not (node.durable_index() >= index and node.log.term_at(index) == term)

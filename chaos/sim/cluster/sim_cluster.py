@@ -93,7 +93,7 @@ class SimCluster:
     # -- factories
     def make_checks(self) -> InvariantChecker:
         """Create the checker that runs after each step."""
-        return InvariantChecker(self.on_leader)
+        return InvariantChecker(self.on_leader, everysec=self.profile.everysec)
 
     def make_member(self, node_id: str) -> SimMember:
         """Create a node without starting it."""
