@@ -203,7 +203,7 @@ class World:
         self.clock.now += 3
         successor.archiver.step()
         successor.jobs.pop()()
-        if successor.state.index:
+        if successor.archiver.is_continuing:
             age_ms = self.clock.wall_ms() - successor.history[successor.state.index].stamp_ms
             require(successor.state.lag_s(self.clock.now) >= age_ms / 1000, "the lag is the oldest write's age")
 

@@ -514,11 +514,12 @@ class Archiver(Component):
         state, applied = self.state, self._source.applied
         if index >= applied:
             state.behind_since = None
-        elif index != state.index:
+        elif index != state.index or not index:  # 0 is also the index before the archive has been read
             with suppress(PersistenceError, RaftKVError, OSError):  # the next step reports a log that cannot be read
                 stamp_ms = stamp_after(self._source.log, index, applied)
                 age_ms = 0 if stamp_ms is None else max(0, self._clock.wall_ms() - stamp_ms)
-                state.behind_since = self._clock.monotonic() - age_ms / 1000
+                since = self._clock.monotonic() - age_ms / 1000
+                state.behind_since = since if index else min(since, state.behind_since or since)
         state.index = index
 
     def _succeeded(self, retry: _Retry) -> None:

@@ -171,6 +171,7 @@ class Harness:
 
 def test_everything_applied_is_archived_in_order():
     harness = Harness()
+    harness.clock.start_ms = -99_000  # the first write is stamped with the present time
     harness.node.write(5)
     harness.settle()
     assert harness.archived() == [], "a file is closed when it is full, or old"
@@ -389,6 +390,7 @@ def test_bases_are_taken_every_so_often_and_only_when_something_changed():
 @pytest.mark.parametrize("fault", ["full", "read_only"])
 def test_a_broken_disk_is_logged_once_and_retried_with_backoff(fault):
     harness = Harness()
+    harness.clock.start_ms = -99_000  # the first write is stamped with the present time
     harness.node.write(5)
     harness.settle()
     setattr(harness.disk, fault, True)
