@@ -129,7 +129,7 @@ def parse_time(text: str) -> int:
     if whole.isdecimal() and len(whole) <= SECONDS_DIGITS_MAX and (not fraction or fraction.isdecimal()):
         return int(whole) * 1000 + int(fraction[:3].ljust(3, "0"))
     try:
-        found = datetime.fromisoformat(text)
+        found = datetime.fromisoformat(text.upper().replace(" UTC", "Z"))  # as cluster status prints it
     except ValueError:
         raise RaftKVError(f"{text!r} is not a time; write 2026-11-21T14:03:07Z, or seconds since the epoch") from None
     if found.tzinfo is None:
