@@ -15,7 +15,7 @@ from persistence.storage import Storage, is_directory, parent_of
 from raftkv.errors import RaftKVError
 from raftkv.offline import repository
 from raftkv.offline.backup import format_timestamp, translate_errors
-from raftkv.offline.repository import BACKUP_NAME, BACKUPS, GROUP, LOG, RECORD_SUFFIX, Group, ScheduledBackup
+from raftkv.offline.repository import BACKUP_NAME, BACKUPS, CLAIMS, GROUP, LOG, RECORD_SUFFIX, Group, ScheduledBackup
 
 _FOLDER: Final = re.compile(r"([\w.-]+)_([0-9a-f]+)", re.ASCII)
 _UNKNOWN_FORMAT: Final = 0
@@ -100,8 +100,12 @@ class StoredCluster:
         folder, known = join(self.path, BACKUPS), {record.name for _, record in self.backups}
         with translate_errors(self.path):
             for group in self.groups:
+                own = join(self.prefix, group.name)
                 if group.format == _UNKNOWN_FORMAT:
-                    yield join(join(self.prefix, group.name), GROUP), "it is damaged or missing"
+                    yield join(own, GROUP), "it is damaged or missing"
+                for name, claim in repository.claims(own, self.storage).items():
+                    if claim is None:
+                        yield join(join(own, CLAIMS), name), "it is damaged, so a loss of the newest files may not show"
                 for base, is_there in self._bases(group):
                     if not is_there:
                         yield base.path, f"the backup of {format_timestamp(base.taken_ms)} is missing"

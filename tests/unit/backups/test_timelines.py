@@ -18,6 +18,7 @@ from raftkv.backups.checks import restore_and_compare, survey
 from raftkv.errors import RaftKVError
 from raftkv.machine.full_digest import full_digest
 from raftkv.offline import repository
+from raftkv.offline.archive import Inventory
 from tests.unit.backups.leader import Leader
 
 
@@ -253,3 +254,17 @@ def test_a_restore_test_passes_only_with_the_leaders_digest(tmp_path):
     assert surveyed(leader).tested_ms == 0
     restore_and_compare(RestoreTest(leader.destination, 2, digest, b""), lambda: 7)
     assert surveyed(leader).tested_ms == 7
+
+
+def test_verify_reports_a_damaged_claim(tmp_path):
+    Leader(tmp_path).archive()
+    (claim,) = tmp_path.glob("*/claims/*")
+    claim.write_bytes(claim.read_bytes()[:-9])
+    assert [problem["path"] for problem in Inventory(str(tmp_path), Storage()).verify()] == [str(claim)]
+
+
+def test_the_lag_of_an_empty_archive_is_the_age_of_the_first_write(tmp_path):
+    leader = Leader(tmp_path).set("v", times=5)
+    leader.archiver.step()
+    leader.jobs.pop()()
+    assert (leader.state.index, leader.state.lag_s(leader.clock.now)) == (0, 5)
