@@ -58,6 +58,7 @@ KINDS: Final = {
     "backup_failing": Kind(21, Effect.BACKUP, "the last scheduled backup failed"),
     "backup_late": Kind(22, Effect.BACKUP, "no backup has succeeded for two intervals"),
     "restore_test_failed": Kind(23, Effect.BACKUP, "the last restore test failed"),
+    "listing_failed": Kind(24, Effect.BACKUP, "the backups or the archive cannot be listed or pruned"),
     "unknown": Kind(255, Effect.UNHEALTHY, "it has a problem that this release does not know"),
 }
 """The kinds of problems by name, the most serious first."""
@@ -139,6 +140,7 @@ def find_problems(fields: Mapping[str, Any]) -> list[Problem]:
         "backup_failing": explained("backup_failing", fields.get("backup_error")),
         "backup_late": backup_age_s > 2 * number("backup_interval_seconds") > 0,
         "restore_test_failed": explained("restore_test_failed", fields.get("restore_test_error")),
+        "listing_failed": explained("listing_failed", fields.get("restorable_error")),
     }
     return [
         Problem(name, text if isinstance(text, str) else kind.summary)

@@ -16,6 +16,7 @@ BACKUP_FIELDS = {
     "backup_failing": {"backup_error": "no space"},
     "backup_late": {"backup_interval_seconds": 60, "backup_age_seconds": 121},
     "restore_test_failed": {"restore_test_error": "another digest"},
+    "listing_failed": {"restorable_error": "access denied"},
 }
 
 

@@ -239,6 +239,7 @@ def _restorable(node: Node) -> Fields:
         "timeline": state.timeline,
         "restorable_first_time": state.first_s,
         "restorable_last_time": state.last_s,
+        "restorable_error": state.error.replace("\r", " ").replace("\n", " "),
         "restore_test_enabled": int(interval_s > 0),
         **(test if interval_s else {}),
     }

@@ -43,6 +43,8 @@ class RestoreState:
     """When the restore test last passed, on every shard."""
     test_error: str = ""
     timeline: str = ""
+    error: str = ""
+    """Why the last listing or pruning failed, in which case the times may be out of date."""
 
     @property
     def first_s(self) -> int:

@@ -58,6 +58,7 @@ class _Status(Struct, frozen=True):
     test: tuple[int, str] = (0, "")
     """When this group's restore test last passed, and its error."""
     cluster: RestoreState | None = None
+    survey_error: str = ""
 
 
 _STATUS: Final[Method[None, _Status]] = Method("offsite status", None, _Status, leader_only=True)
@@ -219,14 +220,15 @@ class OffsiteCopies(Component):
         if archive or backup_to:
             request = Survey(archive, backup_to, (0, *numbers), 0 if backups else settings.backup_keep_s)
             self._surveyor.step(request, (backups and backups.runs, reached_ms > 0))
-        if (found := self._surveyor.found) is None:
+        if (found := self._surveyor.found) is None and not self._surveyor.error:
             return
-        if self._tester is not None and archiver is not None and archive is not None:
+        if found is not None and self._tester is not None and archiver is not None and archive is not None:
             self._tester.step(archive, archiver.state.index, found.tested_ms)
         if not role.group.shard:
             first_ms, last_ms = self._surveyor.times(reached_ms) or (0, 0)
             times, errors = zip(*(status.test for status in groups), strict=True)
-            self._cluster = RestoreState(first_ms, last_ms, min(times), max(errors), role.lineage.timeline)
+            error = max(status.survey_error for status in groups)
+            self._cluster = RestoreState(first_ms, last_ms, min(times), max(errors), role.lineage.timeline, error)
 
     # ------------------------------------------------------------ status
     def _update_restorable(self, state: RestoreState) -> None:
@@ -243,6 +245,7 @@ class OffsiteCopies(Component):
             times += self._own_surveyor.times(archiver.state.reached_ms)
         state.first_ms, state.last_ms = min(times, default=0), max(times, default=0)
         state.tested_ms, state.test_error, state.timeline = cluster.tested_ms, cluster.test_error, timeline
+        state.error = cluster.error or self._own_surveyor.error
 
     def _shard_status(self, number: int) -> _Status:
         status = self._shards.get(number)
@@ -265,6 +268,7 @@ class OffsiteCopies(Component):
             if tester is None
             else (tester.tested_ms, tester.error),
             self._cluster,
+            self._surveyor.error,
         )
 
     def _serve_status(self, _request: None, done: Done) -> None:

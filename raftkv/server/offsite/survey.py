@@ -27,6 +27,7 @@ class Surveyor:
     def reset(self) -> None:
         self._slot.cancel()
         self.found: Result | None = None
+        self.error = ""
         self._due = self._pause_until = 0.0
         self._seen: object = None
 
@@ -47,6 +48,7 @@ class Surveyor:
 
     def _done(self, run: int, result: Result) -> None:
         now = self._node.clock.monotonic()
+        self.error = result.error
         if result.error:
             self._node.log.warning("cannot list or prune the backups and the archive", reason=result.error)
             self._due = self._pause_until = now + INTERVAL_S / 10

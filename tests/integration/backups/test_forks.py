@@ -113,3 +113,24 @@ def test_a_node_reports_what_its_own_archive_can_restore(make_cluster, tmp_path)
     ask(cluster, "SET", "k", "v")
     first = wait_until(lambda: int(info(cluster, 0)["restorable_first_time"]), "a survey", 60)
     assert began <= first <= int(info(cluster, 0)["restorable_last_time"]) <= time.time() + 1
+
+
+def test_every_node_reports_a_listing_that_fails(make_cluster, tmp_path):
+    prefix = tmp_path / "prefix"
+    cluster = make_cluster(2, **shared(prefix))
+    wait_backed_up(cluster)
+    (folder,) = prefix.iterdir()
+    (unreadable := folder / "restore-test.json").mkdir()  # only the listing reads it
+
+    def errors():
+        return [info(cluster, node)["restorable_error"] for node in cluster.running]
+
+    def list_again():
+        ask(cluster, "RAFT.TRANSFER", cluster.members[1 - cluster.leader()].node_id)
+
+    list_again()
+    wait_until(lambda: all(errors()), "the error", 60)
+    assert "cannot be listed or pruned" in str(ask(cluster, "RAFT.STATUS"))
+    unreadable.rmdir()
+    list_again()
+    wait_until(lambda: not any(errors()), "a listing that succeeds", 60)
