@@ -1,6 +1,6 @@
 """Decides whether a step may delete a pod or a claim. Every step of every plan passes through ``review``.
 
-The guard judges a step by its effect, not by the module that asked for it. A pod also goes when its StatefulSet shrinks
+The guard checks a step by its effect, not by the module that asked for it. A pod also goes when its StatefulSet shrinks
 or is deleted, and a claim that the user has deleted goes with its pod. The rules are:
 
 * A volume goes only if a healthy majority has its data, if it never held any, or if the user has given it up.

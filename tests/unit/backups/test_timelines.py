@@ -50,7 +50,7 @@ class Watched(OsFiles):
     def rename(self, old, new):
         content = Path(old).read_bytes()
         self.before(new)
-        Path(old).write_bytes(content)  # as on S3, where nobody can delete an upload in progress
+        Path(old).write_bytes(content)  # as on S3, where an upload in progress cannot be deleted
         super().rename(old, new)
 
 
