@@ -472,7 +472,7 @@ def test_a_callback_outside_every_boundary_leaves_no_client_waiting(leader):
 
 
 def test_http(leader):
-    with leader.bug("http", "server.monitoring.app:_alarms"):
+    with leader.bug("http", "server.monitoring.app:_findings"):
         answer = leader.http("GET /ready")
         assert (answer.status, b"internal error" in answer.body) == (500, True)
 
