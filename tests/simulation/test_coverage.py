@@ -17,7 +17,7 @@ PLANS = [
     *(Plan(seed, "storm") for seed in (1, 2, 4)),
     Plan(1, "snapshots", storm_s=4.0),
     Plan(1, "transfers"),
-    Plan(1, "minority", 5, clients=1, storm_s=4.0),
+    *(Plan(seed, "minority", 5, clients=1, storm_s=4.0) for seed in (1, 22)),
 ]
 
 
