@@ -204,8 +204,9 @@ def test_an_interrupt_in_the_middle_of_a_restart_is_not_blamed_on_redis(tmp_path
 
 
 def test_a_failing_hook_ends_the_run_and_its_clients(run, tmp_path):
-    with pytest.raises(subprocess.CalledProcessError):
-        run("--cluster redis --nodes 1 -n pause-all --on-fault false --concurrency 2")
+    code, output, _, _ = run("--cluster redis --nodes 1 -n pause-all --on-fault false --concurrency 2")
+    assert code == 2
+    assert "returned non-zero exit status 1" in output
     assert not processes_in(tmp_path)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("client ")]
 
