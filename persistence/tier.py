@@ -96,12 +96,14 @@ class RocksEngine:
         if compression not in COMPRESSIONS:
             raise ValueError(f"unknown compression {compression!r}; use one of {', '.join(COMPRESSIONS)}")
         self._new_batch = rocksdict.WriteBatch
+        share = memory_bytes // (WRITE_BUFFERS + 1)
+        self._buffer_bytes = min(WRITE_BUFFER_BYTES_MAX, max(WRITE_BUFFER_BYTES_MIN, share))
         self._directory = TierDirectory(path)
         self.path = str(self._directory.path)
         files_max = min(OPEN_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
         try:
             self.free_bytes = self._directory.free_bytes()
-            options = _options(self._directory.engine_path, compression, memory_bytes, files_max)
+            options = _options(self._directory.engine_path, compression, self._buffer_bytes, files_max)
             self._db = rocksdict.Rdict(str(self._directory.engine_path), options, {"default": options})
         except Exception as error:  # noqa: BLE001 -- rocksdict raises plain exceptions
             self._directory.release()
@@ -148,6 +150,19 @@ class RocksEngine:
                 return 0
             names = ("size-all-mem-tables", "estimate-table-readers-mem")
             return self._records.memory_bytes + sum(map(self._property, names))
+
+    @property
+    def reserved_bytes(self) -> int:
+        """Like :attr:`memory_bytes`, but unaffected by flushes, so that warnings and OOM errors do not come and go with them.
+
+        A write buffer that has been filled once counts as full. Those on their way to the disk do not count.
+        """
+        with self._lock:
+            if self._closed:
+                return 0
+            stored = max(self._stored_bytes_max, self._records.live_bytes + self._records.dead_bytes)
+            indexes = self._records.memory_bytes + self._property("estimate-table-readers-mem")
+            return indexes + min(stored, self._buffer_bytes)
 
     @property
     def is_full(self) -> bool:
@@ -387,7 +402,7 @@ class RocksEngine:
             time.sleep(_STALL_RETRY_S)
 
 
-def _options(directory: Path, compression: str, memory_bytes: int, files_max: int) -> Options:
+def _options(directory: Path, compression: str, buffer_bytes: int, files_max: int) -> Options:
     import rocksdict
 
     table = rocksdict.BlockBasedOptions()
@@ -402,7 +417,6 @@ def _options(directory: Path, compression: str, memory_bytes: int, files_max: in
     options.create_if_missing(True)
     options.set_block_based_table_factory(table)
     options.set_compression_type(getattr(rocksdict.DBCompressionType, compression)())
-    buffer_bytes = min(WRITE_BUFFER_BYTES_MAX, max(WRITE_BUFFER_BYTES_MIN, memory_bytes // (WRITE_BUFFERS + 1)))
     options.set_write_buffer_size(buffer_bytes)
     options.set_max_write_buffer_number(WRITE_BUFFERS)
     options.set_max_background_jobs(2)

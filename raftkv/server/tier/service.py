@@ -232,7 +232,7 @@ class TierService:
         if storage.store is None and not self._machine.spills:
             return
         if self.enabled and storage.engine is not None:
-            budget.engine_bytes = min(storage.engine.memory_bytes, budget.tier_limit // ENGINE_SHARE_MAX)
+            budget.engine_bytes = min(storage.engine.reserved_bytes, budget.tier_limit // ENGINE_SHARE_MAX)
         self._work()
         if self.enabled:
             self._trimmer.step(self._monotonic(), budget.used, budget.tier_limit)

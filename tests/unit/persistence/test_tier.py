@@ -296,3 +296,10 @@ def test_the_record_table_agrees_with_a_dict():
             del sizes[number]
         assert table.copy(0, 2**63).usage() == (table.live_bytes, table.dead_bytes)
         assert table.live_bytes - table.dead_bytes == sum(sizes.values())
+
+
+def test_the_reserved_memory_does_not_follow_the_flushes(engine):
+    fill(engine, range(1, 200))
+    for first in range(200, 600, 20):
+        fill(engine, range(first, first + 20))
+        assert engine.reserved_bytes == pytest.approx(tier.WRITE_BUFFER_BYTES_MIN, rel=0.2)

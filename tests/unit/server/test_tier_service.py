@@ -30,7 +30,7 @@ def on_a_loop(test):
 
 
 class Engine(MemoryEngine):
-    memory_bytes = disk_bytes = 0
+    memory_bytes = reserved_bytes = disk_bytes = 0
     is_held = False
     error = None
 
