@@ -42,7 +42,7 @@ class Epoch(Struct, frozen=True, array_like=True):
     """The last entry that is known to have the previous epoch's term."""
     started_ms: int
     place: str = ""
-    """Identifies the leader's host, address and data directory."""
+    """Identifies the leader's host and address and, after a hyphen, its data directory."""
     window_ms: int = 0
     """How far back the leader's settings keep backups."""
 

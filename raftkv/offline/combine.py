@@ -47,8 +47,8 @@ class Combination(NamedTuple):
     manifest: Manifest
     stamps: dict[int, int]
     """The time of each shard's last entry."""
-    lowered: set[int]
-    """The shards that went back to fit the others."""
+    lowered: dict[int, int]
+    """For each shard that went back to fit the others, the time up to which it lacks no write."""
     warnings: list[str]
 
 
@@ -132,7 +132,7 @@ class _Sources:
         self._folder, self._files, self._lookback_ms = folder, files, lookback_ms
         self.has_archive = False
         self.warnings: list[str] = []
-        self.lowered: set[int] = set()
+        self.lowered: dict[int, int] = {}
         self.candidates: list[Candidate] = []
         found = list(self._load_all(sources, numbers))
         # A shard's other sources are fallbacks.
@@ -144,7 +144,7 @@ class _Sources:
             if trace is not newest[number] or stretch.position == index:
                 self.candidates.append(item)
                 continue
-            self.lowered.add(number)
+            self.lowered[number] = stretch.next_ms - 1
             self.warnings.append(
                 f"shard {number} goes back from entry {index} to {stretch.position} ({format_timestamp(stretch.stamp_ms)}), "
                 "so that no transaction or move is cut in half"
@@ -165,6 +165,7 @@ class _Sources:
                 live = {shard.number for shard in point.machine.shards.directory.live_shards}
             if (item := self._candidate(path, point)) is not None:
                 yield path, item, trace
+            del point  # or two shards would be in memory at once
 
     def _load(self, source: str) -> tuple[str, RestoredState, Trace]:
         """Return the path of a source, its state, and the points that it may go back to."""

@@ -97,6 +97,8 @@ class Stretch(NamedTuple):
     position: int
     """The log index."""
     stamp_ms: int
+    next_ms: int = 0
+    """The time of the following entry, or 0 for the last stretch."""
 
 
 class Trace:
@@ -113,6 +115,8 @@ class Trace:
         progress = progress_of(machine, stretches[-1].progress.given if stretches else {})
         if stretches and (machine.stamp_ms < since_ms or progress == stretches[-1].progress):
             stretches.pop()
+        elif stretches:
+            stretches[-1] = stretches[-1]._replace(next_ms=machine.stamp_ms)
         stretches.append(Stretch(progress, index, machine.stamp_ms))
 
 

@@ -1,7 +1,8 @@
 """Decides which of the clusters and timelines in a prefix a restore means, or refuses to guess.
 
-A history is meant if every other one had not begun at that time, or had clearly ended. The choice depends only on the
-files and the arguments, so members that are restored separately agree.
+A history is meant if every other one had not begun at that time, or was clearly replaced. Silence alone does not show
+that: production is also silent after the disaster that the restore is for. The choice depends only on the files and the
+arguments, so members that are restored separately agree.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import Final, NamedTuple
 
 from persistence.storage import Storage, is_directory
 from raftkv.errors import RaftKVError
+from raftkv.machine.lineage import Epoch
 from raftkv.offline.backup import format_timestamp, translate_errors
 from raftkv.offline.manifest import MANIFEST, is_sharded_backup
 from raftkv.offline.repository import group_name
@@ -39,9 +41,13 @@ class _Life(NamedTuple):
     end_ms: int
     ancestors: tuple[_Life, ...]
     """The timelines that it descends from."""
+    apart_ms: int
+    """From when on a restore could mean it instead of its parent."""
 
     def is_succeeded_by(self, other: _Life) -> bool:
-        """Return whether ``other`` began after this one had ended. Without an archive, signs of life are far apart."""
+        """Return whether ``other`` replaced this one after its end. Without an archive, signs of life are far apart."""
+        if not _may_replace(other.cluster, self.cluster):
+            return False
         rivals = (life for life in other.ancestors if life.cluster is not self.cluster)
         if any(life.start_ms <= self.end_ms and self.start_ms <= life.end_ms for life in rivals):
             return False  # a copy does not become the successor by forking again
@@ -62,8 +68,56 @@ class _Life(NamedTuple):
             other.start_ms < self.start_ms <= self.end_ms < at_ms
             and bool(self.cluster.archives)
             and not self.cluster.groups[0].timeline
+            and self.cluster.groups[0].name not in {life.cluster.groups[0].name for life in other.ancestors}
             and silence_ms > max(self.end_ms - self.start_ms, DRILL_SILENCE_MS_MIN)
         )
+
+
+def _have_same_id(one: StoredCluster, other: StoredCluster) -> bool:
+    """Return whether two histories have one cluster ID. A timeline that lacks ``group.json`` has only its name."""
+    heads = (one.groups[0], other.groups[0])
+    ours, theirs = ({head.cluster_id, group_name(head.cluster_id, head.incarnation)} for head in heads)
+    return bool(ours & theirs)
+
+
+def _claimed_epochs(cluster: StoredCluster, shard: int = 0) -> list[tuple[Epoch, ...]]:
+    """Return the latest leaders that each claim of a shard lists, oldest first."""
+    found = (claims for group, claims in cluster.claims.items() if (group.shard or 0) == shard)
+    return [claim.epochs for claims in found for claim in claims.values() if claim]
+
+
+def _may_replace(new: StoredCluster, old: StoredCluster) -> bool:
+    """Return whether ``new`` is a restored cluster, or a timeline that the last leader of ``old`` has led since.
+
+    A timeline on other nodes may be a copy for staging, and a cluster that was founded empty may have lost its volumes.
+    """
+    head = new.groups[0]
+    if not _have_same_id(new, old):
+        return is_restored_id(head.cluster_id) or all(run.first != 1 for run in new.coverages[head].runs)
+    before = _claimed_epochs(old)
+    if head.incarnation != old.groups[0].incarnation or not before:
+        return False
+    shared = {epoch for epochs in before for epoch in epochs}
+    since = {_node(epoch) for epochs in _claimed_epochs(new) for epoch in ({*epochs} - shared or epochs[-1:])}
+    return all(_node(epochs[-1]) in since for epochs in before)
+
+
+def _node(epoch: Epoch) -> str:
+    """Identify a leader's host and peer address, which two running nodes cannot share."""
+    return epoch.place.partition("-")[0]
+
+
+def _takeovers(parent: StoredCluster, timeline: StoredCluster) -> Iterator[int]:
+    """Yield when nodes that a timeline does not know began to write to its parent. They may have been the copy."""
+    for shard in {group.shard or 0 for group in timeline.groups}:
+        if known := {epoch for epochs in _claimed_epochs(timeline, shard) for epoch in epochs}:
+            nodes = {*map(_node, known)}
+            for epochs in _claimed_epochs(parent, shard):
+                for epoch in reversed(epochs):
+                    if epoch in known:
+                        break
+                    if _node(epoch) not in nodes:
+                        yield epoch.started_ms
 
 
 def _signs_of_life(cluster: StoredCluster) -> Iterator[int]:
@@ -83,7 +137,8 @@ def _lives(clusters: Sequence[StoredCluster]) -> list[_Life]:
             start_ms = head.fork_ms or head.started_ms or min(times)
             parent = group_name(head.cluster_id, head.incarnation, head.parent)
             ancestors = next(((life, *life.ancestors) for life in lives if life.cluster.groups[0].name == parent), ())
-            lives.append(_Life(cluster, start_ms, max(start_ms, cluster.last_seen_ms, *times), ancestors))
+            apart_ms = min([start_ms, *(ms for life in ancestors[:1] for ms in _takeovers(life.cluster, cluster))])
+            lives.append(_Life(cluster, start_ms, max(start_ms, cluster.last_seen_ms, *times), ancestors, apart_ms))
     return sorted(lives, key=lambda life: life.start_ms)
 
 
@@ -100,10 +155,11 @@ def choose_cluster(clusters: Sequence[StoredCluster], at_ms: int | None, new_nam
             f"{clusters[0].prefix} holds no backup and no archived entry{' yet' if len(others) == len(clusters) else but}"
         )
     limit_ms = max(life.end_ms for life in lives) if at_ms is None else at_ms
-    begun = [life for life in lives if life.start_ms <= limit_ms] or lives[:1]
+    begun = [life for life in lives if life.start_ms <= limit_ms]
+    candidates = [life for life in lives if life.apart_ms <= limit_ms] or lives[:1]
     chosen, *rivals = (
         life.cluster
-        for life in begun
+        for life in candidates
         if not any(life.is_succeeded_by(other) or life.was_drill_beside(other, limit_ms) for other in begun)
     )
     if rivals:

@@ -1,7 +1,7 @@
 """Finds and loads the latest point at or before a time in one history of a repository.
 
-If the cluster never stored that time, the result is earlier and says so. If files that would lead there are lost or
-damaged, that is an error, because another copy of them may exist.
+If the cluster never stored that time, that is an error unless the caller accepts an earlier point. If files that would
+lead there are lost or damaged, it always is, because another copy of them may exist.
 """
 
 from __future__ import annotations
@@ -48,12 +48,13 @@ class Pin(Struct, frozen=True, array_like=True):
     """The name of the directory of shard 0."""
     shards: Annotated[tuple[Reached, ...], Meta(min_length=1)]
     is_complete: bool
-    """Whether every shard's files reach the requested time."""
+    """Whether every shard has all its writes up to the requested time."""
     eventual_ms: int
     """The time of the backup that has the eventual databases."""
     manifest: Manifest | None = None
     folder: str = ""
     """The directory below the prefix to which the manifest's sources are relative."""
+    requested_ms: int | None = None
 
     def encode(self) -> str:
         return urlsafe_b64encode(zlib.compress(encode_msgpack(self), 9)).decode().rstrip("=")
@@ -88,8 +89,11 @@ def wrong_kind(cluster: StoredCluster, *, sharded: bool) -> RaftKVError:
 class RecoveryPoint:
     """The search for the latest point of a cluster at or before ``at_ms``. Methods raise RaftKVError."""
 
-    def __init__(self, cluster: StoredCluster, at_ms: int | None, warn: Warn) -> None:
+    def __init__(self, cluster: StoredCluster, at_ms: int | None, warn: Warn, *, accept_earlier: bool = False) -> None:
         self._cluster, self._at_ms, self._warn = cluster, at_ms, warn
+        self._accepts_earlier = accept_earlier
+        self._shortfalls: list[str] = []
+        """Why the requested time cannot be restored."""
         self._head = cluster.groups[0]
         self._backups = [item for item in cluster.backups if at_ms is None or item.record.stamp_ms <= at_ms]
         self._ranges: dict[Group, RestoreRange] = {
@@ -111,16 +115,21 @@ class RecoveryPoint:
         """Load the state of an unsharded cluster."""
         held, until_ms = self._ranges[self._head], self._until_ms(self._head)
         is_complete = self._reaches(self._head)
+        self._require_acceptance(until_ms)
         is_end = self._at_ms is None or self._at_ms >= held.last_stamp_ms
         target = RestoreTarget(held.last) if is_end else RestoreTarget(stamp_ms=until_ms)
         point = Replay(held.run.path, held, target, self._cluster.storage).load()
         if point.machine.shards.number is not None:
             raise wrong_kind(self._cluster, sharded=True)
         reached = Reached(None, point.index, point.machine.stamp_ms, until_ms)
-        return point, Pin(self._head.name, (reached,), is_complete, self._backup_ms)
+        return point, Pin(self._head.name, (reached,), is_complete, self._backup_ms, requested_ms=self._at_ms)
 
     def find_cut(self) -> Pin:
-        """Find points of all shards that fit together."""
+        """Find points of all shards that fit together.
+
+        Going back to a consistent cut needs no acceptance. It drops only what followed an entry that another shard has
+        stamped later than the requested time, or has not stored.
+        """
         if (pin := self._whole_backup()) is not None:
             return pin
         if self._head.shard is None:
@@ -128,13 +137,32 @@ class RecoveryPoint:
         times = {group: self._until_ms(group) for group in self._ranges}
         found, limit_ms = self._combine(times)
         groups = {relative(self._cluster.log(group), self._cluster.prefix): group for group in times}
-        shards, is_complete = [], limit_ms == max(times.values())
+        shards, is_complete, stored_ms = [], limit_ms == max(times.values()) and not found.lowered, limit_ms
         for part in found.manifest.shards:
-            group, stamp_ms = groups[part.source.rpartition("@")[0]], found.stamps[part.number]
+            group = groups[part.source.rpartition("@")[0]]
             is_complete &= self._reaches(group)
-            until_ms = stamp_ms if part.number in found.lowered else min(times[group], limit_ms)
-            shards.append(Reached(part.number, part.index, stamp_ms, until_ms))
-        return Pin(self._head.name, tuple(shards), is_complete, self._backup_ms, found.manifest)
+            stored_ms = min(stored_ms, times[group])
+            until_ms = found.lowered.get(part.number, min(times[group], limit_ms))
+            shards.append(Reached(part.number, part.index, found.stamps[part.number], until_ms))
+        self._require_acceptance(stored_ms)
+        return Pin(self._head.name, tuple(shards), is_complete, self._backup_ms, found.manifest, "", self._at_ms)
+
+    def _require_acceptance(self, stored_ms: int) -> None:
+        """Refuse a point that falls short, unless the caller accepts it. All shards have stored ``stored_ms``."""
+        if self._shortfalls and not self._accepts_earlier:
+            raise RaftKVError(
+                f"{RestoreTarget(stamp_ms=self._at_ms)} cannot be restored: {'; '.join(self._shortfalls)}. Nothing was "
+                f"written. Pass --to-time {format_timestamp(stored_ms)}, the last restorable time before it, or "
+                "--accept-earlier"
+            )
+        for reason in self._shortfalls:
+            self._warn(reason)
+
+    def _falls_short(self, time_ms: int) -> bool:
+        """Return whether a time is before the requested one or, without that, well before the end of some shard."""
+        if self._at_ms is None:
+            return time_ms < max(map(self._until_ms, self._ranges)) - LOOKBACK_MS
+        return time_ms < self._at_ms
 
     @property
     def _backup_ms(self) -> int:
@@ -162,7 +190,7 @@ class RecoveryPoint:
                     )
 
     def _reaches(self, group: Group) -> bool:
-        """Return whether a group's files reach the requested time. If not, warn, or refuse if some were lost."""
+        """Return whether a group's files reach the requested time. If not, note why, or refuse if some were lost."""
         found, held = self._cluster.coverages[group], self._ranges[group]
         if self._at_ms is not None and self._at_ms <= held.last_stamp_ms:
             return True
@@ -173,14 +201,22 @@ class RecoveryPoint:
         for path, record in self._backups[-1:]:
             if any(group.is_named(name) and index > held.last for name, index in record.indexes.items()):
                 raise RaftKVError(f"{path} is missing, or a file of it. {remedy}")
-        if self._at_ms is None and max(map(self._until_ms, self._ranges)) - held.last_stamp_ms <= LOOKBACK_MS:
+        for path, started_ms in self._cluster.lost_records.items():
+            if held.last_stamp_ms < started_ms and (self._at_ms is None or started_ms <= self._at_ms):
+                raise RaftKVError(f"{path} is damaged or missing, so its backup is used only if you name it. {remedy}")
+        if not self._falls_short(held.last_stamp_ms):
+            if held.run.entries and (seen_ms := self._cluster.last_seen_ms) > held.last_stamp_ms + LOOKBACK_MS:
+                self._warn(f"{found.path} ends at {end}, but the cluster still ran at {format_timestamp(seen_ms)}")
             return True
         wanted = "the end of the other shards" if self._at_ms is None else "the requested time"
-        if not held.run.entries:
-            self._warn(f"using the backup of {end}, because {found.path} does not continue it to {wanted}")
-        else:
+        reason = f"{found.path} does not continue the backup of {end} to {wanted}"
+        if held.run.entries:
             cause = gap or "nothing shows that the cluster was idle, so later writes may be missing"
-            self._warn(f"{found.path} has no entry from {end} to {wanted}: {cause}")
+            reason = f"{found.path} has no entry from {end} to {wanted}, and {cause}"
+        if self._at_ms is None and not self._cluster.claims[group]:
+            self._warn(reason)  # below cluster version 11, every idle shard looks like this
+        else:
+            self._shortfalls.append(reason)
         return False
 
     def _whole_backup(self) -> Pin | None:
@@ -201,12 +237,17 @@ class RecoveryPoint:
         except RaftKVError as error:
             self._warn(f"a file was passed over: {error.message}")
             return None
-        reach = [self._reaches(group) for group in groups]
-        if not has_all:
-            self._warn(f"using the backup of {format_timestamp(record.stamp_ms)}, because a shard has no archive")
-        shards = tuple(Reached(part.number, part.index, record.stamp_ms, record.stamp_ms) for part in manifest.shards)
-        folder = relative(path, self._cluster.prefix)
-        return Pin(self._head.name, shards, has_all and all(reach), record.stamp_ms, manifest, folder)
+        for group in groups:
+            self._reaches(group)
+        if not has_all and self._falls_short(record.stamp_ms):
+            self._shortfalls.append(
+                f"a shard has no archive to continue the backup of {format_timestamp(record.stamp_ms)}"
+            )
+        self._require_acceptance(record.stamp_ms)
+        # The shards are copied one after another, so only the writes before the start are certain to be there.
+        shards = tuple(Reached(part.number, part.index, record.stamp_ms, record.started_ms) for part in manifest.shards)
+        is_complete, folder = not self._falls_short(record.started_ms), relative(path, self._cluster.prefix)
+        return Pin(self._head.name, shards, is_complete, record.stamp_ms, manifest, folder, self._at_ms)
 
     def _combine(self, times: dict[Group, int]) -> tuple[Combination, int]:
         """Combine the shards at their times, or else where an archive ends long before. Return that limit too."""
@@ -228,7 +269,8 @@ class RecoveryPoint:
                 problem = problem or error.problem
                 continue
             if problem:
-                self._warn(f"all shards go back to {format_timestamp(limit_ms)}, because after that {problem}")
+                report = self._shortfalls.append if self._falls_short(limit_ms) else self._warn
+                report(f"all shards go back to {format_timestamp(limit_ms)}, because after that {problem}")
             for warning in found.warnings:
                 self._warn(warning)
             return found, limit_ms

@@ -160,6 +160,15 @@ def decode(data: bytes, kind: type[T], path: str) -> T:
     raise DamagedError(f"{path} is damaged: its checksum does not match. Name a backup or a log directory instead")
 
 
+def is_damaged(path: str, kind: type[T], files: Files) -> bool:
+    """Return whether one of the JSON files exists and is damaged."""
+    try:
+        decode(read_file(path, files), kind, path)
+    except (DamagedError, FileNotFoundError) as error:
+        return isinstance(error, DamagedError)
+    return False
+
+
 def read_group(folder: str, files: Files) -> Group | None:
     """Return the group that writes to ``folder``, if one does. Raises RaftKVError, StorageError and OSError."""
     try:
@@ -204,11 +213,6 @@ def claims(folder: str, storage: Storage) -> dict[str, Claim | None]:
                 gone.add(name)
         if not names & gone:  # otherwise the listing may lack the claim that has replaced it
             return found
-
-
-def last_seen_ms(folder: str, storage: Storage) -> int:
-    """Return when a leader last gave a sign of life other than a backup or an archive file, or 0."""
-    return max((claim.seen_ms for claim in claims(folder, storage).values() if claim), default=0)
 
 
 def progress(folder: str, storage: Storage) -> Progress:

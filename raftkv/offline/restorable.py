@@ -4,18 +4,33 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import cached_property
+from pathlib import Path
 from typing import Final
 
 from persistence.archive import BaseFile, runs
 from persistence.files import Files, join
 from persistence.points import Coverage, coverage
-from persistence.storage import Storage, is_directory, parent_of
+from persistence.storage import Storage, is_directory, parent_of, relative
 from raftkv.errors import RaftKVError
 from raftkv.offline import repository
 from raftkv.offline.backup import format_timestamp, translate_errors
-from raftkv.offline.repository import BACKUP_NAME, BACKUPS, CLAIMS, GROUP, LOG, RECORD_SUFFIX, Group, ScheduledBackup
+from raftkv.offline.repository import (
+    BACKUP_NAME,
+    BACKUPS,
+    CLAIMS,
+    GROUP,
+    LOG,
+    RECORD_SUFFIX,
+    Claim,
+    Group,
+    Record,
+    ScheduledBackup,
+    is_damaged,
+)
 
 _FOLDER: Final = re.compile(r"([\w.-]+)_([0-9a-f]+)", re.ASCII)
 _UNKNOWN_FORMAT: Final = 0
@@ -58,10 +73,28 @@ class StoredCluster:
             return repository.scheduled_backups(self.path, self.storage)
 
     @cached_property
-    def last_seen_ms(self) -> int:
-        """When a leader last renewed its claim, or 0 below cluster version 11."""
+    def lost_records(self) -> dict[str, int]:
+        """When each backup began whose record is damaged, by the record's path."""
+        folder, known, found = join(self.path, BACKUPS), {record.name for _, record in self.backups}, {}
         with translate_errors(self.path):
-            return repository.last_seen_ms(self.path, self.storage)
+            for file in self.storage.names(folder):
+                name = file.removesuffix(RECORD_SUFFIX)
+                is_unread = name != file and BACKUP_NAME.fullmatch(name) and name not in known
+                if is_unread and is_damaged(path := join(folder, file), Record, self.storage):
+                    with suppress(ValueError):
+                        found[path] = 1000 * int(datetime.fromisoformat(name.partition("-")[2]).timestamp())
+        return found
+
+    @cached_property
+    def claims(self) -> dict[Group, dict[str, Claim | None]]:
+        """Each group's claims by file name, with None for a damaged one. There are none below cluster version 11."""
+        with translate_errors(self.path):
+            return {group: repository.claims(join(self.prefix, group.name), self.storage) for group in self.groups}
+
+    @property
+    def last_seen_ms(self) -> int:
+        """When a leader last renewed its claim, or 0."""
+        return max((claim.seen_ms for claim in self.claims[self.groups[0]].values() if claim), default=0)
 
     @cached_property
     def coverages(self) -> dict[Group, Coverage]:
@@ -97,23 +130,19 @@ class StoredCluster:
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (path, description) for each file outside the archives that is known to be damaged or missing."""
-        folder, known = join(self.path, BACKUPS), {record.name for _, record in self.backups}
         with translate_errors(self.path):
             for group in self.groups:
                 own = join(self.prefix, group.name)
                 if group.format == _UNKNOWN_FORMAT:
                     yield join(own, GROUP), "it is damaged or missing"
-                for name, claim in repository.claims(own, self.storage).items():
+                for name, claim in self.claims[group].items():
                     if claim is None:
                         yield join(join(own, CLAIMS), name), "it is damaged, so a loss of the newest files may not show"
                 for base, is_there in self._bases(group):
                     if not is_there:
                         yield base.path, f"the backup of {format_timestamp(base.taken_ms)} is missing"
-            for file in self.storage.names(folder):
-                name = file.removesuffix(RECORD_SUFFIX)
-                is_unread = name != file and BACKUP_NAME.fullmatch(name) and name not in known
-                if is_unread and self.storage.exists(join(folder, file)):  # retention may be at work
-                    yield join(folder, file), "the record is damaged, so its backup is used only if you name it"
+        for path in self.lost_records:
+            yield path, "the record is damaged or missing, so its backup is used only if you name it"
 
     def restorable_times(self, shards: Collection[int] | None = None) -> tuple[int, int] | None:
         """Return the first and the last time that all shards can restore, or None. Gaps may lie between them.
@@ -151,7 +180,7 @@ def backup_file(backup: ScheduledBackup, shard: int) -> str:
 
 
 def _name_of(path: str) -> str:
-    return path.rstrip("/").rpartition("/")[2]
+    return Path(path).name or Path(path).absolute().name
 
 
 def is_log(path: str) -> bool:
@@ -204,6 +233,8 @@ def stored_clusters(source: str, storage: Storage) -> list[StoredCluster]:
         if named is None or named.format == _UNKNOWN_FORMAT:
             found = _clusters(source, storage)
             return found if found or named is None else [StoredCluster(prefix, (named,), storage)]
+        if relative(source, prefix) != relative(join(prefix, named.name), prefix):  # or a sibling would be read
+            raise RaftKVError(f"{source} is a copy of {named.name}; give it that name, in a directory of its own")
         if named.shard:
             raise RaftKVError(f"{source} holds only shard {named.shard}; name the directory of shard 0, or {prefix}")
         return [_cluster_of(named, prefix, storage)]

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, NoReturn
 
 import typer
 
-from raftkv.cli.storage.transfers import Identity, open_storage, warn
+from raftkv.cli.storage.transfers import Identity, not_empty, open_storage, warn
 from raftkv.cli.tables import table
 from raftkv.errors import RaftKVError
 
@@ -17,7 +17,13 @@ EXIT_ERROR: Final = 2
 
 app = typer.Typer(help="List, verify or prune a log archive; its node may be running.", no_args_is_help=True)
 Directory = Annotated[
-    str, typer.Argument(metavar="DIR", help="An archive (archive_dir). It may be an s3:// address.", show_default=False)
+    str,
+    typer.Argument(
+        metavar="DIR",
+        callback=not_empty,
+        help="An archive (archive_dir). It may be an s3:// address.",
+        show_default=False,
+    ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="JSON instead of a table.")]
 

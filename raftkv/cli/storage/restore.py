@@ -6,14 +6,15 @@ import json
 import secrets
 import sys
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from raftkv.cli.storage.transfers import Identity, open_storage, warn
+from raftkv.cli.storage.transfers import Identity, not_empty, open_storage, warn
 from raftkv.config import SETTINGS
 from raftkv.errors import ConfigError, RaftKVError
 
@@ -33,24 +34,32 @@ def restore(
         str,
         typer.Argument(
             metavar="SOURCE",
+            callback=not_empty,
             help="A backup, an archive, or the prefix in backup_to or archive_dir. It may be an s3:// address.",
             show_default=False,
         ),
     ],
     data: Annotated[
-        Path,
-        typer.Option("--data", help="Data directory to create. It must be empty, or not exist.", show_default=False),
-    ],
-    node_id: Annotated[str, typer.Option("--id", help="Name of the node.")] = "n1",
-    peers: Annotated[
         str,
         typer.Option(
+            "--data",
+            metavar="PATH",
+            callback=not_empty,
+            help="Data directory to create. It must be empty, or not exist.",
+            show_default=False,
+        ),
+    ],
+    node_id: Annotated[str, typer.Option("--id", callback=not_empty, help="Name of the node.")] = "n1",
+    peers: Annotated[
+        str | None,
+        typer.Option(
             "--peers",
+            callback=not_empty,
             metavar="ID=HOST:PORT,...",
             help="All members of the new cluster. Default: this node alone.",
             show_default=False,
         ),
-    ] = "",
+    ] = None,
     shard: Annotated[
         list[str] | None,
         typer.Option(
@@ -62,38 +71,50 @@ def restore(
     ] = None,
     archive: Annotated[
         str | None,
-        typer.Option("--archive", help="After the backup, apply the entries of this archive.", show_default=False),
+        typer.Option(
+            "--archive",
+            callback=not_empty,
+            help="After the backup, apply the entries of this archive.",
+            show_default=False,
+        ),
     ] = None,
     to_index: Annotated[
         int | None, typer.Option("--to-index", help="Stop after this log entry.", show_default=False)
     ] = None,
     to_time: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--to-time",
+            callback=not_empty,
             metavar="TIME",
             help="Stop after the last entry stamped at or before this time, such as 2026-11-21T14:03:07Z.",
             show_default=False,
         ),
-    ] = "",
+    ] = None,
+    accept_earlier: Annotated[
+        bool,
+        typer.Option("--accept-earlier", help="If a prefix never stored that time, restore the last point before it."),
+    ] = False,
     pinned: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--point",
+            callback=not_empty,
             metavar="TOKEN",
-            help="The point that the first node's restore from this prefix printed. It overrides --to-time.",
+            help="The point that the first node's restore from this prefix printed.",
             show_default=False,
         ),
-    ] = "",
+    ] = None,
     cluster_id: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--cluster-id",
+            callback=not_empty,
             metavar="ID",
             help="Id of the new cluster. Default: random; needed with several members or shards.",
             show_default=False,
         ),
-    ] = "",
+    ] = None,
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases empty.")] = False,
     identity: Identity = None,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")] = False,
@@ -102,14 +123,15 @@ def restore(
 
     The simplest way is to restore one node, start it, and add the others with `raftkv cluster add`. See docs/operations/backup.md.
     """
+    name, directory = cluster_id or "", Path(data)
     try:
         members = _members(node_id, peers)
-        _check("cluster_id", cluster_id, "--cluster-id")
+        _check("cluster_id", name, "--cluster-id")
         _check("node_id", node_id, "--id")
         from raftkv.offline.restore import check_destination, new_cluster_id
         from raftkv.offline.restore import restore as make
 
-        check_destination(str(data))
+        check_destination(str(directory))
         job = _Job(
             source,
             open_storage(identity),
@@ -117,14 +139,15 @@ def restore(
             node_id,
             members,
             _layout(shard or []),
-            cluster_id,
+            name,
+            accept_earlier,
         )
         point = job.load(archive, pinned, has_peers=bool(peers), eventual=not no_eventual)
         print(f"entry {point.index}, term {point.term}, of cluster {point.cluster_id} is loaded", file=sys.stderr)
-        chosen = job.shard_id or new_cluster_id(cluster_id, secrets.token_hex(8), point, members)
+        chosen = job.shard_id or new_cluster_id(name, secrets.token_hex(8), point, members)
         _check("cluster_id", chosen, "--cluster-id")
         restored = make(
-            point, str(data), node_id=node_id, members=job.members, cluster_id=chosen, disk_id=secrets.token_hex(8)
+            point, str(directory), node_id=node_id, members=job.members, cluster_id=chosen, disk_id=secrets.token_hex(8)
         )
     except RaftKVError as error:
         print(f"raftkv restore: {error.message}", file=sys.stderr)
@@ -132,7 +155,7 @@ def restore(
     if as_json:
         print(json.dumps(asdict(restored) | job.report(point)))
         return
-    print(*next_steps(restored, point, node_id, job.members, data), *job.reach(), sep="\n")
+    print(*next_steps(restored, point, node_id, job.members, directory), *job.reach(), sep="\n")
 
 
 @dataclass(slots=True)
@@ -146,6 +169,7 @@ class _Job:
     members: dict[str, str]
     layout: dict[int, dict[str, str]]
     name: str
+    accept_earlier: bool
     shard_id: str = ""
     """The cluster id of the node's new shard."""
     pin: Pin | None = None
@@ -156,7 +180,7 @@ class _Job:
             self.warnings.append(text)
             warn(text)
 
-    def load(self, archive: str | None, token: str, *, has_peers: bool, eventual: bool) -> RestoredState:
+    def load(self, archive: str | None, token: str | None, *, has_peers: bool, eventual: bool) -> RestoredState:
         from raftkv.offline.restorable import stored_clusters
 
         if clusters := stored_clusters(self.source, self.storage):
@@ -180,7 +204,7 @@ class _Job:
             self.warn("eventual databases are as of the backup: an archive does not hold them")
         return point
 
-    def _from_prefix(self, clusters: list[StoredCluster], token: str, *, eventual: bool) -> RestoredState:
+    def _from_prefix(self, clusters: list[StoredCluster], token: str | None, *, eventual: bool) -> RestoredState:
         from raftkv.offline.histories import choose_cluster
         from raftkv.offline.recovery_point import Pin, RecoveryPoint, add_latest_eventual, load_pinned, wrong_kind
 
@@ -189,19 +213,22 @@ class _Job:
                 "a prefix takes --to-time; for --to-index, name one of the logs that raftkv archive ls lists"
             )
         at_ms, pin = self.target.stamp_ms, Pin.decode(token) if token else None
+        if pin and at_ms not in {None, pin.requested_ms}:
+            raise RaftKVError("--point is from a restore with another --to-time; pass only the one that you mean")
         cluster = pin.cluster_among(clusters) if pin else choose_cluster(clusters, at_ms, self.name, self.warn)
+        search = partial(RecoveryPoint, cluster, at_ms, self.warn, accept_earlier=self.accept_earlier)
         if self.layout:
-            pin = pin or RecoveryPoint(cluster, at_ms, self.warn).find_cut()
+            pin = pin or search().find_cut()
             if pin.manifest is None:
                 raise wrong_kind(cluster, sharded=False)
             point = self._own_shard(f"{cluster.prefix.rstrip('/')}/{pin.folder}".rstrip("/"), pin.manifest)
         elif pin:
             point = load_pinned(cluster, pin)
         else:
-            point, pin = RecoveryPoint(cluster, at_ms, self.warn).load()
+            point, pin = search().load()
         if eventual:
             add_latest_eventual(point, cluster, pin, self.warn)
-        self.source, self.pin = cluster.path, pin
+        self.source, self.pin, self.target = cluster.path, pin, replace(self.target, stamp_ms=pin.requested_ms)
         return point
 
     def _from_files(self, archive: str | None, *, has_peers: bool) -> RestoredState:
@@ -270,10 +297,10 @@ class _Job:
             name = "reached" if item.shard is None else f"shard {item.shard}"
             yield f"{name:<12} entry {item.index}, with every write up to {format_timestamp(item.until_ms)}"
         if not self.pin.is_complete:
-            yield "INCOMPLETE   that is earlier than was asked for"
+            yield f"INCOMPLETE   writes between that and {self.target} may be missing"
 
 
-def _target(index: int | None, time: str) -> RestoreTarget:
+def _target(index: int | None, time: str | None) -> RestoreTarget:
     from raftkv.offline.points import RestoreTarget, parse_time
 
     return RestoreTarget(index, parse_time(time) if time else None)
@@ -319,7 +346,7 @@ def _layout(shards: list[str]) -> dict[int, dict[str, str]]:
     return layout
 
 
-def _members(node_id: str, peers: str) -> dict[str, str]:
+def _members(node_id: str, peers: str | None) -> dict[str, str]:
     if not peers:
         return {node_id: ""}
     _check("peers", peers, "--peers")

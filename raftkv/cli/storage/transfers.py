@@ -24,6 +24,13 @@ Identity = Annotated[
 ]
 
 
+def not_empty(value: str | None) -> str | None:
+    """Refuse what an unset shell variable leaves, so that it does not select the default or the current directory."""
+    if value is not None and not value.strip():
+        raise typer.BadParameter("it is empty; is a shell variable unset?")
+    return value
+
+
 def open_storage(identity: Path | None = None, recipients: Sequence[str] = ()) -> Storage:
     """Return a storage that shows its progress. Raises RaftKVError."""
     from raftkv.offline import backup

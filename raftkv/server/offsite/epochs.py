@@ -55,14 +55,14 @@ class Epochs:
             previous = lineage.epochs[-1]
             end = last_up_to_term(core.log, previous.term, core.applied) or previous.index
             started_ms = stamp_after(core.log, end, core.applied)
-        place = (socket.gethostname(), settings.peer_listen, settings.peer_advertise, settings.data_dir.absolute())
+        place = (socket.gethostname(), settings.peer_listen, settings.peer_advertise), settings.data_dir.absolute()
         return Epoch(
             secrets.token_hex(8),
             term,
             core.applied,
             end,
             started_ms or self._node.clock.wall_ms(),
-            blake2b(ascii(place).encode(), digest_size=4).hexdigest(),
+            "-".join(blake2b(ascii(part).encode(), digest_size=4).hexdigest() for part in place),
             1000 * self._window_s(),
         )
 

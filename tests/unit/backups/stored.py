@@ -87,9 +87,9 @@ class Stored:
         return [files.verify(path).origin.index for path, _ in repository.scheduled_backups(self.folder, Storage())]
 
 
-def restore(source, index=None, name="", storage=None, warn=lambda _text: None):
+def restore(source, index=None, name="", storage=None, warn=lambda _text: None, **options):
     """Return the cluster id and the value of ``k`` that a restore to the time of entry ``index`` gives."""
     storage, at_ms = storage or Storage(), None if index is None else at(index)
     cluster = choose_cluster(stored_clusters(str(source), storage), at_ms, name, warn)
-    point, _ = RecoveryPoint(cluster, at_ms, warn).load()
+    point, _ = RecoveryPoint(cluster, at_ms, warn, **options).load()
     return point.cluster_id, int(dict(point.machine.keyspace[0].items())[b"k"])

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from pyrage import x25519
 
 from persistence.archive import runs
+from persistence.backup import format_timestamp
 from persistence.points import verify
 from persistence.storage import Storage
 from raftkv.backups.timeline import Timeline
@@ -44,7 +45,7 @@ def test_former_leaders_that_go_on_writing_do_no_harm(tmp_path, seed):
     assert [restore(tmp_path, index)[1] for index in points] == points
 
 
-def test_a_time_without_a_point_gets_the_latest_before_it_and_a_warning(tmp_path):
+def test_a_time_without_a_point_is_refused_unless_an_earlier_one_is_accepted(tmp_path):
     stored, warnings = Stored(tmp_path), []
     stored.archive(5)
     stored.back_up(8)
@@ -52,9 +53,13 @@ def test_a_time_without_a_point_gets_the_latest_before_it_and_a_warning(tmp_path
     stored.archive(15, leader)
     assert [restore(tmp_path, index, warn=warnings.append)[1] for index in (3.5, 13)] == [3, 13]
     assert warnings == []
-    assert [restore(tmp_path, index, warn=warnings.append)[1] for index in (7, 10, 99)] == [5, 8, 15]
+    for index, last in ((7, 5), (10, 8), (99, 15)):
+        with pytest.raises(RaftKVError, match=f"Pass --to-time {format_timestamp(at(last))}, .* --accept-earlier"):
+            restore(tmp_path, index)
+        assert restore(tmp_path, last)[1] == last
+        assert restore(tmp_path, index, warn=warnings.append, accept_earlier=True)[1] == last
     assert ["no entry from" in text for text in warnings] == [True, False, True]
-    assert "using the backup" in warnings[1]
+    assert "does not continue the backup" in warnings[1]
     with pytest.raises(RaftKVError, match=r"is before .* whose first timestamp"):
         restore(tmp_path, 0)
 
@@ -84,8 +89,9 @@ def test_a_successor_is_restored_and_a_finished_drill_is_not(tmp_path):
     assert restore(tmp_path / f"{drill}_aa") == (drill, 8)
     Stored(tmp_path, successor, started=25).archive(30)
     Stored(tmp_path, "nothing-yet", started=40)
-    assert [restore(tmp_path, index) for index in (15, 22, 27)] == [("shop", 15), ("shop", 20), (successor, 27)]
-    assert restore(tmp_path, name="shop3") == restore(tmp_path, 35, name="shop2") == (successor, 30)
+    assert [restore(tmp_path, index) for index in (15, 27)] == [("shop", 15), (successor, 27)]
+    assert restore(tmp_path, 22, accept_earlier=True) == ("shop", 20)
+    assert restore(tmp_path, name="shop3") == restore(tmp_path, 30, name="shop2") == (successor, 30)
     assert restore(tmp_path, name="shop2") == ("shop", 20), "a late member of shop2 agrees with the others"
 
 

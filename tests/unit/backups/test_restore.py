@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import shutil
+from copy import copy
 from functools import partial
 from itertools import count
 from pathlib import Path
 
 import pytest
 from pyrage import x25519
+from typer import Typer
+from typer.main import get_command
 from typer.testing import CliRunner
 
 from chaos.disk import Disk
@@ -16,21 +20,27 @@ from persistence.backup import BackupHeader, format_timestamp
 from persistence.entries import NO_CHAIN, ArchivedEntry, EntriesWriter
 from persistence.storage import Storage
 from raftkv.cli.app import app
+from raftkv.cli.storage.restore import restore as restore_command
 from raftkv.consensus.repair.aborts import AbortRecord
 from raftkv.errors import ApplyFailedError, Position, RaftKVError
 from raftkv.machine.batch import encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.directory import Directory, Shard
+from raftkv.machine.summary import StateSummary
 from raftkv.offline import backup as files
 from raftkv.offline import repository
-from raftkv.offline.histories import AmbiguousError
+from raftkv.offline.histories import AmbiguousError, choose_cluster
 from raftkv.offline.points import load_point
-from raftkv.offline.restorable import restorable_times
+from raftkv.offline.restorable import restorable_times, stored_clusters
 from raftkv.store.slots import key_slot
+from tests.unit.backups.leader import Leader
 from tests.unit.backups.stored import Stored, at, entries, restore
 from tests.unit.machine.shard_machines import ShardMachine
 from tests.unit.offline.test_cuts import Run
 from tests.unit.offline.test_points import raw_snapshot
+
+restore_app = Typer()
+restore_app.command()(restore_command)
 
 
 def run(*words, code=0):
@@ -121,7 +131,7 @@ def test_a_damaged_file_stops_exactly_the_points_that_need_it(tmp_path):
 @pytest.mark.parametrize("spoil", [damage, Path.unlink])
 def test_group_files_are_not_needed(tmp_path, spoil):
     spoil(Path(five_per_file(tmp_path, 10).folder, repository.GROUP))
-    Stored(tmp_path, "next", started=20).archive(25)
+    (successor := Stored(tmp_path, "next", started=20)).leader().begin_run(*successor.origin(25), StateSummary())
     assert [restore(tmp_path, index) for index in (7, None)] == [("shop", 7), ("next", 25)]
     assert "group.json: it is damaged or missing" in run("archive", "verify", tmp_path, code=1)
 
@@ -186,11 +196,40 @@ def test_idleness_counts_only_at_the_last_entry(tmp_path, monkeypatch, marked, l
 
 def test_a_restore_says_that_it_fell_short(tmp_path, restoring):
     five_per_file(tmp_path, 10)
+    assert "--accept-earlier" in restoring("--to-time", format_timestamp(at(30)), code=2)
+    assert not (tmp_path / "d0").exists()
+    restoring = partial(restoring, "--accept-earlier")
     inside, beyond = (restoring("--to-time", format_timestamp(at(index)), "--json") for index in (7.5, 30))
     assert (inside["complete"], inside["time"], inside["warnings"]) == (True, format_timestamp(at(7.5)), [])
     assert (beyond["complete"], beyond["time"]) == (False, format_timestamp(at(10)))
     assert "later writes may be missing" in beyond["warnings"][0]
     assert "INCOMPLETE" in restoring("--to-time", format_timestamp(at(30)))
+
+
+@pytest.mark.parametrize(
+    "flag",
+    [item.opts[0] for item in get_command(restore_app).params if item.opts[0][0] == "-" and not item.is_flag],
+)
+def test_no_option_takes_an_empty_value(tmp_path, restoring, monkeypatch, flag):
+    five_per_file(tmp_path, 5)
+    (tmp_path / "empty").mkdir()
+    monkeypatch.chdir(tmp_path / "empty")
+    restoring(flag, "", code=2)
+
+
+def test_a_damaged_record_does_not_make_an_older_backup_the_newest(tmp_path):
+    stored = Stored(tmp_path)
+    stored.back_up(5)
+    damage(Path(stored.back_up(9).taken).with_suffix(".json"))
+    with pytest.raises(RaftKVError, match=r"00000002.*json is damaged"):
+        restore(tmp_path)
+    assert restore(tmp_path, 5)[1] == 5
+
+
+def test_a_renamed_copy_does_not_select_its_original(tmp_path):
+    saved = shutil.copytree(five_per_file(tmp_path, 10).folder, tmp_path / "saved")
+    for words in (("restore", "--data", tmp_path / "new"), ("archive", "prune", "--keep-from", 5)):
+        assert "is a copy of shop_aa" in run(*words, saved, code=2)
 
 
 def test_members_agree_on_a_pinned_point_while_the_prefix_changes(tmp_path, restoring):
@@ -200,6 +239,7 @@ def test_members_agree_on_a_pinned_point_while_the_prefix_changes(tmp_path, rest
     stored.archive(20)
     Stored(tmp_path, "drill", started=12).archive(19)
     assert member("b", "--point", first["point"]) == first | {"node": "b"}
+    assert "another --to-time" in member("b", "--point", first["point"], "--to-time", at(7) // 1000, code=2)
     for token in (first["point"][:-2], first["point"][1:], "ü", "x"):
         assert "--point is not valid" in member("b", "--point", token, code=2)
 
@@ -214,6 +254,46 @@ def test_clusters_that_ran_side_by_side_are_listed(tmp_path, drill_end):
         with pytest.raises(AmbiguousError, match=rf"\n  {production.folder} .*\n  {drill.folder} "):
             restore(tmp_path, index)
     assert restore(production.folder) == ("shop", 20)
+
+
+def chosen(prefix, at_ms=None):
+    return choose_cluster(stored_clusters(str(prefix), Storage()), at_ms, "", lambda _text: None).path
+
+
+@pytest.mark.parametrize("place", ["host-disk", "host-snapshot", "staging-disk"])
+def test_a_timeline_replaces_its_silent_parent_only_on_the_same_node(tmp_path, place):
+    production = Leader(tmp_path, place="host-disk").archive()
+    snapshot = copy(production)
+    snapshot.entries = production.entries().copy
+    before_ms = production.set("order").archive().clock.wall_ms()
+    production.clock.now += 3600
+    later = Leader(tmp_path, snapshot, place=place).set("test").archive().archive()
+    assert chosen(tmp_path, before_ms) == production.folder
+    if place.startswith("host"):
+        assert chosen(tmp_path) == later.folder
+        Path(later.folder, repository.GROUP).unlink()
+    for at_ms in (None, later.clock.wall_ms()):
+        with pytest.raises(AmbiguousError, match=later.folder):
+            chosen(tmp_path, at_ms)
+
+
+def test_a_copy_that_wrote_while_production_was_down_is_not_taken_for_it(tmp_path):
+    production = Leader(tmp_path).archive()
+    before_ms = production.clock.wall_ms()
+    during_ms = Leader(tmp_path, production, place="staging").set("test").archive().clock.wall_ms()
+    Leader(tmp_path, production).archive().archive()
+    assert chosen(tmp_path, before_ms) == production.folder
+    with pytest.raises(AmbiguousError):
+        chosen(tmp_path, during_ms)
+
+
+@pytest.mark.parametrize(("name", "write"), [("shop", Stored.back_up), ("other", Stored.archive)])
+def test_a_cluster_that_was_founded_empty_is_no_successor(tmp_path, name, write):
+    five_per_file(tmp_path, 10)
+    write(Stored(tmp_path, name, "bb", started=20), 25)
+    with pytest.raises(AmbiguousError):
+        restore(tmp_path)
+    assert restore(tmp_path, 10) == ("shop", 10)
 
 
 def test_a_cluster_without_an_archive_has_ended_once_it_misses_a_backup(tmp_path):
@@ -317,10 +397,34 @@ def test_shards_go_back_to_one_whose_archive_has_died(tmp_path, restoring, end_m
     bank.tick(end_ms)
     assert restorable_times(str(tmp_path / "a_aa"), Storage()) == (1000, 1100)
     assert restorable_times(str(tmp_path / "a_aa"), Storage(), [0]) == (1000, end_ms), "shard 1 was removed"
-    asked = (*LAYOUT, "--to-time", format_timestamp(end_ms))
+    asked = (*LAYOUT, "--to-time", format_timestamp(end_ms), "--accept-earlier")
     report = restoring(*asked, "--id", "a", "--json")
     assert (report["complete"], report["time"]) == (False, format_timestamp(1100))
     assert f"shard 1      entry {report['shards'][1]['index']}, with every write up to" in restoring(
         *asked, "--id", "b"
     )
     assert balances(tmp_path) == [90, 110]
+    assert f"Pass --to-time {format_timestamp(1100)}" in restoring(*asked[:-1], "--id", "a", code=2)
+    assert restoring(*LAYOUT, "--id", "a", "--to-time", format_timestamp(1100), "--json")["complete"]
+    assert not restoring(*LAYOUT, "--id", "b", "--point", report["point"], "--json")["complete"]
+    restoring(*LAYOUT, "--id", "a", code=0 if end_ms == 2000 else 2)
+
+
+def test_a_shard_that_goes_back_for_a_transaction_is_not_complete(tmp_path, restoring):
+    bank = Bank(tmp_path)
+    bank.tick(1100)
+    bank.shards[0].now_ms, bank.shards[1].now_ms = 1200, 1400
+    bank.transfer()
+    bank.tick(1500)
+    reports = [restoring(*LAYOUT, "--id", node, "--to-time", "1.3", "--json") for node in "ab"]
+    assert balances(tmp_path) == [100, 100]
+    assert not reports[0]["complete"]
+    dropped = bank.shards[0].entries[reports[0]["shards"][0]["index"]]
+    assert reports[0]["time"] == format_timestamp(dropped.stamp_ms - 1)
+
+
+def test_an_idle_shard_without_signs_of_life_does_not_stop_a_restore_of_the_newest_point(tmp_path, restoring):
+    bank = Bank(tmp_path)
+    bank.shards[0].now_ms = 500_000
+    bank.shards[0].run("SET a 1")
+    assert not restoring(*LAYOUT, "--id", "a", "--json")["complete"]
