@@ -56,6 +56,8 @@ class ElectionGuard:
         self.elections = 0
         self.is_barred: Callable[[], bool] = lambda: False
         """Returns whether this node must not become the leader, whatever votes it gets."""
+        self.outdated_voters: Callable[[], str] = lambda: ""
+        """Returns why this node's configuration is too old to elect a leader, or an empty string."""
         self.needs_all_voters: Callable[[], bool] = lambda: False
         """Returns whether a campaign needs the pre-vote of every voter instead of a majority."""
 
@@ -123,10 +125,15 @@ class ElectionGuard:
     # ------------------------------------------------------------ pre-vote
     def _start_pre_vote(self) -> None:
         core = self._core
-        if not core.is_majority(len(self._pre_votes)):
+        if outdated := self.outdated_voters():
+            self._report_waiting(outdated)
+        elif not core.is_majority(len(self._pre_votes)):
             self._majority_since, self.waiting = None, ""
         elif not self.restart.is_sufficient(self._pre_votes) and self._majority_since is not None:
-            self._report_waiting()
+            self._report_waiting(
+                f"the election waits for {', '.join(self.restart.absent(self._pre_votes))}, because a voter that stopped "
+                "uncleanly may have lost entries; start the missing members, or see the runbook for quorum loss"
+            )
         self._pre_vote_term = core.term + 1
         self._pre_votes = {}
         core.count("pre_votes")
@@ -135,11 +142,7 @@ class ElectionGuard:
             core.wire.send(peer, request)
         self._campaign_if_granted()
 
-    def _report_waiting(self) -> None:
-        reason = (
-            f"the election waits for {', '.join(self.restart.absent(self._pre_votes))}, because a voter that stopped "
-            "uncleanly may have lost entries; start the missing members, or see the runbook for quorum loss"
-        )
+    def _report_waiting(self, reason: str) -> None:
         if reason != self.waiting:
             self.waiting = reason
             self._core.count("elections_delayed")
@@ -182,11 +185,9 @@ class ElectionGuard:
             return
         restart, grants = self.restart, self._pre_votes
         if not restart.is_certain(grants):
-            absent = restart.absent(grants)
-            if absent and not (self._has_waited() and restart.is_sufficient(grants)):
+            if restart.absent(grants) and not (self._has_waited() and restart.is_sufficient(grants)):
                 return
-            if absent or core.learners:
-                self._skip_forgotten_terms()
+            self._skip_forgotten_terms()
         self._pre_vote_term = 0
         self._campaign()
 
@@ -200,7 +201,7 @@ class ElectionGuard:
 
     def _skip_forgotten_terms(self) -> None:
         if self._core.timing.restart_wait_s:
-            self.adopt_term(self._core.other_members[0], self._core.wall_ms() // 1000)
+            self.adopt_term(self._core.node_id, self._core.wall_ms() // 1000)
 
     def _campaign(self) -> None:
         """Make pysyncobj start an election at its next tick, by delivering a ``timeout_now`` message to it."""

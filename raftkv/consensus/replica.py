@@ -223,11 +223,21 @@ class Replica:
         membership.transfer_leadership = lambda: self.transfer.start("", _ignore_error)
         self.transfer.rank = self.placement.rank
         membership.on_voters = self.reads.voters_changed
-        self.election.is_barred = membership.missed_founding
+        membership.step_down = self._step_down
+        self.election.is_barred = lambda: membership.missed_founding() or bool(membership.outdated_voters())
+        self.election.outdated_voters = membership.outdated_voters
         self.election.needs_all_voters = membership.awaits_founders
         self.election.restart.has_lost_disk = membership.awaits_readmission
         self.reads.on_remote_read = self._on_remote_read
         self.reads.is_alive = self.replication.is_alive
+
+    def _step_down(self) -> None:
+        core = self.core
+        core.changed = True
+        try:
+            self.election.adopt_term(core.node_id, core.term + 1)
+        except Exception as error:  # noqa: BLE001 -- halts the node
+            self._halt(error)
 
     def _on_control_entry(self, index: int, payload: bytes) -> None:
         if payload[0] == CONFIGURATION:

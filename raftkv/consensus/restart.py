@@ -12,10 +12,10 @@ leader, a member marks its votes (:class:`RestartedVote`). A candidate needs a m
    to a candidate that is known to hold all that was committed up to that member's term.
 
 An old copy of a whole disk shows no sign of loss, so the third rule can fork the history. The candidate therefore first
-gives the absent voters time to win by the second rule. It then takes its term from the clock. That exceeds the terms
-which the copies have forgotten, so index and term still identify an entry, and a member of the abandoned history can
-neither win an election nor mistake the new entries for its own. Learners take no part in elections, so with learners the
-second rule also needs such a term.
+gives the absent voters time to win by the second rule. That rule can fork it too, since a learner, or a member that joined
+after the copies were taken, may hold later entries. So without the first rule, a candidate takes its term from the clock.
+That exceeds the terms which the copies have forgotten, so index and term still identify an entry, and no member of one
+history can mistake the entries of the other for its own.
 """
 
 from __future__ import annotations

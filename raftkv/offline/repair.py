@@ -23,6 +23,7 @@ from persistence.overlay import OverlayFiles
 from persistence.records import ENTRY, Record
 from persistence.snapshots import SnapshotInfo, SnapshotStore
 from persistence.wal import Log
+from raftkv.consensus.appends import DIVERGED
 from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration, unwrap
 from raftkv.consensus.membership.incarnation import NO_ANCESTRY, Ancestry, shorten
 from raftkv.consensus.repair.integrity import UnsoundError, check_intact, open_intact_log
@@ -161,7 +162,8 @@ def _entries(log: str, files: Files) -> Iterator[tuple[Record, bytes]]:
 def require_other_voter(diagnosis: Diagnosis, peers: Mapping[str, str]) -> None:
     """Raise RaftKVError if no other voter could restore the node's data. ``peers`` comes from the settings."""
     others = diagnosis.other_voters if diagnosis.members else tuple(peer for peer in peers if peer != diagnosis.node_id)
-    if not others:
+    has_met_leader = any(item.reason == DIVERGED for item in diagnosis.damage)  # which an old copy may not list
+    if not (others or has_met_leader):
         raise RaftKVError(
             f"{diagnosis.unsound}. {diagnosis.node_id} is the only voter according to the readable part of its log: no other node has the "
             "damaged data. Restore a backup (raftkv restore) or a copy of the directory, or continue with the intact data (raftkv "

@@ -24,6 +24,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from xxhash import xxh32_hexdigest
+
 FOREIGN_INCARNATION: Final = "foreign incarnation"
 """The reason for refusing a peer of another incarnation."""
 SUPERSEDED: Final = "superseded incarnation"
@@ -45,6 +47,10 @@ class Ancestry:
     """The disk ids of the node and of the members that it knows."""
     is_founded: bool = False
     """Whether any configuration entry is known to be committed."""
+    committed_index: int = 0
+    """The index of the last such entry. Releases up to 0.2.0 send neither this field nor the next."""
+    voters: tuple[str, ...] = ()
+    """The :func:`fingerprints` of the voters in the node's latest configuration."""
 
     def conflicts_with(self, other: Ancestry) -> bool:
         """Return whether the two nodes belong to different incarnations."""
@@ -53,6 +59,11 @@ class Ancestry:
         if self.is_committed and other.is_committed:
             return True
         return bool(self.disks and other.disks) and set(self.disks).isdisjoint(other.disks)
+
+    def can_elect_without(self, voters: Iterable[str]) -> bool:
+        """Return whether a majority of this node's voters and a majority of ``voters`` can be disjoint."""
+        ours, theirs = set(self.voters), set(fingerprints(voters))
+        return bool(ours and theirs) and len(ours | theirs) >= (len(ours) // 2 + 1) + (len(theirs) // 2 + 1)
 
     @classmethod
     def decode(cls, fields: object) -> Ancestry:
@@ -64,6 +75,8 @@ class Ancestry:
             fields.get("is_committed") is True,
             tuple(map(str, disks)),
             fields.get("is_founded") is True,
+            index if isinstance(index := fields.get("committed_index"), int) else 0,
+            tuple(map(str, voters)) if isinstance(voters := fields.get("voters"), list) else (),
         )
 
 
@@ -73,6 +86,11 @@ NO_ANCESTRY: Final = Ancestry()
 def shorten(disks: Iterable[str]) -> tuple[str, ...]:
     """Return disk ids in the form of :attr:`Ancestry.disks`."""
     return tuple(sorted(disk[:DISK_DIGITS] for disk in disks if disk))
+
+
+def fingerprints(node_ids: Iterable[str]) -> tuple[str, ...]:
+    """Return short hashes of node ids, which fit into a handshake however long the ids are."""
+    return tuple(xxh32_hexdigest(node_id.encode()) for node_id in node_ids)
 
 
 def dated_disk_id(random: str, now_ms: int, *, joins: bool) -> str:

@@ -37,6 +37,7 @@ from raftkv.consensus.membership.incarnation import (
     Ancestry,
     describe_conflict,
     describe_superseded,
+    fingerprints,
     is_later_founder,
     shorten,
 )
@@ -148,6 +149,7 @@ class Membership:
         self._transfer_due = -1e9
         self.propose: Callable[[bytes, Done], None] = _unset
         self.transfer_leadership: Callable[[], None] = _unset
+        self.step_down: Callable[[], None] = _unset
         self.on_change: Callable[[Configuration], None] | None = None
         self.on_voters: Callable[[], None] | None = None
         self.on_peer_rejected: Callable[[str], None] = _ignore_peer
@@ -226,7 +228,12 @@ class Membership:
         if not disks or not self._is_listed:
             return self.former_ancestry
         return Ancestry(
-            self.latest.incarnation, bool(self.incarnation), shorten({*disks, self.disk}), self._committed.index > 0
+            self.latest.incarnation,
+            bool(self.incarnation),
+            shorten({*disks, self.disk}),
+            self._committed.index > 0,
+            self._committed.index,
+            fingerprints(self.latest.voters),
         )
 
     @property
@@ -249,6 +256,20 @@ class Membership:
         it to be committed. Only voters that lost their data could elect this node then.
         """
         return any(self._is_behind(handshake.ancestry) for handshake in self._handshakes.values())
+
+    def outdated_voters(self) -> str:
+        """Return why this node must not lead, if a peer has committed later voters who can elect a second leader.
+
+        In Raft such a node gets no majority anyway. It does if its own voters run on old copies of their disks.
+        """
+        for peer in sorted(self._handshakes.keys() - self.rejected_peers):
+            theirs = self._handshakes[peer].ancestry
+            if theirs.committed_index > self.index > 0 and theirs.can_elect_without(self.latest.voters):
+                return (
+                    f"the election waits for the voters of {peer}, because this node's data is from before a change of "
+                    "members; start those voters, or see the runbook for quorum loss"
+                )
+        return ""
 
     def _is_behind(self, peer: Ancestry) -> bool:
         lacks_id = peer.is_committed and not self.incarnation and peer.incarnation != self.latest.incarnation
@@ -356,6 +377,8 @@ class Membership:
                 return verdict + IN_PLACE_OF + member.disk
         elif not verdict:
             self.record_peer(peer, disk, address, index, former, ancestry)
+            if self._core.is_leader and self.outdated_voters():
+                self.step_down()  # before the link carries an append that would overwrite the peer's log
         elif verdict == "foreign disk":
             known, listed = self.latest.require(peer), dict(self.latest.desired).get(peer)
             # Elsewhere it may be a second process with the same id, which must not take over when the member restarts.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from contextlib import suppress
 from pathlib import Path
 
 from persistence.apply_progress import ApplyProgress
@@ -118,7 +119,8 @@ def make_replica(
 
 
 def _exit_diverged(directory: DataDirectory) -> None:
-    directory.record_divergence()
+    with suppress(OSError):  # the next process then follows the leader, or finds the conflict again
+        directory.record_divergence()
     exit_at_once(f"{DIVERGED}: this process will exit, and its next start treats its data as damaged", EXIT_DISK)
 
 

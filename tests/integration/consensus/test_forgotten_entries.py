@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
+
 from chaos.cluster import wait_until
 from persistence.loss_marker import FILE_NAME
 from raftkv.consensus.appends import DIVERGED
+from raftkv.protocol.typed import ErrorText
 
 
 def roles(cluster):
@@ -101,3 +104,49 @@ def test_a_member_that_missed_the_rollback_of_the_others_keeps_its_data_aside(cl
     cluster.wait_converged()
     assert request(cluster, current, "GET", "history") == b"new"
     assert list(cluster.members[current].data.glob("damaged-1/snapshots/*.snap"))
+
+
+def grow(cluster, folder, *, copy_has_learners):
+    """Add two voters to a sole founder and take a lock. Return what takes the founder back to before that."""
+    cluster.wait_founded()
+    go_back = None if copy_has_learners else copy_disk(cluster, 0, folder)
+    joiners = cluster.members[1:]
+
+    def change(*command):
+        with cluster.connect(0) as client:
+            wait_until(lambda: not isinstance(client.call(*command), ErrorText), command[0])
+
+    for node, member in enumerate(joiners, 1):
+        cluster.join(node)
+        change("RAFT.ADD", member.node_id, f"127.0.0.1:{member.peer_port}", "LEARNER")
+    cluster.wait_converged()
+    go_back = go_back or copy_disk(cluster, 0, folder)
+    for member in joiners:
+        change("RAFT.PROMOTE", member.node_id)
+    request(cluster, 0, "SET", "lock", "held")
+    cluster.wait_converged()
+    return go_back
+
+
+@pytest.mark.parametrize("copy_has_learners", [False, True])
+def test_a_copy_from_before_the_cluster_grew_yields_to_the_first_voter_that_it_meets(
+    make_cluster, tmp_path, copy_has_learners
+):
+    cluster = make_cluster(1, spares=2)
+    go_back = grow(cluster, tmp_path, copy_has_learners=copy_has_learners)
+    cluster.kill(1, 2)
+    go_back()
+    cluster.start(0)
+    assert cluster.leader() == 0  # alone, it cannot know better
+
+    cluster.start(1)
+    wait_until(lambda: "before a change of members" in cluster.status(0)["election_waiting"], "the copy stands down")
+    with cluster.connect(0) as client:
+        assert isinstance(client.call("SETNX", "lock", "second"), ErrorText)
+
+    cluster.start(2)
+    wait_until(lambda: cluster.processes[0].poll() == 74, "the exit of the diverged member")
+    cluster.kill(0)
+    cluster.start(0)
+    cluster.wait_converged()
+    assert request(cluster, 0, "GET", "lock") == b"held"

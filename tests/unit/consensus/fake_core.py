@@ -49,7 +49,7 @@ class FakeCore:
             noop_index=0,
             last_response=Recorded(lambda peer, _now: self.heard.append(peer)),
             match_index=Recorded(lambda peer, index: self.counted.append((peer, index))),
-            nodes={peer: peer for peer in peers},
+            nodes={peer: peer for peer in ("n1", *peers)},
         )
         self.change_term(term, leads=leads)
         self.core.transport = SimpleNamespace(deliver=lambda peer, message: self.delivered.append((peer, message)))

@@ -7,8 +7,15 @@ from dataclasses import asdict
 import pytest
 
 from raftkv.consensus.election import ElectionGuard
-from raftkv.consensus.membership.configuration import MEMBERS_MAX, Configuration, Member
-from raftkv.consensus.membership.incarnation import FOREIGN_INCARNATION, NO_ANCESTRY, Ancestry, dated_disk_id, shorten
+from raftkv.consensus.membership.configuration import MEMBERS_MAX, VOTERS_MAX, Configuration, Member
+from raftkv.consensus.membership.incarnation import (
+    FOREIGN_INCARNATION,
+    NO_ANCESTRY,
+    Ancestry,
+    dated_disk_id,
+    fingerprints,
+    shorten,
+)
 from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.transport.handshake import HANDSHAKE_BYTES_MAX, pack_message
@@ -77,8 +84,25 @@ def test_a_majority_of_pre_votes_is_not_always_enough(rule, elections):
         assert election.elections == expected
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "can"),
+    [
+        ("a", "ab", False),
+        ("a", "abc", True),
+        ("abc", "abcd", False),
+        ("abc", "abcde", True),
+        ("abc", "abd", True),
+        ("abc", "", False),
+    ],
+)
+def test_two_leaders_need_majorities_without_a_common_voter(old, new, can):
+    assert Ancestry(voters=fingerprints(new)).can_elect_without(old) == can
+
+
 def test_the_largest_cluster_leaves_room_in_the_handshake():
-    ancestry = Ancestry("0" * 32, True, shorten(["f" * 32] * MEMBERS_MAX))
+    ancestry = Ancestry(
+        "0" * 32, True, shorten(["f" * 32] * MEMBERS_MAX), True, 2**63, fingerprints(["n" * 64] * VOTERS_MAX)
+    )
     assert len(pack_message(asdict(ancestry))) < HANDSHAKE_BYTES_MAX / 2
 
 

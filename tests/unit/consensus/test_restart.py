@@ -80,16 +80,10 @@ def test_no_election_waits_for_a_voter_that_is_back_without_its_data():
     assert member.wins("lost")
 
 
-def test_a_restart_of_all_voters_neither_waits_nor_skips_terms():
-    member = Member("restarted")
-    assert member.campaigns("n2", "n3")
-    assert [message["type"] for _, message in member.delivered] == ["timeout_now"]
-
-
-def test_a_restart_of_all_voters_skips_the_terms_that_a_learner_may_have_seen():
-    member = Member("restarted")
-    member.core.learners = ("n4",)
-    assert member.campaigns("n2", "n3")
+@pytest.mark.parametrize("voters", [1, 3])
+def test_a_restart_of_all_voters_does_not_wait_but_skips_the_terms_that_other_members_may_have_seen(voters):
+    member = Member("restarted", voters)
+    assert member.campaigns(*member.core.peers)
     assert member.delivered[0][1]["term"] == WALL_MS // 1000
 
 

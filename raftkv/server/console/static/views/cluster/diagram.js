@@ -99,9 +99,10 @@ function createNode(id, { x, y, upper }, action) {
     element.dataset.role = role;
     element.dataset.tone = ROLES[role].tone;
     element.toggleAttribute("data-alarm", Boolean(state?.alarms.length));
-    term.textContent = state ? `term ${state.term}` : "";
+    const text = state ? `term ${state.term}` : "";
+    term.textContent = text.replace(/\d{3,}(\d{3})/, "…$1"); // a term from the clock is wider than the circle
     caption.textContent = ROLES[role].label;
-    describe(label ?? `${id}: ${ROLES[role].label}, ${error ?? term.textContent}`);
+    describe(label ?? `${id}: ${ROLES[role].label}, ${error ?? text}`);
   }
   return { element, update };
 }
