@@ -17,11 +17,12 @@ from raftkv.errors import CommandError
 from raftkv.machine import batch, blocked_clients, database_use, memory, quarantine
 from raftkv.machine.batch import Group, SessionRequest, WatchedKey, commands_in
 from raftkv.machine.idempotency import idempotent_group
+from raftkv.machine.lineage import Epoch, LineageState
 from raftkv.machine.runner import SCALAR_COMMANDS
 from raftkv.machine.sessions import Sessions
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.jobs import JobLimits
-from raftkv.versions import LATEST, V3, V4, V8, V9, V10
+from raftkv.versions import LATEST, V3, V4, V8, V9, V10, V11
 
 _PAUSES_MS: Final = (0, 0, 1, 1, 10, 60, 400, 1100, -50)
 """Possible time differences between two entries. One is negative, because a new leader's clock may be behind."""
@@ -30,6 +31,8 @@ _ORIGIN: Final = b"n1"
 _BLOCKING_SEQUENCE: Final = 1 << 32
 """Blocking commands take their session sequence numbers from here on, apart from those of other commands."""
 _DATABASES_WITH_BRANCHES: Final = (*[0] * 10, 1, *[15] * 6, 14, 14)
+_BEGINS_EPOCH_AT: Final = (5, 9)
+"""Both records expect the empty lineage, so the second is refused if the first was applied."""
 _ADDS_DATABASES_AT: Final = 12
 _DATABASES: Final = 17
 """With this many, database 16 is out of range before the entry above, and valid from then on."""
@@ -109,6 +112,9 @@ class CaseGenerator:
             self._add_limits(groups, now)
             if now >= V10 and self._index == _ADDS_DATABASES_AT:
                 groups.insert(0, database_use.count_group(_DATABASES))
+            if now >= V11 and self._index in _BEGINS_EPOCH_AT:
+                empty, epoch = LineageState(), Epoch("fuzzed", 1, self._index, 0, arguments.START_MS)
+                groups.insert(0, empty.change_to(empty.current.begin("incarnation", epoch)))
             reads = [self._generator.call(command) for command in self._generator.commands(3) if not command.write]
             self._written += len(reads)
             timestamp_ms = steps[-1].timestamp_ms + rng.choice(_PAUSES_MS)

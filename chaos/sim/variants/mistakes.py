@@ -26,17 +26,14 @@ from chaos.sim.cluster.scheduler import START_S
 from chaos.sim.faults.basic import InjectedFault
 from chaos.sim.faults.guards import GuardSwitch
 from chaos.sim.profiles import Profile
-from chaos.sim.simulation import WARM_UP_S, Result, Simulation, run_checked
+from chaos.sim.simulation import WARM_UP_S, Result, run_checked
+from chaos.sim.variants.forking import ForkingSimulation, StepChecker
 from persistence.directory import DataDirectory
 from raftkv.consensus.membership.incarnation import dated_disk_id
 from raftkv.consensus.membership.manager import Membership
-from raftkv.consensus.transport.messages import Message
-from raftkv.errors import RaftKVError
-from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.points import RestoredState
 from raftkv.offline.restore import INDEX_MIN, restore
-from raftkv.protocol.encoder import encode_command
 
 WRITE_INTERVAL_S: Final = 0.1
 FAULT_WEIGHTS: Final = {
@@ -76,14 +73,8 @@ class Volume:
         return self.disk_id if self.is_restored else dated_disk_id(self.disk_id, self.created_ms, joins=False)
 
 
-class _HaltChecker(InvariantChecker):
-    """Checks only for halts, because the other checks assume a single log."""
-
-    def on_send(self, member: Node, peer: str, message: Message) -> None:
-        pass
-
-    def on_apply(self, member: Node, index: int, entry: bytes) -> None:
-        pass
+class _HaltChecker(StepChecker):
+    """Checks only for halts."""
 
     def after_step(self, member: Node) -> None:
         membership, halted = member.replica.membership, member.replica.core.halted
@@ -123,7 +114,7 @@ class _Host(SimMember):
         return self.log.first_index <= index <= self.durable_index() and key in self.log.entry(index)[0]
 
 
-class MistakeSimulation(Simulation):
+class MistakeSimulation(ForkingSimulation):
     """Writes to every leader while the operator makes mistakes, and tracks the copies of each write."""
 
     def __init__(self, seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None) -> None:
@@ -136,7 +127,6 @@ class MistakeSimulation(Simulation):
         self.later_disks: set[str] = set()
         """The disk ids of the empty volumes that the operator has added."""
         self._proposed: dict[bytes, int] = {}
-        self._acknowledged: set[bytes] = set()
 
     def make_checks(self) -> InvariantChecker:
         return _HaltChecker()
@@ -168,13 +158,7 @@ class MistakeSimulation(Simulation):
     def _write(self, leader: _Host) -> None:
         key = b"write-%06d" % len(self._proposed)
         self._proposed[key] = leader.log.last_index + 1
-
-        def done(_result: object, error: RaftKVError | None) -> None:
-            if error is None:
-                self._acknowledged.add(key)
-                self.history.acknowledged += 1
-
-        leader.propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", key, b"1"]))), done)
+        self.write_key(leader, key)
 
     def _check_copies(self) -> None:
         dropped: dict[bytes, str] = {}

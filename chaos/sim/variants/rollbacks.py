@@ -21,13 +21,10 @@ from chaos.sim.cluster.node import Node
 from chaos.sim.cluster.progress import ProgressFile
 from chaos.sim.faults.basic import InjectedFault, cut_off
 from chaos.sim.profiles import Profile
-from chaos.sim.simulation import SETTLED_POLL_S, Result, Simulation, run_checked
+from chaos.sim.simulation import SETTLED_POLL_S, Result, run_checked
+from chaos.sim.variants.forking import ForkingSimulation, StepChecker
 from persistence.directory import DataDirectory
 from raftkv.consensus.appends import DIVERGED
-from raftkv.consensus.transport.messages import Message
-from raftkv.errors import RaftKVError
-from raftkv.machine.batch import PLAIN, Group, encode_group
-from raftkv.protocol.encoder import encode_command
 
 WRITE_INTERVAL_S: Final = 0.1
 STORM_S_PER_ROLLBACK: Final = 3.0
@@ -38,14 +35,8 @@ OTHER_FAULTS: Final = ("transfer", "isolate_leader", "isolate_follower", "break"
 """The faults between two copies, which give the copies different terms and uncommitted entries."""
 
 
-class _HaltChecker(InvariantChecker):
+class _HaltChecker(StepChecker):
     """Checks only for halts that a restart does not end."""
-
-    def on_send(self, member: Node, peer: str, message: Message) -> None:
-        pass
-
-    def on_apply(self, member: Node, index: int, entry: bytes) -> None:
-        pass
 
     def after_step(self, member: Node) -> None:
         if (halted := member.replica.core.halted) not in {"", DIVERGED}:
@@ -66,13 +57,12 @@ class _Supervised(SimMember):
         self.replica.appends.on_diverged = on_diverged
 
 
-class RollbackSimulation(Simulation):
+class RollbackSimulation(ForkingSimulation):
     """Alternates between copying the disks under load and returning to some of the copies."""
 
     def __init__(self, seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None) -> None:
         super().__init__(seed, profile, nodes, only_faults)
         self._writes = 0
-        self._acknowledged: set[bytes] = set()
 
     def make_checks(self) -> InvariantChecker:
         return _HaltChecker()
@@ -100,13 +90,7 @@ class RollbackSimulation(Simulation):
             return
         self._writes += 1
         key = b"write-%d" % self._writes
-
-        def done(_result: object, error: RaftKVError | None) -> None:
-            if error is None:
-                self._acknowledged.add(key)
-                self.history.acknowledged += 1
-
-        leader.propose(encode_group(Group(PLAIN, 0, 1, encode_command([b"SET", key, b"1"]))), done)
+        self.write_key(leader, key)
 
     def inject(self, kind: str, rng: Random) -> InjectedFault | None:
         copies: list[dict[str, Disk]] = []
