@@ -66,7 +66,11 @@ class _TracedLog:
     def info(self, event: str, /, **fields: object) -> None:
         self._member.world.note(event, self._member.id, " ".join(f"{name}={value}" for name, value in fields.items()))
 
-    warning = error = info
+    warning = info
+
+    def error(self, event: str, /, **fields: object) -> None:
+        self.info(event, **fields)
+        self._member.world.guards[event] += 1
 
 
 class ShardNode(SimMember):

@@ -138,6 +138,8 @@ class ShardedSimulation:
         self.workloads.check_final_state()
         if self.transactions:
             self.transactions.check_final_state()
+        if any(group.guards["shard has lost transactions"] for group in self.groups):
+            raise Violation("lost transaction", "a shard has reported that another lacks its part")
 
     def start(self) -> None:
         """Start all nodes, and commit an entry in each group. The first group's entry holds the first keys."""

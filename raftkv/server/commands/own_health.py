@@ -46,6 +46,7 @@ def _fields(node: Node) -> dict[str, Any]:
         "waiting_for": status.waiting_for,
         "repairing": status.repairing,
         "data_loss": node.shards.data_loss,
+        "lost_transactions": node.shards.enabled and node.shards.lost_transactions,
         "not_member": "" if status.is_member else _how_to_join(node, status),
         "digest_conflict": node.integrity.unresolved,
         "may_lack_entries": status.may_lack_entries,

@@ -21,6 +21,7 @@ from raftkv.server.shards.status import cluster_status
 from raftkv.server.shards.tasks import Done, Steps, Task
 from raftkv.server.shards.transactions.completion import Completion
 from raftkv.server.shards.transactions.coordinator import TransactionCoordinator
+from raftkv.server.shards.transactions.loss_check import LossCheck
 from raftkv.server.shards.transactions.participant import Participant
 from raftkv.server.shards.transactions.readiness import Readiness
 from raftkv.server.shards.transactions.recovery import Recovery
@@ -50,6 +51,7 @@ class ShardControl:
         self.gossip = Gossip(replica, view, rpc, self._report)
         completion = Completion(replica, view, rpc)
         self.recovery = Recovery(replica, completion)
+        self.loss_check = LossCheck(replica, view, rpc)
         self.participant = Participant(replica, rpc, self.recovery.is_in_doubt)
         self.turns = Turns(replica, rpc, self.participant.queue)
         self.transactions = TransactionCoordinator(replica, view, rpc, self.gossip, completion)
@@ -91,7 +93,7 @@ class ShardControl:
             self._role = role
         loops: list[_Loop] = [self.gossip.poll, self.gossip.check_updates, self.recovery.run]
         if status.is_leader:
-            loops += [self.gossip.log_updates, self.mover.run, self.gossip.report]
+            loops += [self.gossip.log_updates, self.mover.run, self.gossip.report, self.loss_check.run]
             loops += [self.coordinator.run, self.spreader.run] if number == 0 else []
         for loop in loops:
             if loop not in self._tasks or not self._tasks[loop].running:

@@ -178,6 +178,11 @@ class ShardService(Component):
         """What to do if this node's group lacks the data that the other shards expect of it; otherwise empty."""
         return self.control.rpc.identity.loss
 
+    @property
+    def lost_transactions(self) -> str:
+        """What to do if this node leads its shard, and another has lost its parts of their transactions; otherwise empty."""
+        return self.control.loss_check.problem
+
     def data_refusal(self) -> str:
         """Return why this node must not serve data to its own clients, or an empty string."""
         return self.data_loss or (_NOT_ADDED if self._settings.shard_only and not self.enabled else "")

@@ -48,3 +48,30 @@ def test_a_shard_that_has_forgotten_a_move_refuses_until_its_disk_is_back(make_s
     with cluster.connect(1) as target:
         assert target.request("GET", key) == b"new"
         assert not json.loads(target.request("RAFT.SHARDS", "STATUS"))["errors"]
+
+
+@pytest.mark.parametrize("old", [0, 1])
+def test_half_a_transaction_degrades_the_cluster_until_the_disk_is_back(make_sharded, tmp_path, old):
+    cluster = make_sharded(2, fsync="no")
+    shard, data = cluster[old], cluster[old].members[0].data
+    shard.kill(0)
+    shutil.copytree(data, tmp_path / "old")
+    shard.heal()
+    with cluster.connect(old) as client:
+        client.request("RAFT.KEYSPACE", "ALL")
+        client.request("MSET", cluster.key_in(0), 1, cluster.key_in(1), 1)
+
+    def swap(out, back):
+        shard.kill(0)
+        shutil.move(data, tmp_path / out)
+        shutil.move(tmp_path / back, data)
+        shard.heal()
+
+    def other():
+        return cluster.status()["shards"][1 - old]
+
+    swap("new", "old")
+    wait_until(lambda: f"at least 1 on shard {old}" in str(other()["reasons"]), "the report of the loss")
+    assert other()["health"] == "degraded"
+    swap("old", "new")
+    wait_until(lambda: other()["health"] == "healthy", "the end of the report")

@@ -8,5 +8,6 @@ participant   logs the orders, on each shard's leader
 lock_queue    lets them wait for locks in the order of their arrival
 completion    commits the other parts of a decided transaction, and confirms it
 recovery      ends the transactions whose coordinator has fallen silent
+loss_check    notices that another shard has lost its parts
 waiters       lets blocking commands wait for keys on any shards; ``readiness`` tells it of them, on each leader
 """

@@ -49,6 +49,18 @@ class Registration(Struct, frozen=True, array_like=True):
     caller: Caller | None = None
 
 
+class Counts(Struct, frozen=True, array_like=True):
+    """How many transactions a shard has shared with the caller."""
+
+    decided: Natural
+    """Those that it has decided, in which the caller has a part."""
+    committed: Natural
+    """With ``prepared``, its parts of those that the caller decides."""
+    prepared: Natural
+
+
+COUNT: Final = Method[int, Counts]("count transactions", int, Counts, leader_only=True)
+"""The request is the caller's shard."""
 SUBMIT: Final = Method[Submission, Answer]("transaction", Submission, Answer, leader_only=True, repeatable=False)
 WATCH_KEYS: Final = Method[list[Registration], list[Outcome]](
     "watch keys", list[Registration], list[Outcome], leader_only=True

@@ -20,6 +20,7 @@ from raftkv.machine.shards.locks import Claim
 from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.commands.shards import shards_status
 from raftkv.server.shards import MoveSlots, Task, Transaction
+from raftkv.server.shards.transactions import loss_check
 from raftkv.store.slots import key_slot
 from tests.unit.server.shards.harness import World
 
@@ -58,6 +59,21 @@ def leave_prepared(world):
     world.until(lambda: world[0].machine.transactions.prepared)
     world[2].kill_leader()
     return keys
+
+
+@pytest.mark.parametrize("old", [None, 0, 1])
+def test_a_shard_that_went_back_is_reported_and_transactions_in_flight_are_not(world, monkeypatch, old):
+    monkeypatch.setattr(loss_check, "INTERVAL_S", 0.001)
+    world.wait(2)
+    commands = [[b"INCR", key_in(world, shard)] for shard in (0, 1)]
+    run(world, 2, *commands)
+    if old is not None:
+        world[old].machine.transactions.restore(b"", world[old].machine.keyspace)
+    for _ in range(20):
+        run(world, 2, *commands)
+    problems = [world.node(shard).control.loss_check.problem for shard in range(3)]
+    assert [f"at least 1 on shard {old}" in text for text in problems] == [old == 1, old == 0, False]
+    assert world.events.count("shard has lost transactions") == (old is not None)
 
 
 def test_the_locks_of_a_dead_coordinator_are_released(world):
