@@ -19,7 +19,8 @@ from persistence.backup import Backup, BackupInfo, format_timestamp
 from persistence.entries import read_entries, read_header
 from persistence.errors import ArchiveError, CorruptArchiveError, CorruptionError
 from persistence.exhaustion import exhausted
-from persistence.files import Files
+from persistence.files import Files, join
+from persistence.markers import begin_pruning, obsolete_markers
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,7 +368,11 @@ def delete_before(found: list[Run], oldest: Run, base: BaseFile | None, files: F
         elif run.number == oldest.number and base is not None:
             obsolete += [file.path for file in run.bases if file.index < base.index]
             obsolete += [file.path for file in entries if file.last <= base.index]
-    for item in obsolete:
+    index = oldest.first if base is None else base.index
+    if obsolete:
+        begin_pruning(oldest.path, index, files)
+    markers = [join(oldest.path, name) for name in obsolete_markers(files.listdir(oldest.path), index)]
+    for item in (*obsolete, *markers):
         files.unlink(item)
         files.fsync_dir(item.rpartition("/")[0])  # sync each deletion, so that a power cut leaves no gap
     return obsolete

@@ -15,6 +15,7 @@ from persistence.backup import SUFFIX as BASE_SUFFIX
 from persistence.entries import SUFFIX as ENTRIES_SUFFIX
 from persistence.entries import EntriesHeader
 from persistence.files import join
+from persistence.markers import write_receipt
 from persistence.storage import Storage
 
 StampOf: TypeAlias = Callable[[Iterable[bytes]], int]
@@ -41,6 +42,7 @@ def save_shared_base(
     path = join(directory, f"{origin.index:020d}-{origin.term}-{stamp_ms}-{origin.taken_ms}{BASE_SUFFIX}")
     info = save_backup(storage, directory, path, origin, read, observer)
     storage.confirm(path)  # retention deletes what precedes a base
+    write_receipt(path, storage.unencrypted())
     return info
 
 

@@ -52,6 +52,7 @@ class Destination(Struct, frozen=True):
             fork_index=lineage.forked.index,
             fork_ms=lineage.forked.since_ms,
             encrypted=bool(self.recipients),
+            claimed_after=lineage.epochs[-1].index if lineage.epochs else 0,
         )
 
     @property

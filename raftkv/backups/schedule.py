@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from persistence.backup import PART_SUFFIX, SUFFIX
 from persistence.directory import write_file
 from persistence.files import join
+from persistence.markers import RECEIPT_SUFFIX, write_receipt
 from raftkv.admin.connection import Connection
 from raftkv.admin.shard_hold import Connectable
 from raftkv.backups import take
@@ -88,7 +89,9 @@ class Schedule:
 
     def _attempts(self) -> dict[str, int]:
         """Return the number of every backup that has any file, by name."""
-        stems = (name.removesuffix(PART_SUFFIX) for name in self._storage.names(self._backups))
+        stems = (
+            name.removesuffix(PART_SUFFIX).removesuffix(RECEIPT_SUFFIX) for name in self._storage.names(self._backups)
+        )
         names = (stem.removesuffix(SUFFIX).removesuffix(RECORD_SUFFIX) for stem in stems)
         return {found[0]: int(found[1]) for found in map(BACKUP_NAME.fullmatch, names) if found}
 
@@ -121,6 +124,8 @@ class Schedule:
         )
         write_file(self._backups, name + RECORD_SUFFIX, encode_checked(record), storage.unencrypted())
         storage.confirm(join(self._backups, name + RECORD_SUFFIX))
+        if self._timeline.lineage.epochs:  # a leader of release 0.2.0 would leave the receipt behind
+            write_receipt(join(self._backups, name + RECORD_SUFFIX), storage.unencrypted())
         return record, infos
 
     def _apply_retention(self, new: Record) -> None:
@@ -141,14 +146,10 @@ class Schedule:
 
     def _delete(self, name: str) -> None:
         present = self._storage.names(self._backups)
-        for file in (
-            name + RECORD_SUFFIX,
-            name + RECORD_SUFFIX + PART_SUFFIX,
-            name + SUFFIX,
-            name + SUFFIX + PART_SUFFIX,
-        ):
-            if file in present:
-                self._storage.remove(join(self._backups, file))
+        for suffix in (RECORD_SUFFIX + RECEIPT_SUFFIX, RECORD_SUFFIX, SUFFIX):
+            for file in (name + suffix, name + suffix + PART_SUFFIX):
+                if file in present:
+                    self._storage.remove(join(self._backups, file))
         if name in present:
             take.remove_sharded(join(self._backups, name), self._storage)
 

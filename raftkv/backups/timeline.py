@@ -51,6 +51,7 @@ class Timeline:
         self._has_claimed = False
         self._progress = Progress()
         claims = self._check_claims()  # before any write, so that a copy does not disturb the original
+        self._was_unclaimed = not claims
         self._log_names = self._check_log()
         if not self.group.encrypted:
             self._refuse_plaintext(is_unclaimed=not claims)
@@ -72,6 +73,8 @@ class Timeline:
         claims = self._check_claims()
         if self._epoch is not None and not self._has_claimed:
             self._take_over(claims)
+            if self._was_unclaimed:
+                repository.register(self._prefix, self.group, self.storage, has_claimed=True)
         self._has_claimed = True
 
     def confirm(self, progress: Progress) -> None:

@@ -5,14 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from persistence.files import Files, OsFiles
+from persistence import markers
+from persistence.directory import read_file
+from persistence.files import Files, OsFiles, join
 from persistence.points import Coverage, prune, restore_ranges, verify_files
 from persistence.storage import Storage
 from raftkv.errors import RaftKVError
-from raftkv.offline.backup import translate_errors
+from raftkv.offline.backup import open_backup, translate_errors
 from raftkv.offline.histories import choose_cluster
-from raftkv.offline.points import parse_index, parse_time
+from raftkv.offline.points import from_archive, parse_index, parse_time
+from raftkv.offline.repository import GROUP, PASSED_TEST, PassedTest, is_damaged
 from raftkv.offline.restorable import StoredCluster, restorable, stored_clusters
+from raftkv.offline.state import shard_state_of
 
 
 class Inventory:
@@ -37,14 +41,16 @@ class Inventory:
     def verify(self) -> list[dict[str, str]]:
         """Read every file that a restore could use, and return what is damaged or missing."""
         problems = [problem for cluster in self.clusters for problem in cluster.problems()]
+        for cluster in self.clusters:
+            with translate_errors(cluster.path):
+                problems += [*_damaged_reports(cluster), *_lost_shards(cluster)]
         for found, _ in self.archives:
             if not found.runs and not found.gaps and not self.clusters:
                 raise RaftKVError(
                     f"{found.path} contains no archived entries: it is not an archive, or nothing was archived yet"
                 )
-            problems += [(found.path, str(gap)) for gap in found.gaps]
-            problems += _lost_start(found)
             with translate_errors(found.path):
+                problems += _losses(found, self._storage)
                 problems += verify_files(found, self._storage)
         return [{"path": path, "reason": reason} for path, reason in problems]
 
@@ -54,7 +60,51 @@ def _lost_start(found: Coverage) -> Iterator[tuple[str, str]]:
     for run in [run for run in found.runs if run.entries][:1]:
         first, last = run.entries[0].first, run.entries[0].last
         if 1 < first <= last <= run.first and all(gap.last != first - 1 for gap in found.gaps):
-            yield found.path, f"the files before entry {first} are missing; if pruning was interrupted, repeat it"
+            yield found.path, f"the files before entry {first} are missing"
+
+
+def _losses(found: Coverage, storage: Storage) -> Iterator[tuple[str, str]]:
+    """Yield what an archive lacks, except at its start if a pruning has yet to finish there."""
+    names = {path: storage.names(path) for path in {found.path, *(run.path for run in found.runs)}}
+    pruned = max(map(markers.pruning_index, names.values()))
+    first = next((run.first for run in found.runs if run.first and run.entries), pruned)
+    yield from ((found.path, str(gap)) for gap in found.gaps if gap.last > min(first, pruned))
+    start = next((run.entries[0].first - 1 for run in found.runs if run.entries), 0)
+    if start > pruned:
+        yield from _lost_start(found)
+    for name in markers.lost_files(found.path, names[found.path], storage):
+        if not markers.obsolete_markers([name + markers.RECEIPT_SUFFIX], max(start, pruned)):
+            yield join(found.path, name), "the base snapshot is missing"
+    for name in names[found.path]:
+        is_term_end = name.startswith("end-") and name.endswith(".json")
+        if is_term_end and read_file(path := join(found.path, name), storage) != markers.CONTENT:
+            yield path, "it is damaged; keep the file, and replace its content with the line {}"
+
+
+def _damaged_reports(cluster: StoredCluster) -> Iterator[tuple[str, str]]:
+    for group in cluster.groups:
+        if is_damaged(path := join(join(cluster.prefix, group.name), PASSED_TEST), PassedTest, cluster.storage):
+            yield path, "it is damaged; delete it, or wait for the next restore test"
+
+
+def _lost_shards(cluster: StoredCluster) -> Iterator[tuple[str, str]]:
+    """Notice a shard without an archive. Shard 0 lists them in its newest base, or else in its entries."""
+    head, archives = cluster.coverages[cluster.groups[0]], cluster.archives
+    if cluster.groups[0].shard is None or head not in archives or not head.ranges:
+        return
+    shards = None
+    try:
+        for base in head.ranges[-1].run.bases[-1:]:
+            with open_backup(base.path, cluster.storage) as backup:
+                shards = shard_state_of(backup).shards
+        if shards is None or shards.number is None:
+            shards = from_archive(head.path, files=cluster.storage).machine.shards
+    except RaftKVError as error:
+        yield head.path, f"the list of shards cannot be read: {error.message}"
+        return
+    stored = {group.shard for group, found in cluster.coverages.items() if found in archives}
+    for number in sorted({shard.number for shard in shards.directory.live_shards} - stored):
+        yield cluster.prefix, f"the archive of shard {number} of {cluster.groups[0].name} is missing, or its {GROUP}"
 
 
 def history_fields(cluster: StoredCluster) -> dict[str, Any]:

@@ -68,6 +68,8 @@ class Group(Struct, frozen=True):
     """Since when this history has run apart from its parent."""
     encrypted: bool = False
     """Whether a node with recipients has written here. One without them then must not."""
+    claimed_after: int = 0
+    """Unless it is 0, every later entry was stored under a claim."""
 
     @property
     def name(self) -> str:
@@ -177,7 +179,7 @@ def read_group(folder: str, files: Files) -> Group | None:
         return None
 
 
-def register(prefix: str, group: Group, storage: Storage) -> str:
+def register(prefix: str, group: Group, storage: Storage, *, has_claimed: bool = False) -> str:
     """Create or update the directory of ``group``, and return its path. A group that was a shard, or encrypted,
     stays so.
     """
@@ -188,8 +190,12 @@ def register(prefix: str, group: Group, storage: Storage) -> str:
     except DamagedError:
         known = None
     if known is not None:
-        encrypted = known.encrypted or group.encrypted
-        group = replace(known if group.shard is None else group, started_ms=known.started_ms, encrypted=encrypted)
+        group = replace(
+            known if group.shard is None else group,
+            started_ms=known.started_ms,
+            encrypted=known.encrypted or group.encrypted,
+            claimed_after=known.claimed_after or (group.claimed_after if has_claimed else 0),
+        )
     if group != known:
         storage.make_dir(prefix)
         storage.make_dir(folder)

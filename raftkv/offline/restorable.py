@@ -13,6 +13,7 @@ from typing import Final
 
 from persistence.archive import BaseFile, runs
 from persistence.files import Files, join
+from persistence.markers import lost_files
 from persistence.points import Coverage, coverage
 from persistence.storage import Storage, is_directory, parent_of, relative
 from raftkv.errors import RaftKVError
@@ -74,13 +75,15 @@ class StoredCluster:
 
     @cached_property
     def lost_records(self) -> dict[str, int]:
-        """When each backup began whose record is damaged, by the record's path."""
+        """When each backup began whose record is damaged or gone, by the record's path."""
         folder, known, found = join(self.path, BACKUPS), {record.name for _, record in self.backups}, {}
         with translate_errors(self.path):
-            for file in self.storage.names(folder):
-                name = file.removesuffix(RECORD_SUFFIX)
+            names = self.storage.names(folder)
+            gone = [*lost_files(folder, names, self.storage)]
+            for file in (*names, *gone):
+                name, path = file.removesuffix(RECORD_SUFFIX), join(folder, file)
                 is_unread = name != file and BACKUP_NAME.fullmatch(name) and name not in known
-                if is_unread and is_damaged(path := join(folder, file), Record, self.storage):
+                if is_unread and (file in gone or is_damaged(path, Record, self.storage)):
                     with suppress(ValueError):
                         found[path] = 1000 * int(datetime.fromisoformat(name.partition("-")[2]).timestamp())
         return found
@@ -138,11 +141,27 @@ class StoredCluster:
                 for name, claim in self.claims[group].items():
                     if claim is None:
                         yield join(join(own, CLAIMS), name), "it is damaged, so a loss of the newest files may not show"
+                if self._lacks_claim(group):
+                    yield join(own, CLAIMS), "a claim is missing, so a fork or a loss of the newest files may not show"
                 for base, is_there in self._bases(group):
                     if not is_there:
                         yield base.path, f"the backup of {format_timestamp(base.taken_ms)} is missing"
         for path in self.lost_records:
             yield path, "the record is damaged or missing, so its backup is used only if you name it"
+
+    def _lacks_claim(self, group: Group) -> bool:
+        """Return whether the last leader has stored something in a role that has no claim."""
+        entries = [file.last for run in self.coverages[group].runs for file in run.entries[-1:]]
+        backups = [] if group.shard else [record.indexes.get(group.name, 0) for _, record in self.backups]
+        folder = join(self.prefix, group.name)
+        claims = repository.claims(folder, self.storage)  # after the files, because a claim is written before them
+        epochs = [claim.epochs[-1] for claim in claims.values() if claim]
+        since = max((epoch.index for epoch in epochs), default=group.claimed_after)
+        return all(claims.values()) and any(
+            0 < since < max(indexes, default=0)
+            and not any(self.storage.exists(join(folder, f"{CLAIMS}/{epoch.id}-{role}.json")) for epoch in epochs)
+            for role, indexes in (("log", entries), ("backups", backups))
+        )
 
     def restorable_times(self, shards: Collection[int] | None = None) -> tuple[int, int] | None:
         """Return the first and the last time that all shards can restore, or None. Gaps may lie between them.

@@ -116,7 +116,7 @@ def test_the_next_leader_takes_the_backup_during_which_one_was_killed(store, mak
     (backup,) = scheduled(prefix)
     assert backup["keys"] == 24
     assert json.loads(run("backup", "verify", prefix, "--json"))["node_id"] != cluster.members[leader].node_id
-    assert len(store.keys("killed")) == 4, "the group, one claim, the backup and its record"
+    assert len(store.keys("killed")) == 5, "the group, one claim, the backup, its record and the receipt"
 
 
 def test_a_store_that_hangs_delays_no_write_and_costs_no_backup(store, make_cluster, tmp_path, monkeypatch):

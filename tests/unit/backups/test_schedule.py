@@ -59,7 +59,7 @@ def test_retention_keeps_every_point_since_the_oldest_backup_and_all_foreign_fil
         stored.back_up(index + 1)
     assert stored.backups() == [26, 31]
     assert [restore(stored.folder, index)[1] for index in range(20, 32)] == [*range(20, 32)]
-    assert len(names(stored.log)) == 5, "two bases, two files of entries, and the foreign file"
+    assert len(names(stored.log)) == 7, "two bases with receipts, two files of entries, and the foreign file"
     assert all(path.exists() for path in foreign)
     assert sorted(Path(predecessor.folder).rglob("*")) == older
 
