@@ -24,6 +24,7 @@ The members of a Raft group can also write a **shared archive** in turn (:mod:`p
     DIR/<index>-<term>-<timestamp>-<time taken>.backup
     DIR/<first>-<last>-<last term>-<last timestamp>.entries
     DIR/end-<term>-<index>.json          that term ends with that entry; a file that goes further is ignored
+    DIR/start-<index>-<term>-<timestamp>.json    a run was begun after that entry, whose base has not been stored
 
 Its writers ensure that every other file is a part of the same committed history, whoever wrote it and however late.
 Files may therefore overlap, their chain of digests is not checked, and the runs follow from the names.
@@ -56,6 +57,7 @@ _RUN = re.compile(r"\d{8}", re.ASCII)
 _BASE = re.compile(r"(\d{20})-(\d{20})" + re.escape(BASE_SUFFIX), re.ASCII)
 _ENTRIES = re.compile(r"(\d{20})-(\d{20})" + re.escape(ENTRIES_SUFFIX), re.ASCII)
 _TERM_END = re.compile(r"end-(\d{1,20})-(\d{1,20})\.json", re.ASCII)
+_RUN_START = re.compile(r"start-(\d{1,20})-(\d{1,20})-(\d{1,20})\.json", re.ASCII)
 _SHARED = re.compile(rf"(\d{{20}})-(\d{{1,20}})-(\d{{1,20}})-(\d{{1,20}})(\{BASE_SUFFIX}|\{ENTRIES_SUFFIX})", re.ASCII)
 
 
@@ -132,6 +134,23 @@ def runs(path: str, files: Files) -> list[Run]:
 def term_end_name(last: LogPosition) -> str:
     """Return the name of the file in a shared archive which says that ``last`` is the last entry of its term."""
     return f"end-{last.term}-{last.index}.json"
+
+
+class RunStart(NamedTuple):
+    """The entry after which a run of a shared archive was begun, before its base was stored."""
+
+    after: int
+    term: int
+    stamp_ms: int
+
+    @property
+    def name(self) -> str:
+        return f"start-{self.after}-{self.term}-{self.stamp_ms}.json"
+
+
+def run_starts(names: Iterable[str]) -> list[RunStart]:
+    """Return the starts that are marked among the files ``names``, oldest first."""
+    return sorted(RunStart(*map(int, match.groups())) for match in filter(None, map(_RUN_START.fullmatch, names)))
 
 
 def shared_runs(path: str, names: Iterable[str]) -> list[Run]:
@@ -254,6 +273,8 @@ class WriterState:
     incarnation: str = ""
     digest: bytes = b""
     archived_stamp_ms: int = 0
+    needs_base_from: int = 0
+    """Unless it is 0, the run cannot be restored until it has a base of this entry or a later one."""
 
 
 def payload_digest(payload: bytes) -> bytes:

@@ -20,7 +20,9 @@ from persistence.files import Files, join
 CONTENT: Final = b"{}\n"
 RECEIPT_SUFFIX: Final = ".stored.json"
 _PRUNING: Final = re.compile(r"pruning-(\d{1,20})\.json", re.ASCII)
-_INDEXED: Final = re.compile(r"(?:pruning-(\d{1,20})|(\d{20})-[\d-]+\.backup\.stored)\.json(?:\.part)?", re.ASCII)
+_INDEXED: Final = re.compile(
+    r"(?:pruning-(\d{1,20})|(\d{20})-[\d-]+\.backup\.stored|start-(\d{1,20})-\d+-\d+)\.json(?:\.part)?", re.ASCII
+)
 
 
 def _write(path: str, files: Files) -> None:
@@ -53,4 +55,6 @@ def pruning_index(names: Iterable[str]) -> int:
 def obsolete_markers(names: Iterable[str], index: int) -> list[str]:
     """Return the markers to delete once an archive is pruned up to entry ``index``, with the receipts first."""
     matches = filter(None, map(_INDEXED.fullmatch, names))
-    return sorted(match[0] for match in matches if (int(match[1]) <= index if match[1] else int(match[2]) < index))
+    return sorted(
+        match[0] for match in matches if (int(match[1]) <= index if match[1] else int(match[2] or match[3]) < index)
+    )

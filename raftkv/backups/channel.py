@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from persistence.archive import WriterState
+from persistence.archive import RunStart, WriterState
 from persistence.backup import BackupHeader
 from persistence.entries import ArchivedEntry
 from persistence.files import join
@@ -68,6 +68,10 @@ class ForkError(RaftKVError):
         self.fork = fork
 
 
+class DeletedError(RaftKVError):
+    """The destination was deleted after the writer had opened it."""
+
+
 class _Message(Struct, frozen=True, tag=True):
     """The base class of the messages."""
 
@@ -80,9 +84,9 @@ class OpenArchive(_Message, frozen=True):
 
 
 class BeginRun(_Message, frozen=True):
-    """See :meth:`ArchiveWriter.begin_run`."""
+    """See :meth:`SharedArchiveWriter.begin_after`."""
 
-    origin: BackupHeader | None
+    start: RunStart
 
 
 class AddEntries(_Message, frozen=True):
@@ -102,10 +106,16 @@ class Confirm(_Message, frozen=True):
 
 
 class AddBase(_Message, frozen=True):
-    """Adds a base backup of an entry that is archived."""
+    """Adds a base backup of an entry that is archived, or after which a run has begun."""
 
     destination: Destination
     origin: BackupHeader
+
+
+class Check(_Message, frozen=True):
+    """Fails if another history has claimed a destination. It writes nothing."""
+
+    destinations: tuple[Destination, ...]
 
 
 class Register(_Message, frozen=True):
@@ -186,6 +196,8 @@ class Result(_Message, frozen=True):
     due_in_s: float = 0.0
     fork: Fork | None = None
     """Makes ``error`` a ForkError."""
+    is_deleted: bool = False
+    """Makes ``error`` a DeletedError."""
     first_ms: int = 0
     last_ms: int = 0
     """The first and the last restorable time."""
@@ -194,6 +206,8 @@ class Result(_Message, frozen=True):
 
     def checked(self) -> Result:
         """Return this result, or raise its error."""
+        if self.is_deleted:
+            raise DeletedError(self.error)
         if self.error:
             raise RaftKVError(self.error) if self.fork is None else ForkError(self.error, self.fork)
         return self
@@ -206,6 +220,7 @@ Request: TypeAlias = (
     | AddEntries
     | Flush
     | Confirm
+    | Check
     | Register
     | BackUp
     | Survey

@@ -55,9 +55,13 @@ def restore_and_compare(request: RestoreTest, wall_ms: Callable[[], int]) -> Res
     """Run a restore test, and record that it has passed. Raises RaftKVError if it has not."""
     from raftkv.offline.points import restored_digest  # it loads the whole state machine
 
-    storage = open_storage(Path(os.fsdecode(request.identity_file)) if request.identity_file else None)
     folder = request.destination.folder
-    if (digest := restored_digest(join(folder, LOG), request.index, storage)) != request.digest:
+    try:
+        storage = open_storage(Path(os.fsdecode(request.identity_file)) if request.identity_file else None)
+        digest = restored_digest(join(folder, LOG), request.index, storage)
+    except RaftKVError as error:  # a node has a setting in place of the commands' option
+        raise RaftKVError(error.message.replace("--identity", "restore_test_identity_file")) from error
+    if digest != request.digest:
         raise RaftKVError(
             f"{folder} restores entry {request.index} to the digest {digest:016x}, but the leader had "
             f"{request.digest:016x}; take a backup, and compare it with the archive using raftkv diff"

@@ -32,6 +32,7 @@ from raftkv.backups.timeline import Timeline
 from raftkv.errors import RaftKVError
 from raftkv.offline.backup import BackupInfo, translate_errors
 from raftkv.offline.checked_json import encode_checked
+from raftkv.offline.manifest import MANIFEST, SHARD_FILE
 from raftkv.offline.repository import (
     BACKUP_NAME,
     BACKUPS,
@@ -62,7 +63,7 @@ class Schedule:
     def run(self, save: Save, succeeded: Callable[[int], None]) -> Result:
         """Take a backup if it is due. ``succeeded`` learns when the newest one was finished, as early as possible."""
         interval_ms = 1000 * self._request.interval_s
-        records = [record for _, record in scheduled_backups(self._folder, self._storage)]
+        records = self._records()
         self._refuse_later_backups(records)
         self._timeline.claim(self._request.applied, self._wall_ms())
         succeeded(records[-1].finished_ms if records else 0)
@@ -79,6 +80,17 @@ class Schedule:
             warning="its eventual databases may lack writes; see raftkv backup info" if is_partial else "",
             due_in_s=(record.started_ms + interval_ms - self._wall_ms()) / 1000,
         )
+
+    def _records(self) -> list[Record]:
+        """Return the records of the backups that still have their files, oldest first."""
+        found = scheduled_backups(self._folder, self._storage)
+        return [record for path, record in found if self._has_files(path, record)]
+
+    def _has_files(self, path: str, record: Record) -> bool:
+        if not record.sharded:
+            return self._storage.exists(path)
+        names = self._storage.names(path)
+        return MANIFEST in names and len([*filter(SHARD_FILE.fullmatch, names)]) >= len(record.indexes)
 
     def _refuse_later_backups(self, records: list[Record]) -> None:
         """Notice a fork from backups that were taken without a claim, below cluster version 11."""
@@ -129,7 +141,7 @@ class Schedule:
         return record, infos
 
     def _apply_retention(self, new: Record) -> None:
-        records = [record for _, record in scheduled_backups(self._folder, self._storage)]
+        records = self._records()
         if new not in records:  # the listing lags, and so may lack others
             return
         request = self._request

@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from itertools import pairwise
-from typing import Final, Literal
+from typing import Final, Literal, NoReturn
 
 from persistence.archive import LogPosition, shared_runs, term_end_name
 from persistence.directory import write_file
@@ -24,7 +24,7 @@ from persistence.errors import StorageError
 from persistence.files import join
 from persistence.shared_archive import SharedArchiveWriter
 from persistence.storage import Storage
-from raftkv.backups.channel import Destination, ForkError
+from raftkv.backups.channel import DeletedError, Destination, ForkError
 from raftkv.errors import RaftKVError
 from raftkv.machine.lineage import Epoch, Fork
 from raftkv.machine.summary import StateSummary
@@ -40,8 +40,11 @@ _BEYOND_ALL: Final = 2**63 - 1
 class Timeline:
     """A leader's access to its group's directory. Methods raise ForkError, RaftKVError and the storage's errors."""
 
-    def __init__(self, destination: Destination, storage: Storage, role: Literal["log", "backups"]) -> None:
-        """Check and register the directory. A leader has one writer, with its own claim, for each ``role``."""
+    def __init__(self, destination: Destination, storage: Storage, role: Literal["log", "backups"] | None) -> None:
+        """Check and register the directory, or without a ``role`` only check it.
+
+        A leader has one writer, with its own claim, for each role.
+        """
         self.storage, self.group, self.folder = storage, destination.stored_group, destination.folder
         self.lineage = lineage = destination.lineage
         self.log = join(self.folder, LOG)
@@ -53,6 +56,8 @@ class Timeline:
         claims = self._check_claims()  # before any write, so that a copy does not disturb the original
         self._was_unclaimed = not claims
         self._log_names = self._check_log()
+        if role is None:
+            return
         if not self.group.encrypted:
             self._refuse_plaintext(is_unclaimed=not claims)
         if lineage.timeline and not claims:
@@ -87,6 +92,11 @@ class Timeline:
         if self._epoch is not None and term > self._epoch.term:
             raise RaftKVError("another leader has taken over, and continues the work")
 
+    def reserve(self, last: LogPosition) -> None:
+        """Claim the history up to a base that is yet to be uploaded."""
+        self.require_own_term(last.term)
+        self.claim(last.index)
+
     def before_write(self, last: LogPosition) -> None:
         self.require_own_term(last.term)
         if self._has_claimed:
@@ -97,9 +107,12 @@ class Timeline:
     def after_write(self) -> None:
         self._check_claims()
 
+    def found_deleted(self, path: str) -> NoReturn:
+        raise DeletedError(f"{path} was deleted, wholly or in part; it is created again")
+
     def _require_folder(self) -> None:
-        if not self.storage.exists(join(self.folder, GROUP)):  # on S3, entries would be written without their base
-            raise RaftKVError(f"{self.folder} was deleted; it is created again")
+        if not self.storage.exists(join(self.folder, GROUP)):
+            self.found_deleted(self.folder)
 
     # ------------------------------------------------------------ one history
     @property

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from persistence.errors import PersistenceError, StorageError
 from persistence.files import join
-from persistence.shared_archive import SharedArchiveWriter, save_shared_base
+from persistence.shared_archive import SharedArchiveWriter, remove_start, save_shared_base
 from persistence.storage import Storage
 from raftkv.backups.channel import (
     AddBase,
@@ -20,7 +20,9 @@ from raftkv.backups.channel import (
     BackUp,
     BeginRun,
     Channel,
+    Check,
     Confirm,
+    DeletedError,
     Destination,
     Flush,
     ForkError,
@@ -57,11 +59,15 @@ class Service:
             return self._serve(request)
         except Exception as error:  # noqa: BLE001 -- the node reports it, and tries again
             fork = error.fork if isinstance(error, ForkError) else None
-            return Result(_describe(error).encode(errors="backslashreplace").decode(), fork=fork)
+            text = _describe(error).encode(errors="backslashreplace").decode()
+            return Result(text, fork=fork, is_deleted=isinstance(error, DeletedError))
 
     def _serve(self, request: Request) -> Result:
         """Modules that double the size of the process are imported only when a request needs them."""
         match request:
+            case Check(destinations):
+                for destination in destinations:
+                    Timeline(destination, self._storage(destination), None)
             case Register(destination, applied):
                 Timeline(destination, self._storage(destination), "backups").claim(applied, self._wall_ms())
             case BackUp(destination):
@@ -79,7 +85,8 @@ class Service:
                 return restore_and_compare(request, self._wall_ms)
             case AddBase(destination, origin):
                 storage, log = self._storage(destination), join(destination.folder, LOG)
-                save_shared_base(storage, log, origin, self._read, StateSummary(), StateSummary.stamp_of)
+                base = save_shared_base(storage, log, origin, self._read, StateSummary(), StateSummary.stamp_of)
+                remove_start(storage, log, base)
             case _:
                 return self._serve_archive(request)
         return Result()
@@ -91,13 +98,14 @@ class Service:
         assert self._archive is not None
         (timeline, writer), written = self._archive, 0
         match request:
-            case BeginRun(origin):
-                writer.begin_run(origin, self._read, StateSummary())
+            case BeginRun(start):
+                writer.begin_after(start)
             case AddEntries(entries):
                 writer.add(entries)
             case Flush():
                 written = writer.flush()
             case Confirm(progress):
+                writer.require_run()
                 timeline.confirm(progress)
         return Result(writer=replace(writer.state, incarnation=timeline.group.incarnation), written_bytes=written)
 

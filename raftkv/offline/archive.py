@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from persistence import markers
+from persistence.archive import run_starts
 from persistence.directory import read_file
 from persistence.files import Files, OsFiles, join
 from persistence.points import Coverage, prune, restore_ranges, verify_files
@@ -70,7 +71,8 @@ def _losses(found: Coverage, storage: Storage) -> Iterator[tuple[str, str]]:
     first = next((run.first for run in found.runs if run.first and run.entries), pruned)
     yield from ((found.path, str(gap)) for gap in found.gaps if gap.last > min(first, pruned))
     start = next((run.entries[0].first - 1 for run in found.runs if run.entries), 0)
-    if start > pruned:
+    never_had_base = any(marked.after == start for marked in run_starts(names[found.path]))
+    if start > pruned and not never_had_base:
         yield from _lost_start(found)
     for name in markers.lost_files(found.path, names[found.path], storage):
         if not markers.obsolete_markers([name + markers.RECEIPT_SUFFIX], max(start, pruned)):

@@ -1,13 +1,40 @@
-"""A crash in the middle of a backup. Apply it with ``Patch.of(function, ...)``."""
+"""Faults of backups and restore tests. Apply them with ``Patch.of(function, ...)``."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from pathlib import Path
 
 from chaos.patches import inject
 from raftkv.server.disk import Backups
+from raftkv.server.offsite import restore_test, service
+
+
+def never_test_restores():
+    inject(restore_test, "GRACE_S", 0)
+    inject(restore_test.RestoreTester, "step", lambda *_: None)
+
+
+def live_in_another_network(ports):
+    """Reach other nodes at the same addresses, as a copy for staging does. ``ports`` has pairs of old and new ports."""
+    dial = asyncio.open_connection
+    inject(asyncio, "open_connection", lambda *address: dial(address[0], dict(ports)[address[1]]))
+    inject(service, "TIMELINE_WAIT_S", 0.5)
+
+
+def stall_backups(flag):
+    """Let no backup get its snapshot while the file ``flag`` exists."""
+    connect = service.ScheduledBackups._connect
+
+    def connect_later(*args):
+        if Path(flag).exists():
+            asyncio.get_running_loop().call_later(0.05, connect_later, *args)
+        else:
+            connect(*args)
+
+    inject(service.ScheduledBackups, "_connect", connect_later)
 
 
 def die_during_first_backup(folder):

@@ -86,15 +86,21 @@ class Store(OsFiles):
 class Node(Leader):
     """A leader whose every write changes all later digests."""
 
-    def __init__(self, world, disks, place, recipients):
+    def __init__(self, world, disks, place, recipients, **options):
         self.world, self.place, self.history, self.retired_ms = world, place, [], inf
         self.keep_s = KEEP_S if place == "production" else 0
 
-        def new_storage(**options):
-            return Storage(local=Store(world, self), **options)
+        def new_storage(**keys):
+            return Storage(local=Store(world, self), **keys)
 
         super().__init__(
-            world.prefix, disks, recipients=recipients, place=place, window_s=self.keep_s, new_storage=new_storage
+            world.prefix,
+            disks,
+            recipients=recipients,
+            place=place,
+            window_s=self.keep_s,
+            new_storage=new_storage,
+            **options,
         )
         self.archiver._options = replace(self.archiver._options, base_s=60)
 
@@ -112,7 +118,7 @@ class Node(Leader):
 
     def archive(self, *, bases=True):
         super().archive(bases=bases)
-        if self.archiver.is_continuing and (index := self.state.index):
+        if self.archiver.is_continuing and self.state.reached_ms and (index := self.state.index):
             self.world.promises[self.folder, index] = self.history[index - 1].digest
         return self
 
@@ -136,8 +142,12 @@ class World:
         self.pruned = set()
         self.promises = {}
         """The digest of each (directory, index) that a leader has reported as archived."""
-        first = self.elect("production", SimpleNamespace(clock=self.clock, lineage=Lineage(), term=0, entries=list))
-        self.snapshots = [first.set(times=2).archive().disks()]
+        disks = SimpleNamespace(clock=self.clock, lineage=Lineage(), term=0, entries=list)
+        if seed % 4 == 2:  # the prefix has files without a claim, and the upgraded disks may lack some of them
+            old = self.elect("production", disks, has_epoch=False).archive()
+            disks = old.disks()
+            old.set(times=(seed // 4 + 1) % 5).archive()
+        self.snapshots = [self.elect("production", disks).set(times=2).archive().disks()]
 
     def run(self, steps):
         weights = {
@@ -153,6 +163,9 @@ class World:
             self.compact: 1,
             self.run_quietly: 2,
             self.fail_bases: 1,
+            self.fail_first_base: 1,
+            self.delete_files: 1,
+            self.copy_idle_cluster: 1,
             self.restart_after_outage: 1,
             self.forget_recipients: len(self.recipients),
         }
@@ -168,10 +181,10 @@ class World:
             self.check_damage(cluster)
 
     # ------------------------------------------------------------ events
-    def elect(self, place, disks, recipients=None):
+    def elect(self, place, disks, recipients=None, **options):
         if (old := self.sites.get(place)) is not None:
             old.is_deposed, old.retired_ms = True, self.clock.wall_ms()
-        self.sites[place] = Node(self, disks, place, self.recipients if recipients is None else recipients)
+        self.sites[place] = Node(self, disks, place, self.recipients if recipients is None else recipients, **options)
         return self.sites[place]
 
     def write(self, node):
@@ -257,6 +270,47 @@ class World:
         self.refuses_bases = False
         self.require_archived(node, "entries are archived while bases fail")
 
+    def fail_first_base(self, node):
+        """After a gap, the store refuses bases for a while, and the node takes another snapshot."""
+        self.settle(node)
+        self.compact(node.set())
+        self.refuses_bases, first = True, node.applied
+        node.archive().set().archive()
+        node.set().take_snapshot(lambda *_: None)
+        node.archive()
+        last = runs(log := f"{node.folder}/log", Storage())[-1].last
+        require(last == node.applied, "entries are archived while the first base fails")
+        require(node.state.error and node.state.index < first, "entries without a base do not count")
+        self.refuses_bases = False
+        if self.rng.random() < 0.5:
+            self.settle(node)
+            require(self.digest(log, first), "the first base is that of the first entries")
+        elif self.rng.random() < 0.5:
+            self.fail_over(node)
+
+    def delete_files(self, node):
+        """As on S3, directories need not be created again. A backup may restore ``group.json`` before it is missed."""
+        self.settle(node)
+        folder = node.folder
+        for path in [*Path(folder).glob(self.rng.choice(["**/*.*", "**/*.*", "backups/*.backup"]))]:
+            path.unlink()
+            self.authors.pop(str(path), None)
+        self.promises = {key: digest for key, digest in self.promises.items() if key[0] != folder}
+        if self.rng.random() < 0.7:
+            node.back_up(keep=2, keep_s=node.keep_s, interval_s=10**6)
+            require(any(Path(node.folder).glob("backups/*.backup")), "a deleted backup does not count")
+        self.settle(node.archive())
+        archived = [run.last for run in runs(f"{node.folder}/log", Storage()) if run.first]
+        require(archived[-1:] == [node.applied], "a deleted archive is written again")
+
+    def copy_idle_cluster(self, node):
+        """The copy takes the directory over, and the original leaves it."""
+        self.settle(node)
+        self.back_up(node)
+        copy = self.elect("staging", node.disks()).archive()
+        self.settle(node)
+        self.run_quietly(copy)
+
     def restart_after_outage(self, node):
         self.settle(node)
         self.failure_rate, written = 1, node.set().clock.now
@@ -294,6 +348,8 @@ class World:
             is_own = author.history[:index] == node.history[:index]
             is_old = taken_ms <= self.clock.wall_ms() - 1000 * author.keep_s
             require(is_own and is_old, "no backup is deleted that its cluster keeps", path)
+            has_left = not path.startswith(f"{author.folder}/") and author in self.writers[author.folder]
+            require(not has_left, "a copy deletes nothing that the original has left behind", path)
 
     # ------------------------------------------------------------ invariants
     def storage(self):

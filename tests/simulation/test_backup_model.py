@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from persistence import points
+from persistence.shared_archive import SharedArchiveWriter
 from raftkv.backups.retention import Retention
+from raftkv.backups.schedule import Schedule
 from raftkv.backups.timeline import Timeline
 from raftkv.machine.lineage import Lineage
 from raftkv.offline import histories
@@ -55,6 +59,18 @@ def wait_for_base(original):
     return continue_run
 
 
+def wait_for_first_base(original):
+    return lambda self, view: [] if view.needs_base_from else original(self, view)
+
+
+def count_without_base(original):
+    return lambda self, view: original(self, replace(view, needs_base_from=0))
+
+
+def retry_with_newest_snapshot(original):
+    return lambda self, *args: (original(self, *args), self._release_first_base())
+
+
 def confirm_without_quorum(original):
     return lambda self, leader_ms, _error: original(self, leader_ms, None)
 
@@ -76,6 +92,13 @@ BUGS = {
     "retention ignores age": (Retention, "__init__", ignore_age, 0),
     "plaintext is accepted": (Timeline, "_refuse_plaintext", returns(None), 11),
     "entries wait for a base": (Archiver, "_continue_run", wait_for_base, 1),
+    "entries wait for the first base": (Archiver, "_collect", wait_for_first_base, 0),
+    "entries count without a base": (Archiver, "_publish", count_without_base, 0),
+    "the first base is replaced": (Archiver, "_base_done", retry_with_newest_snapshot, 0),
+    "a deleted archive is continued": (SharedArchiveWriter, "require_run", returns(None), 0),
+    "a deleted backup counts": (Schedule, "_has_files", returns(True), 0),
+    "a copy keeps the directory": (Timeline, "_close_parent", returns(None), 0),
+    "files without a claim are not compared": (archiver, "divergence", returns(""), 2),
     "a stop leaves entries behind": (SharedArchiver, "_has_entries_left", returns(False), 0),
     "idleness is not recorded": (Timeline, "confirm", returns(None), 0),
     "a deposed leader records idleness": (Archiver, "confirmed", confirm_without_quorum, 0),

@@ -2,7 +2,7 @@
 
 The event loop reads slices of applied entries from the log, and a separate thread compresses, writes and syncs them.
 Archive problems never stop the node: a failure is logged and retried, and a hung disk blocks only that thread. A
-periodic base backup has its own thread and retries, so it holds up no entries.
+periodic base backup, and any base of a shared archive, has its own thread and retries, so it holds up no entries.
 
 The log retains unarchived entries up to a limit. If the limit is exceeded or the log's history changes, the archive has
 a **gap**, which is logged as an error. The archive then starts a new *run* (a gapless sequence of entries) with a fresh
@@ -18,13 +18,13 @@ import asyncio
 import queue
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Protocol, TypeAlias
 
 from persistence.archive import ArchiveWriter, WriterState, run_directory, save_base
-from persistence.backup import BackupHeader, ContentObserver
+from persistence.backup import BackupHeader
 from persistence.directory import to_directory_error
 from persistence.entries import ArchivedEntry
 from persistence.errors import ArchiveError, PersistenceError
@@ -85,7 +85,6 @@ class Writer(Protocol):
 
     @property
     def state(self) -> WriterState: ...
-    def begin_run(self, origin: BackupHeader | None, read: Read, observer: ContentObserver, /) -> None: ...
     def add(self, entries: Iterable[ArchivedEntry]) -> None: ...
     def flush(self) -> int: ...
     def close(self) -> None: ...
@@ -97,7 +96,7 @@ class ArchiveState:
 
     run: int = 0
     index: int = 0
-    """The last index covered by a complete entries file or base backup."""
+    """The last index covered by a base backup, or by complete entries files that follow one or begin with entry 1."""
     base_index: int = 0
     behind_since: float | None = None
     """The monotonic time at which the oldest unarchived entry was written, or None if there is none."""
@@ -161,7 +160,9 @@ class Archiver(Component):
         self._retry, self._base_retry = _Retry(), _Retry()
         self._saving: BackupHeader | None = None
         self._saved: BackupHeader | None = None
-        """The periodic base backup that is being written, and the last one of this run."""
+        """The base backup that is being written beside the entries, and the last one since the archive was opened."""
+        self._first_base: OpenSnapshot | None = None
+        """The snapshot that a run without a base waits for. A later one would leave its first entries useless."""
         self._stop_at: int | None = None
         """The last entry to archive, once the node is stopping."""
         self._retain_from = 0
@@ -180,7 +181,15 @@ class Archiver(Component):
         """Return the first log index that the archiver still needs, so that compaction keeps it. Return 1, which keeps
         the whole log, until the archive's position is known.
         """
-        return self._retain_from or max(1, self.state.index)
+        return self._retain_from or max(1, self._written_index)
+
+    @property
+    def _lacks_base(self) -> bool:
+        return self._is_verified and self._view is not None and self._view.needs_base_from > 0
+
+    @property
+    def _written_index(self) -> int:
+        return self._view.archived.index if self._view is not None and self._lacks_base else self.state.index
 
     # ------------------------------------------------------------ steps, on the loop
     def step(self) -> None:
@@ -197,12 +206,14 @@ class Archiver(Component):
 
     def begin_again(self, loss: str) -> None:
         """Begin a new run, because the archive has lost files that its newest entries need."""
-        self._loss = loss
+        if not self._lacks_base:
+            self._loss = loss
 
     def _step(self, now: float) -> None:
         view = self._view
         if view is None or self._writer is None:
             self._is_verified = self._is_current = False
+            self._saved = None  # it may have been deleted
             self._submit(self._open)
         elif view.incarnation != self._source.incarnation:
             self._settle_incarnation(view)
@@ -215,16 +226,26 @@ class Archiver(Component):
     def _continue_run(self, view: WriterState, now: float) -> None:
         """Jobs that fall due with time go before copying entries, or they would never run on a busy node."""
         is_stopping = self._stop_at is not None
-        base_waits = not is_stopping and self._step_base(view, now)
-        is_old = now - (self.state.behind_since or 0.0) >= self._options.file_s
+        buffered_since = self.state.behind_since or 0.0
+        if view.needs_base_from:
+            base_waits, buffered_since = self._step_first_base(view, now), self._wrote_at
+        else:
+            base_waits = not is_stopping and self._step_base(view, now)
+        is_old = now - buffered_since >= self._options.file_s
         if view.buffered_bytes and (is_old or base_waits):
             self._submit(self._flush)
         elif entries := self._collect(view):
             self._submit(lambda: self._add(entries))
         elif is_stopping:
-            self._submit(self._flush if view.buffered_bytes else self._close)
+            self._wind_up(view)
         elif not view.buffered_bytes:
             self._idle(view, now)
+
+    def _wind_up(self, view: WriterState) -> None:
+        if view.buffered_bytes:
+            self._submit(self._flush)
+        elif self._stop_at is None or not (self._saving and self._lacks_base):
+            self._submit(self._close)
 
     def _idle(self, _view: WriterState, _now: float, /) -> None:
         self._succeeded(self._retry)
@@ -280,7 +301,7 @@ class Archiver(Component):
         """
         at, log = view.added, self._source.log
         if not view.run and self._newest:
-            return "the archive has become empty; check that its file system is mounted"
+            return "the archive has become empty; unless it was deleted, check that its file system is mounted"
         if self._loss:
             return self._loss
         if not view.run or view.unusable:
@@ -338,6 +359,9 @@ class Archiver(Component):
         self._retain_from = 1 if snapshot is None else snapshot.index + 1
         self._is_verified = True
         self._forget_bases()
+        self._start_run(snapshot, reason if archived else "")
+
+    def _start_run(self, snapshot: OpenSnapshot | None, _gap: str, /) -> None:
         self._submit(lambda: self._begin(snapshot), is_write=snapshot is not None)
 
     def _request_snapshot(self, retry: _Retry) -> None:
@@ -354,7 +378,14 @@ class Archiver(Component):
         self._retry, self._loss = _Retry(self.state.error), ""
         self._forget_bases()
 
-    # ------------------------------------------------------------ periodic base backups
+    # ------------------------------------------------------------ base backups beside the entries
+    def _step_first_base(self, view: WriterState, now: float) -> bool:
+        """Start the base that a run lacks. Return whether it waits for the buffered entries."""
+        if self._saving or now < self._base_retry.at:
+            return False
+        snapshot, self._first_base = self._first_base or self._source.open_snapshot(), None
+        return self._start_base(view, snapshot, view.needs_base_from)
+
     def _step_base(self, view: WriterState, now: float) -> bool:
         """Start a base backup if one is due. Return whether it waits for the buffered entries.
 
@@ -367,16 +398,20 @@ class Archiver(Component):
         if self._saving or now < self._base_retry.at or not view.base_index < view.added.index <= self._source.applied:
             return False
         snapshot = self._source.open_snapshot()
+        if snapshot is None and not view.base_taken_ms:
+            return False
+        return self._start_base(view, snapshot, view.base_index + 1)
+
+    def _start_base(self, view: WriterState, snapshot: OpenSnapshot | None, lowest: int) -> bool:
         if snapshot is not None:
-            if view.base_index < snapshot.index <= view.archived.index:
+            if lowest <= snapshot.index <= view.archived.index:
                 self._saving = self._origin(snapshot)
                 self._in_background(partial(self._save_base, self._base_saver(view), self._saving, snapshot))
                 return False
             snapshot.file.close()
             if snapshot.index > view.archived.index:
                 return snapshot.index <= view.added.index
-        if view.base_taken_ms or snapshot is not None:
-            self._request_snapshot(self._base_retry)
+        self._request_snapshot(self._base_retry)
         return False
 
     def _base_saver(self, view: WriterState, /) -> SaveBase:
@@ -389,33 +424,51 @@ class Archiver(Component):
     def _save_base(self, save: SaveBase, origin: BackupHeader, snapshot: OpenSnapshot) -> None:
         error: Exception | None = None
         try:
-            with closing(snapshot.file):
-                save(origin, _reader(snapshot))
+            save(origin, reader_of(snapshot))
+            snapshot.file.close()
         except Exception as raised:  # noqa: BLE001 -- reported on the event loop
             error = raised
         with suppress(RuntimeError):  # the event loop is closed
-            self._call_soon(partial(self._base_done, origin, error))
+            self._call_soon(partial(self._base_done, origin, snapshot, error))
 
-    def _base_done(self, origin: BackupHeader, error: Exception | None) -> None:
-        if origin is not self._saving or self._view is None:
+    def _base_done(self, origin: BackupHeader, snapshot: OpenSnapshot, error: Exception | None) -> None:
+        view = self._view if origin is self._saving else None
+        if error is not None and view is not None and view.needs_base_from:
+            self._first_base = snapshot
+        elif error is not None:
+            snapshot.file.close()
+        if view is None:
             return
         self._saving = None
+        if self._stopped is not None:
+            self._stopped.set()
         if error is None:
-            self._saved, self.state.base_index = origin, origin.index
-            self._view = self._with_base(self._view)
+            self._saved = origin
+            self._set_view(view)
             self._succeeded(self._base_retry)
         else:
             self._back_off(self._base_retry, error)
 
-    def _with_base(self, view: WriterState) -> WriterState:
-        """Add the base backup that was written beside the writer."""
-        if self._saved is None or self._saved.index < view.base_index:
-            return view
-        return replace(view, base_index=self._saved.index, base_taken_ms=self._saved.taken_ms)
+    def _set_view(self, view: WriterState) -> None:
+        """Take the writer's state, and add the base backup that was written beside it."""
+        saved = self._saved
+        if saved is not None and max(view.base_index, view.needs_base_from) <= saved.index <= view.archived.index:
+            view = replace(view, base_index=saved.index, base_taken_ms=saved.taken_ms, needs_base_from=0)
+        self._view = view
+        if not view.needs_base_from:
+            self._release_first_base()
+        if self._is_verified:
+            self._publish(view)
+
+    def _release_first_base(self) -> None:
+        if self._first_base is not None:
+            self._first_base.file.close()
+            self._first_base = None
 
     def _forget_bases(self) -> None:
         self._saving = self._saved = None
         self._base_retry = _Retry()
+        self._release_first_base()
 
     # ------------------------------------------------------------ jobs, on the thread
     def _open(self) -> None:
@@ -426,12 +479,12 @@ class Archiver(Component):
         self._writer.record_incarnation(incarnation)
 
     def _begin(self, snapshot: OpenSnapshot | None) -> None:
-        assert self._writer is not None
+        assert isinstance(self._writer, ArchiveWriter)
         if snapshot is None:
             self._writer.begin_run(None, lambda _at, _length: b"", StateSummary())
             return
         try:
-            self._writer.begin_run(self._origin(snapshot), _reader(snapshot), StateSummary())
+            self._writer.begin_run(self._origin(snapshot), reader_of(snapshot), StateSummary())
         finally:
             snapshot.file.close()
 
@@ -491,10 +544,8 @@ class Archiver(Component):
             return
         if self._retain_from:  # a new run has begun
             self._loss = ""
-        self._view, self._retain_from = self._with_base(view), 0
-        self._newest = max(self._newest, view.archived.index)
-        if self._is_verified:
-            self._publish(self._view)
+        self._newest, self._retain_from = max(self._newest, view.archived.index), 0
+        self._set_view(view)
         if wrote:
             self._wrote_at = self._clock.monotonic()
             self._succeeded(self._retry)
@@ -504,8 +555,13 @@ class Archiver(Component):
     # ------------------------------------------------------------ status
     def _publish(self, view: WriterState) -> None:
         state = self.state
-        state.run, state.base_index, state.reached_ms = view.run, view.base_index, self._reached_ms(view)
-        self._set_archived(view.archived.index)
+        state.run, state.base_index = view.run, view.base_index
+        if view.needs_base_from:  # its entries do not count yet
+            state.reached_ms = 0
+            self._set_archived(min(state.index, view.needs_base_from - 1))
+        else:
+            state.reached_ms = self._reached_ms(view)
+            self._set_archived(view.archived.index)
 
     def _reached_ms(self, view: WriterState) -> int:
         return view.archived_stamp_ms
@@ -557,22 +613,27 @@ class Archiver(Component):
         try:
             async with asyncio.timeout(STOP_TOTAL_S):
                 await self._finish_job(self._stopped)
-                self._retry.at = 0.0
+                self._retry.at = self._base_retry.at = 0.0
                 while self._writer is not None or self._has_entries_left():
                     self.step()
-                    if not self._busy:
+                    if self._busy:
+                        await self._finish_job(self._stopped)
+                    elif self._saving and self._lacks_base:
+                        self._stopped.clear()
+                        await self._stopped.wait()
+                    else:
                         break
-                    await self._finish_job(self._stopped)
         except TimeoutError:
             self._report.warning("the archive's storage is not responding; unarchived entries remain in the log")
         self._busy = True  # no step may start another job
         self._jobs.put(None)
+        self._forget_bases()
 
     def _has_entries_left(self) -> bool:
-        return self.state.index < self._last_to_archive()
+        return self._written_index < self._last_to_archive()
 
     async def _finish_job(self, finished: asyncio.Event) -> None:
-        if self._busy:
+        while self._busy:
             finished.clear()
             await asyncio.wait_for(finished.wait(), STOP_S)
 
@@ -582,5 +643,5 @@ class Archiver(Component):
         self._writer = None
 
 
-def _reader(snapshot: OpenSnapshot) -> Callable[[int, int], bytes]:
+def reader_of(snapshot: OpenSnapshot) -> Callable[[int, int], bytes]:
     return lambda offset, length: snapshot.file.pread(length, offset)

@@ -31,6 +31,8 @@ class BackupState:
     """When the newest verified backup was finished, or 0 if none is known."""
     error: str = ""
     """Why the last attempt failed, or empty if it succeeded."""
+    is_known: bool = False
+    """Whether a leader has read ``last_success_ms`` from the storage, so that 0 means that there is no backup."""
 
 
 @dataclass(slots=True)

@@ -14,14 +14,15 @@ from functools import partial
 from math import inf
 from typing import Any
 
-from persistence.archive import WriterState
-from persistence.backup import BackupHeader, ContentObserver
+from persistence.archive import RunStart, WriterState
+from persistence.backup import BackupHeader, snapshot_content
 from persistence.entries import ArchivedEntry
 from raftkv.backups.channel import (
     AddBase,
     AddEntries,
     BeginRun,
     Confirm,
+    DeletedError,
     Destination,
     Flush,
     ForkError,
@@ -30,14 +31,12 @@ from raftkv.backups.channel import (
     Result,
     Worker,
 )
+from raftkv.machine.summary import StateSummary
 from raftkv.offline.backup import Read
 from raftkv.offline.repository import Progress
-from raftkv.server.disk.archiver import Archiver, SaveBase
+from raftkv.replicator import OpenSnapshot
+from raftkv.server.disk.archiver import Archiver, SaveBase, reader_of
 from raftkv.server.disk.log_search import last_up_to_term
-
-
-def _call(worker: Worker, request: Request, read: Read) -> Result:
-    return worker.call(request, lambda question: read(question.offset, question.length))
 
 
 class _RemoteWriter:
@@ -52,9 +51,6 @@ class _RemoteWriter:
             self.close()
             raise
 
-    def begin_run(self, origin: BackupHeader | None, read: Read, _: ContentObserver, /) -> None:
-        self.call(BeginRun(origin), read)
-
     def add(self, entries: Iterable[ArchivedEntry]) -> None:
         self.call(AddEntries(list(entries)))
 
@@ -64,8 +60,8 @@ class _RemoteWriter:
     def close(self) -> None:
         self._worker.close()
 
-    def call(self, request: Request, read: Read = lambda _offset, _length: b"") -> Result:
-        result = _call(self._worker, request, read)
+    def call(self, request: Request) -> Result:
+        result = self._worker.call(request, lambda _question: None)
         assert result.writer is not None
         self.state = result.writer
         return result
@@ -80,6 +76,8 @@ class SharedArchiver(Archiver):
         """Where this node is to write, or None unless it is the leader."""
         self.on_fork: Callable[[Destination, ForkError], Exception] = lambda _destination, error: error
         """Called when the destination turns out to hold another history. It returns the error to report."""
+        self.on_loss: Callable[[], None] = lambda: None
+        """Called when files that this node has seen in the destination turn out to be gone."""
         self._new_worker = new_worker
         self._opened: Destination | None = None
         self._compared: Destination | None = None
@@ -95,6 +93,8 @@ class SharedArchiver(Archiver):
 
     def _publish(self, view: WriterState) -> None:
         self._compared = self._opened
+        if self._newest and (not view.run or view.unusable):
+            self.on_loss()
         super()._publish(view)
 
     def follow(self, run: int, index: int, base_index: int, error: str) -> None:
@@ -134,7 +134,15 @@ class SharedArchiver(Archiver):
             if self._is_verified and not self._gap_reason(view) and (entries := self._collect(view)):
                 self._submit(lambda: self._add(entries))
             else:
-                self._submit(self._flush if view.buffered_bytes else self._close)
+                self._wind_up(view)
+
+    def _start_run(self, snapshot: OpenSnapshot | None, gap: str, /) -> None:
+        start, self._first_base = RunStart(0, 0, 0), snapshot
+        if snapshot is not None:
+            stamp_ms = StateSummary.stamp_of(snapshot_content(self._origin(snapshot), reader_of(snapshot)))
+            start = RunStart(snapshot.index, snapshot.term, stamp_ms)
+            self._base_retry.error = gap and f"a new base is being stored, because {gap}"
+        self._submit(partial(self._begin_after, start), is_write=snapshot is not None)
 
     def _last_to_archive(self) -> int:
         last = min(super()._last_to_archive(), self._hand_over_at or self._source.applied)
@@ -155,16 +163,23 @@ class SharedArchiver(Archiver):
                 return
             self._is_verified, self._compared = False, None
             error = self.on_fork(self._opened, error)
+        elif isinstance(error, DeletedError):
+            self.on_loss()
         super()._failed(error)
 
     def _idle(self, view: WriterState, now: float) -> None:
         assert self._opened is not None
-        if not self._opened.lineage.epochs:
+        if not self._opened.lineage.epochs or self._has_no_file:
             super()._idle(view, now)
         elif self._complete.index == view.archived.index and self._complete != self._recorded:
             self._submit(self._record_progress, is_write=True)
         elif now >= self._wrote_at + self._options.file_s:
             self.confirm()
+
+    @property
+    def _has_no_file(self) -> bool:
+        """Whether the run has only its marker. A record of progress would make its base look lost."""
+        return self._view is not None and self._view.needs_base_from == self._view.archived.index > 0
 
     def _reached_ms(self, view: WriterState) -> int:
         return max(super()._reached_ms(view), self._recorded.complete_ms)
@@ -178,9 +193,13 @@ class SharedArchiver(Archiver):
         assert self._opened is not None
         self._writer = _RemoteWriter(self._new_worker(), self._opened)
 
+    def _begin_after(self, start: RunStart) -> None:
+        assert isinstance(self._writer, _RemoteWriter)
+        self._writer.call(BeginRun(start))
+
     def _upload_base(self, destination: Destination, origin: BackupHeader, read: Read) -> None:
         with closing(self._new_worker()) as worker:
-            _call(worker, AddBase(destination, origin), read)
+            worker.call(AddBase(destination, origin), lambda question: read(question.offset, question.length))
 
     def _record_progress(self) -> None:
         assert isinstance(self._writer, _RemoteWriter)
@@ -190,6 +209,6 @@ class SharedArchiver(Archiver):
         self._recorded = progress
 
     def _close(self) -> None:
-        if self._is_verified:
+        if self._is_verified and not self._has_no_file:
             self._record_progress()
         super()._close()

@@ -99,7 +99,10 @@ class ScheduledBackups:
         task.add_done_callback(self._connections.discard)
 
     def _succeeded(self, finished_ms: int) -> None:
-        self.state.last_success_ms, self.has_claimed = finished_ms, True
+        if not self._slot.is_cancelled:
+            if finished_ms < self.state.last_success_ms:
+                self.state.error = "the newest backup is no longer in the storage"
+            self.state.last_success_ms, self.state.is_known, self.has_claimed = finished_ms, True, True
 
     def _done(self, destination: Destination, result: Result) -> None:
         log, now, error = self._node.log, self._node.clock.monotonic(), result.error

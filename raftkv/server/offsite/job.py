@@ -17,7 +17,7 @@ class JobSlot:
 
     def __init__(self) -> None:
         self.is_free = True
-        self._is_cancelled = False
+        self.is_cancelled = False
         self._worker: Worker | None = None
 
     def start(
@@ -28,20 +28,20 @@ class JobSlot:
         succeeded: Callable[[int], None] = lambda _finished_ms: None,
     ) -> None:
         """``connect`` gets a shard's number, and a socket to connect to it."""
-        self.is_free = self._is_cancelled = False
+        self.is_free = self.is_cancelled = False
         self._loop = asyncio.get_running_loop()
         self._connect, self._succeeded, self._done = connect, succeeded, done
         threading.Thread(target=self._run, args=(request,), name="backup", daemon=True).start()
 
     def cancel(self) -> None:
-        self._is_cancelled = True
+        self.is_cancelled = True
         if self._worker is not None:
             self._worker.kill()
 
     def _run(self, request: Request) -> None:
         try:
             with closing(Worker()) as self._worker:
-                result = Result() if self._is_cancelled else self._worker.call(request, self._answer)
+                result = Result() if self.is_cancelled else self._worker.call(request, self._answer)
         except ForkError as error:
             result = Result(error.message, fork=error.fork)
         except Exception as error:  # noqa: BLE001 -- no failure of a backup may stop the node, or the schedule
@@ -51,7 +51,7 @@ class JobSlot:
 
     def _finish(self, result: Result) -> None:
         self.is_free, self._worker = True, None
-        if not self._is_cancelled:
+        if not self.is_cancelled:
             self._done(result)
 
     def _answer(self, question: Connect | Succeeded) -> None:

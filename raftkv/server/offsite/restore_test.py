@@ -13,6 +13,8 @@ from raftkv.server.connections import ConnectionHost
 from raftkv.server.offsite.job import JobSlot
 
 RETRY_S: Final = 600.0
+GRACE_S: Final = 60
+"""How long a test may take, besides its interval and the wait for the archive."""
 
 
 class RestoreTester:
@@ -26,8 +28,24 @@ class RestoreTester:
         self._index = 0
         self._digest: int | None = None
         self._retry_at = 0.0
-        self.tested_ms = 0
         self.error = ""
+        self.forget()
+
+    def forget(self) -> None:
+        """Disregard the tests so far, because they were of other files."""
+        self.tested_ms = 0
+        self._untested_since_ms = self._node.clock.wall_ms()
+
+    def overdue(self, tested_ms: int) -> str:
+        """Return an error if the cluster's last passed test, which is 0 if none is known, is too long ago."""
+        settings = self._node.settings
+        limit_s = 2 * settings.restore_test_interval_s + settings.archive_file_s + GRACE_S
+        if self._node.clock.wall_ms() - (tested_ms or self._untested_since_ms) <= 1000 * limit_s:
+            return ""
+        return (
+            f"no test has passed within {limit_s:.0f} seconds; check archive_error on every shard, or raise "
+            "restore_test_interval_s if a restore takes that long"
+        )
 
     def reset(self) -> None:
         self._slot.cancel()

@@ -3,6 +3,10 @@
 Each group's leader writes its archive, and the leader of shard 0 takes the backups. Only the lineage is in the log: a
 new leader reads from the storage what has been done. Shard 0 begins a new timeline if any shard finds a fork, and the
 others follow it, so that the directories of one history belong together.
+
+To an idle shard's directory, a copy of the disks looks like the next leader, and only another shard's may show the fork.
+So after all nodes have started, no shard writes until each has checked its directory. A node has then *joined* the
+timeline, and passes that on to the nodes that start later, so that a failover does not depend on other shards.
 """
 
 from __future__ import annotations
@@ -26,6 +30,7 @@ from raftkv.server.client_state import completed
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.disk import BackupState, RestoreState, SharedArchiver
 from raftkv.server.offsite.backups import ScheduledBackups, further_shards
+from raftkv.server.offsite.directory_check import DirectoryCheck
 from raftkv.server.offsite.encryption import EncryptionCheck
 from raftkv.server.offsite.epochs import Epochs
 from raftkv.server.offsite.restore_test import RestoreTester
@@ -38,7 +43,7 @@ POLL_S: Final = 1.0
 UPGRADE_S: Final = 10.0
 """How long a node that has started may take to reach the cluster version before it reports an error."""
 TIMELINE_WAIT_S: Final = 10.0
-"""How long a shard's new leader waits to hear the timeline from shard 0, before it goes on with its own."""
+"""How long a new leader waits for other shards. It then goes on if it has joined the timeline, or reports an error."""
 DRAIN_S: Final = 1.0
 _DRAIN_POLL_S: Final = 0.01
 _UPGRADE: Final = "needs cluster version {}; upgrade every node, and raise max_cluster_version if it is set"
@@ -59,6 +64,10 @@ class _Status(Struct, frozen=True):
     """When this group's restore test last passed, and its error."""
     cluster: RestoreState | None = None
     survey_error: str = ""
+    has_joined: bool = False
+    is_checked: bool = True
+    """Whether the leader has found no other history in its directories, or writes to none."""
+    losses: int = 0
 
 
 _STATUS: Final[Method[None, _Status]] = Method("offsite status", None, _Status, leader_only=True)
@@ -76,6 +85,7 @@ class OffsiteCopies(Component):
         self.restorable = None if self.state is None and node.archiver is None else RestoreState()
         self._cluster = RestoreState()
         """The state of the shared storage, to which ``restorable`` adds this node's own archive."""
+        self._prefixes = {os.fsencode(path) for path in (node.settings.backup_to, node.settings.shared_archive) if path}
         self._epochs = Epochs(node, raft)
         self._encryption = EncryptionCheck(node, raft)
         self._surveyor = Surveyor(node, self._archiver)
@@ -84,19 +94,22 @@ class OffsiteCopies(Component):
         self._role: Destination | None = None
         """What this node writes as, while it is the leader and may write. It has no prefix."""
         self._conflict: ForkError | None = None
+        self._check = DirectoryCheck(node.clock)
+        self._has_joined = self._has_refused = False
+        self._losses = 0
         self._leads_since = inf
         self._shards: dict[int, _Status] = {}
         """On a leader, what shard 0 has reported, or on that of shard 0, what the others have."""
         self._poll_at: dict[int | None, float] = {}
         if self._archiver is not None:
-            self._archiver.on_fork = self._found_fork
+            self._archiver.on_fork, self._archiver.on_loss = self._found_fork, self._found_loss
         node.shards.register(_STATUS, self._serve_status)
 
     def step(self) -> None:
         now = self._node.clock.monotonic()
         if self._tester is not None:
             self._tester.poll()
-        if self._backups is not None or self._archiver is not None:
+        if self._prefixes:
             self._update_role(now)
             if self._role is not None:
                 self._lead(self._role, now)
@@ -133,13 +146,14 @@ class OffsiteCopies(Component):
             self._leads_since = inf
             self._shards.clear()
             self._encryption.reset()
+            self._check.reset()
             self._set_role(None)
             return False
         self._leads_since = min(self._leads_since, now)
         lineage, refusal = self._epochs.establish(), self._encryption.refusal(now)
+        may_write = lineage is not None and self._agrees_on_timeline(lineage, now) and refusal == ""
         if refusal:
             self._report(refusal)
-        may_write = lineage is not None and refusal == "" and self._agrees_on_timeline(lineage, now)
         self._set_role(lineage if may_write else None)
         return not may_write and not refusal
 
@@ -148,21 +162,39 @@ class OffsiteCopies(Component):
         if lineage is None:
             role = None
         elif role is None or (role.lineage, role.group.shard) != (lineage, shards.number):
-            names = self._raft.me.cluster_id, self._raft.replica.membership.incarnation
-            group = Group(FIRST_FORMAT, *names, node.clock.wall_ms(), shards.number, shards.directory.id)
-            role = Destination(b"", group, node.settings.backup_recipients, lineage)
+            role, self._has_joined = self._new_role(lineage), True
         if role is not self._role:
+            if self._conflict is not None or (self._has_refused and role is not None):
+                self._report("")
             self._role, self._conflict = role, None
             self._reset_jobs()
             if self._archiver is not None:
                 self._archiver.destination = self._destination(node.settings.archive_dir)
 
+    def _new_role(self, lineage: Lineage) -> Destination:
+        node, shards = self._node, self._node.machine.shards
+        names = self._raft.me.cluster_id, self._raft.replica.membership.incarnation
+        group = Group(FIRST_FORMAT, *names, node.clock.wall_ms(), shards.number, shards.directory.id)
+        return Destination(b"", group, node.settings.backup_recipients, lineage)
+
+    def _found_loss(self) -> None:
+        """Distrust what was known about the storage, and read it again."""
+        self._losses += 1
+        self._cluster = RestoreState()
+        self._reset_jobs()
+        if self._tester is not None:
+            self._tester.forget()
+        if self.state is not None and not self._node.shards.number:
+            self.state.error = "files were deleted from the storage; the backups are being checked"
+
     def _reset_jobs(self) -> None:
-        for jobs in (self._backups, self._surveyor, self._tester):
+        for jobs in (self._backups, self._surveyor, self._tester, self._check):
             if jobs is not None:
                 jobs.reset()
 
     def _report(self, error: str) -> None:
+        """Say why this leader does not write."""
+        self._has_refused = bool(error)
         if self.state is not None:
             self.state.error = error
         if self._archiver is not None:
@@ -189,15 +221,38 @@ class OffsiteCopies(Component):
             for number, status in self._shards.items():
                 if status.conflict is not None and status.timeline == lineage.timeline:
                     self._epochs.fork(lineage, Fork(0, status.conflict.since_ms), f"shard {number} has forked")
-            return True
+            return self._has_joined or not lineage.epochs or self._are_shards_checked(lineage, now)
         head = self._shards.get(0)
         if head is None or not head.is_settled:
-            return self._role is not None or now >= self._leads_since + TIMELINE_WAIT_S
+            if self._has_joined or not lineage.epochs:
+                return self._role is not None or now >= self._leads_since + TIMELINE_WAIT_S
+            self._check.step(tuple(replace(self._new_role(lineage), prefix=prefix) for prefix in self._prefixes))
+            self._wait_for(0, now)
+            return False
+        self._check.reset()
         if head.timeline != lineage.timeline:
             self._epochs.fork(lineage, Fork(0, head.fork_ms), "shard 0 has begun it", head.timeline)
             if not lineage.epochs:
                 self._report(f"the timeline of shard 0 {_UPGRADE.format(V11)}")
         return head.timeline == lineage.timeline
+
+    def _are_shards_checked(self, lineage: Lineage, now: float) -> bool:
+        if any(status.has_joined for status in self._shards.values()):
+            return True
+        for number in further_shards(self._node):
+            status = self._shards.get(number)
+            if status is None or (status.timeline == lineage.timeline and not status.is_checked):
+                self._wait_for(number, now)
+                return False
+        return True
+
+    def _wait_for(self, shard: int, now: float) -> None:
+        if (checked := self._check.result) is not None and checked.error:
+            self._report(checked.error)
+        elif now >= self._leads_since + TIMELINE_WAIT_S:
+            self._report(
+                f"nothing is written until shard {shard} has confirmed the timeline; start that shard, or see its errors"
+            )
 
     # ------------------------------------------------------------ the leader's jobs
     def _lead(self, role: Destination, now: float) -> None:
@@ -219,7 +274,10 @@ class OffsiteCopies(Component):
             backup_to = None
         if archive or backup_to:
             request = Survey(archive, backup_to, (0, *numbers), 0 if backups else settings.backup_keep_s)
-            self._surveyor.step(request, (backups and backups.runs, reached_ms > 0))
+            changes = [
+                (status.losses, status.archive and status.archive[2], status.reached_ms > 0) for status in groups
+            ]
+            self._surveyor.step(request, (backups and backups.runs, changes))
         if (found := self._surveyor.found) is None and not self._surveyor.error:
             return
         if found is not None and self._tester is not None and archiver is not None and archive is not None:
@@ -237,7 +295,7 @@ class OffsiteCopies(Component):
             if self.state is not None:
                 self.state.last_success_ms = 0
             if self._tester is not None:
-                self._tester.tested_ms = 0
+                self._tester.forget()
         cluster = self._cluster if self._cluster.timeline == timeline else RestoreState()
         times = [cluster.first_ms, cluster.last_ms] if cluster.last_ms else []
         if own is not None and archiver is not None and archiver.state.index:
@@ -245,6 +303,8 @@ class OffsiteCopies(Component):
             times += self._own_surveyor.times(archiver.state.reached_ms)
         state.first_ms, state.last_ms = min(times, default=0), max(times, default=0)
         state.tested_ms, state.test_error, state.timeline = cluster.tested_ms, cluster.test_error, timeline
+        if self._tester is not None and not state.test_error:
+            state.test_error = self._tester.overdue(state.tested_ms)
         state.error = cluster.error or self._own_surveyor.error
 
     def _shard_status(self, number: int) -> _Status:
@@ -256,19 +316,24 @@ class OffsiteCopies(Component):
         state = None if archiver is None else archiver.state
         is_current = self._role is not None and self._role.lineage == lineage
         is_own = (archiver is not None and archiver.is_continuing) or bool(self._backups and self._backups.has_claimed)
+        checked = self._check.result
+        checked_fork = None if checked is None else checked.fork
         return _Status(
             self.state,
             None if state is None else (state.run, state.index, state.base_index, state.error),
             lineage.timeline,
             lineage.forked.since_ms,
-            is_current and is_own and self._conflict is None,
-            self._conflict.fork if is_current and self._conflict is not None else None,
+            not self._prefixes or (is_current and is_own and self._conflict is None),
+            self._conflict.fork if is_current and self._conflict is not None else checked_fork,
             0 if state is None else state.reached_ms,
             (0, "a leader has no restore_test_interval_s; give every node the same")
             if tester is None
             else (tester.tested_ms, tester.error),
             self._cluster,
             self._surveyor.error,
+            self._has_joined,
+            not self._prefixes or (checked is not None and not checked.error),
+            self._losses,
         )
 
     def _serve_status(self, _request: None, done: Done) -> None:
@@ -295,6 +360,7 @@ class OffsiteCopies(Component):
         self._poll_at[shard] = self._node.clock.monotonic() + POLL_S
         if error is not None or (shard is None) == self._raft.is_leader:
             return
+        self._has_joined |= shard is None and status.has_joined
         if shard is not None:
             self._shards[shard] = status
         elif self._archiver is not None:
@@ -309,4 +375,5 @@ class OffsiteCopies(Component):
         if self.state is not None:
             reported = status.backup or BackupState(error="the leader has no backup_to; give every node the same")
             self.state.error = reported.error
-            self.state.last_success_ms = reported.last_success_ms or self.state.last_success_ms
+            if reported.is_known or reported.last_success_ms:
+                self.state.last_success_ms, self.state.is_known = reported.last_success_ms, True

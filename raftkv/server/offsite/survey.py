@@ -33,11 +33,15 @@ class Surveyor:
 
     def step(self, request: Survey | SurveyDirectory, changes: object = None) -> None:
         """Start a survey if one is due, if the archive has a new base, or if the arguments have changed."""
-        now, state = self._node.clock.monotonic(), None if self._archiver is None else self._archiver.state
-        seen = (request, changes, state and (state.run, state.base_index, state.reached_ms > 0))
+        now, seen = self._node.clock.monotonic(), (request, changes, self._archive_shape)
         if self._slot.is_free and now >= self._pause_until and (now >= self._due or seen != self._seen):
             self._seen, self._due = seen, now + INTERVAL_S
-            self._slot.start(request, partial(self._done, state.run if state else 0))
+            self._slot.start(request, partial(self._done, self._archive_shape))
+
+    @property
+    def _archive_shape(self) -> object:
+        state = None if self._archiver is None else self._archiver.state
+        return state and (state.run, state.base_index, state.reached_ms > 0)
 
     def times(self, reached_ms: int) -> tuple[int, ...]:
         """Return the first and the last restorable time, if any. The archive has been written up to ``reached_ms``."""
@@ -46,7 +50,7 @@ class Surveyor:
             return ()
         return found.first_ms, found.last_ms if found.warning else max(found.last_ms, reached_ms)
 
-    def _done(self, run: int, result: Result) -> None:
+    def _done(self, shape: object, result: Result) -> None:
         now = self._node.clock.monotonic()
         self.error = result.error
         if result.error:
@@ -54,5 +58,5 @@ class Surveyor:
             self._due = self._pause_until = now + INTERVAL_S / 10
             return
         self.found, self._pause_until = result, now + (PAUSE_S if result.last_ms else 0)
-        if result.warning and self._archiver is not None and self._archiver.state.run == run:
+        if result.warning and self._archiver is not None and self._archive_shape == shape:
             self._archiver.begin_again(result.warning)

@@ -4,7 +4,11 @@ import json
 import shutil
 import time
 
+import pytest
+
 from chaos.cluster import wait_until
+from chaos.patches import Patch
+from tests.injected.backups import live_in_another_network, never_test_restores, stall_backups
 from tests.integration.backups.helpers import ask, contents, info, new_key, restored, run, wait_archived, wait_backed_up
 
 
@@ -42,9 +46,13 @@ def test_a_cluster_that_returns_to_a_snapshot_keeps_both_histories(make_cluster,
     ask(cluster, "SET", "lost", 1)
     wait_archived(cluster)
     (first,) = prefix.iterdir()
+    (stalled := tmp_path / "stalled").touch()
+    cluster.patches = dict.fromkeys(range(3), Patch.of(stall_backups, str(stalled)))
     return_to_copies(cluster)
     ask(cluster, "SET", "new", 1)
     wait_for_time("restorable_last_time", cluster)
+    wait_until(lambda: not any(info(cluster, node)["backup_error"] for node in cluster.running), "no stale error")
+    stalled.unlink()
     wait_backed_up(cluster)
     (timeline,) = {info(cluster, node)["timeline"] for node in cluster.running}
     cluster.kill(*cluster.running)
@@ -71,6 +79,38 @@ def test_all_shards_follow_one_that_has_forked(make_sharded, tmp_path):
     for node in "ab":
         run("restore", folders[0], "--data", tmp_path / node, "--id", node, *layout)
     assert (contents(tmp_path / "a") | contents(tmp_path / "b")).keys() == {"{b}common", "{a}new"}
+
+
+@pytest.mark.parametrize("idle", [0, 1])
+def test_a_sharded_copy_leaves_the_directory_of_an_idle_shard_alone(make_sharded, tmp_path, idle):
+    prefix, busy = tmp_path / "prefix", 1 - idle
+    production, copy = make_sharded(2, **shared(prefix)), make_sharded(0, **shared(prefix))
+    pairs = [(shard, copy.prepare()) for shard in production.shards]
+    ports = [(shard.members[0].peer_port, twin.members[0].peer_port) for shard, twin in pairs]
+    wait_for_time("restorable_last_time", *production.shards)
+    for shard, twin in pairs:
+        shard.pause(0)
+        shutil.copytree(shard.members[0].data, twin.members[0].data)
+        shard.resume(0)
+        twin.founders, twin.patches[0] = shard.founders, Patch.of(live_in_another_network, ports)
+        twin.extra_env[0] = {"RAFTKV_PEER_ADVERTISE": f"127.0.0.1:{shard.members[0].peer_port}"}
+    ask(production[busy], "SET", production.key_in(busy), 1)
+    wait_archived(production[busy])
+
+    copy[idle].heal()
+    wait_until(lambda: f"until shard {busy} has confirmed" in info(copy[idle], 0)["archive_error"], "the wait")
+    copy[busy].heal()
+    wait_for_time("restorable_last_time", *production.shards, *copy.shards)
+    assert [info(shard, 0)["timeline"] for shard in production.shards] == ["", ""]
+    assert info(copy[0], 0)["timeline"] == info(copy[1], 0)["timeline"] != ""
+    assert len([*prefix.iterdir()]) == 4
+
+
+def test_a_restore_test_that_never_runs_is_reported(make_cluster, tmp_path):
+    cluster = make_cluster(1, start=False, **shared(tmp_path / "prefix", restore_test_interval_s=1))
+    cluster.patches[0] = Patch.of(never_test_restores)
+    cluster.heal()
+    wait_until(lambda: "no test has passed within 3 seconds" in str(ask(cluster, "RAFT.STATUS")), "the problem")
 
 
 def test_a_leader_without_recipients_writes_nothing_and_the_next_one_catches_up(make_cluster, tmp_path):

@@ -11,7 +11,7 @@ from chaos.patches import Patch
 from chaos.shards import ShardedCluster
 from raftkv.tls.authority import Authority
 from tests.certificates import node_files
-from tests.injected.backups import die_during_first_backup
+from tests.injected.backups import die_during_first_backup, stall_backups
 from tests.integration.backups.helpers import (
     ask,
     contents,
@@ -141,6 +141,31 @@ def test_a_store_that_hangs_delays_no_write_and_costs_no_backup(store, make_clus
     assert cluster.stop(0) == 0
     monkeypatch.delenv("AWS_TIMEOUT")
     assert {*load.acknowledged, "last"} <= restored(prefix, tmp_path / "new").keys()
+
+
+def test_a_deleted_prefix_is_reported_and_written_again(store, make_cluster, tmp_path):
+    prefix, stalled = store.url("deleted"), tmp_path / "stalled"
+    cluster = make_cluster(2, start=False, archive_dir=prefix, backup_to=prefix, archive_file_s=1, fsync="no")
+    cluster.patches = dict.fromkeys(range(2), Patch.of(stall_backups, str(stalled)))
+    cluster.heal()
+    ask(cluster, "SET", "k", "v")
+    wait_backed_up(cluster)
+    wait_archived(cluster)
+    stalled.touch()
+    for key in store.keys("deleted"):
+        store.client().delete(key)
+
+    def is_reported(node):
+        fields = info(cluster, node)
+        return fields["backup_last_success_time"] == "0" and "the storage" in fields["backup_error"]
+
+    wait_until(lambda: is_reported(0) and is_reported(1), "the loss, although the cluster is idle", 60)
+    stalled.unlink()
+    wait_backed_up(cluster)
+    wait_archived(cluster)
+    wait_until(lambda: info(cluster, 0)["backup_error"] == info(cluster, 0)["archive_error"] == "", "no error")
+    cluster.kill(0, 1)
+    assert restored(prefix, tmp_path / "new") == {"k": b"v"}
 
 
 def test_a_node_serves_and_stops_without_its_store(store, make_cluster, monkeypatch):

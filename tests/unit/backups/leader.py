@@ -119,7 +119,7 @@ class Leader(Node):
                 (self.jobs or self.uploads).pop(0)()
         return self
 
-    def back_up(self, keep=1, keep_s=0):
+    def back_up(self, keep=1, keep_s=0, interval_s=1):
         self.clock.now += 1
         storage = self.new_storage(recipients=self.recipients)
 
@@ -132,7 +132,7 @@ class Leader(Node):
         def run():
             timeline = Timeline(self.destination, storage, "backups")
             groups = {0: timeline.group.name}
-            request = BackUp(self.destination, 1, keep, groups, self.prefix.encode(), keep_s, self.applied)
+            request = BackUp(self.destination, interval_s, keep, groups, self.prefix.encode(), keep_s, self.applied)
             Schedule(request, timeline, self.clock.wall_ms).run(save, lambda _finished_ms: None)
 
         try:

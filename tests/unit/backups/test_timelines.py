@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import itertools
+import shutil
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from pyrage import x25519
@@ -20,6 +23,7 @@ from raftkv.machine.full_digest import full_digest
 from raftkv.offline import repository
 from raftkv.offline.archive import Inventory
 from tests.unit.backups.leader import Leader
+from tests.unit.backups.stored import restore
 
 
 def archived(folder):
@@ -165,6 +169,18 @@ def test_a_copy_that_writes_first_deletes_nothing_and_leaves_once_the_original_i
     assert before <= contents(shared).keys()
 
 
+def test_an_abandoned_timeline_is_listed_and_can_be_deleted(tmp_path):
+    original = Leader(tmp_path).archive().back_up()
+    returned = Leader(tmp_path, original)
+    original.set(1).archive()
+    returned.archive().archive().back_up()
+    assert [item.path for item in Inventory(str(tmp_path), Storage()).clusters] == [original.folder, returned.folder]
+    shutil.rmtree(original.folder)
+    Leader(tmp_path, returned).set(2).archive().back_up()
+    assert [str(path) for path in tmp_path.iterdir()] == [returned.folder]
+    assert (Inventory(str(tmp_path), Storage()).verify(), restore(tmp_path)[1]) == ([], 2)
+
+
 def test_a_successor_deletes_backups_once_their_time_is_up(tmp_path):
     successor = Leader(tmp_path, Leader(tmp_path, window_s=100).back_up(), place="there")
     assert backups(successor.back_up().folder) == [1, 2]
@@ -196,6 +212,38 @@ def test_entries_are_archived_while_a_base_is_slow_or_fails(tmp_path):
     refused.clear()
     leader.clock.now += 60
     assert (leader.archive().state.base_index, leader.state.error) == (2, "")
+
+
+def without_first_base(prefix):
+    """Return a leader that has archived the entries 3 and 4, while the base of entry 2 is still being uploaded."""
+    leader = Leader(prefix).set(1)
+    leader.take_snapshot(lambda *_: None)
+    leader.archive(bases=False).set(2).archive(bases=False).set(3).archive(bases=False)
+    assert [(run.first, run.last) for run in runs(f"{leader.folder}/log", OsFiles())] == [(0, 4)]
+    assert (leader.state.index, leader.archiver.first_needed()) == (0, 4)
+    return leader
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_entries_do_not_wait_for_the_first_base_but_count_only_with_it(tmp_path, fails_over):
+    leader = without_first_base(tmp_path)
+    leader = (Leader(tmp_path, leader) if fails_over else leader).archive()
+    assert (leader.state.index, leader.state.gaps, leader.state.error) == (leader.applied, 0, "")
+    assert [run.first for run in runs(f"{leader.folder}/log", OsFiles())] == [5 if fails_over else 2]
+    assert Inventory(str(tmp_path), Storage()).verify() == []
+
+
+def test_a_stopping_node_waits_for_the_first_base(tmp_path):
+    leader = without_first_base(tmp_path)
+
+    async def stop():
+        loop = asyncio.get_running_loop()
+        leader.archiver._jobs = SimpleNamespace(put=lambda job: job and loop.call_soon(job))
+        loop.call_later(0.1, leader.uploads.pop())
+        await leader.archiver.stop()
+
+    asyncio.run(stop())
+    assert leader.state.index == 4
 
 
 @pytest.mark.parametrize("write", [Leader.archive, Leader.back_up])
@@ -254,6 +302,13 @@ def test_a_restore_test_passes_only_with_the_leaders_digest(tmp_path):
     assert surveyed(leader).tested_ms == 0
     restore_and_compare(RestoreTest(leader.destination, 2, digest, b""), lambda: 7)
     assert surveyed(leader).tested_ms == 7
+
+
+def test_a_restore_test_with_another_key_names_the_setting(tmp_path):
+    leader = Leader(tmp_path / "prefix", recipients=[str(x25519.Identity.generate().to_public())]).archive()
+    (key := tmp_path / "key").write_text(str(x25519.Identity.generate()))
+    with pytest.raises(RaftKVError, match="another key than restore_test_identity_file holds"):
+        restore_and_compare(RestoreTest(leader.destination, 1, 0, bytes(key)), lambda: 5)
 
 
 def test_verify_reports_a_damaged_claim(tmp_path):
