@@ -65,6 +65,8 @@ class Schedule:
         interval_ms = 1000 * self._request.interval_s
         records = self._records()
         self._refuse_later_backups(records)
+        while records and not self._has_files(records[-1]):
+            records.pop()
         self._timeline.claim(self._request.applied, self._wall_ms())
         succeeded(records[-1].finished_ms if records else 0)
         for newest in records[-1:]:
@@ -82,11 +84,10 @@ class Schedule:
         )
 
     def _records(self) -> list[Record]:
-        """Return the records of the backups that still have their files, oldest first."""
-        found = scheduled_backups(self._folder, self._storage)
-        return [record for path, record in found if self._has_files(path, record)]
+        return [record for _, record in scheduled_backups(self._folder, self._storage)]
 
-    def _has_files(self, path: str, record: Record) -> bool:
+    def _has_files(self, record: Record) -> bool:
+        path = backup_path(self._folder, record.name, sharded=record.sharded)
         if not record.sharded:
             return self._storage.exists(path)
         names = self._storage.names(path)
@@ -142,13 +143,16 @@ class Schedule:
 
     def _apply_retention(self, new: Record) -> None:
         records = self._records()
-        if new not in records:  # the listing lags, and so may lack others
+        if new not in records or not self._has_files(new):  # the listing lags, and so may lack others
             return
         request = self._request
         retention = Retention(self._timeline.lineage, request.keep_s, self._wall_ms())
-        kept = retention.kept([record for record in records if record.number <= new.number], request.keep)
+        records = [record for record in records if record.number <= new.number]
+        kept = retention.kept([*filter(self._has_files, records)], request.keep)
+        # A backup that has lost files displaces no whole one, but the rest of it may be of use.
+        spared = {record.name for record in (*kept, *retention.kept(records, request.keep))}
         for name, number in sorted(self._attempts().items()):
-            if number < new.number and all(record.name != name for record in kept):
+            if number < new.number and name not in spared:
                 self._delete(name)
         if request.archive_prefix and len(kept) >= request.keep:
             if request.archive_prefix != request.destination.prefix:  # another history may have that one

@@ -413,7 +413,7 @@ class World:
             return
         run, problems = found.ranges[-1].run, self.problems(cluster)
         require(all("missing" in reason for _, reason in problems), "a directory holds one history", problems)
-        spans = {path: (None, *record.indexes.values()) for path, record in cluster.backups}
+        spans = {path: (None, *record.indexes.values()) for path, record in cluster.backups if Path(path).exists()}
         for listed in runs(found.path, Storage()):
             spans |= {file.path: (file.first - 1, file.last) for file in (*listed.entries, *listed.redundant)}
             spans |= {file.path: (None, file.index) for file in listed.bases}

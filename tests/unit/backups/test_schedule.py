@@ -145,3 +145,11 @@ def test_a_backup_with_a_damaged_record_does_not_count(tmp_path):
     assert stored.backups() == [2]
     stored.back_up(6)
     assert stored.backups() == [2, 6]
+
+
+def test_a_deleted_backup_is_repeated_and_displaces_no_other(tmp_path):
+    stored = Stored(tmp_path)
+    oldest = stored.back_up(2).taken
+    Path(stored.back_up(4).taken).unlink()
+    assert stored.back_up(6, interval_s=3).taken
+    assert Path(oldest).exists()
