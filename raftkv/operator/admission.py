@@ -9,11 +9,12 @@ from msgspec.structs import replace
 
 from raftkv.operator import resume, settings
 from raftkv.operator.names import OWNER, ShardNames, claim_of, digest, mounted_secret
-from raftkv.operator.observation import Observation, Pod, is_deleted, secret_of_volume, secret_values, variables
+from raftkv.operator.observation import Observation, Pod, Shard, is_deleted, secret_of_volume, secret_values, variables
 from raftkv.operator.record import FORMAT, Record, ShardRecord
 from raftkv.operator.spec import Json, RefusedError
 from raftkv.operator.steps import Progress
 from raftkv.operator.volumes import size_bytes
+from raftkv.util.setting_types import SECRET_LENGTH_MAX
 
 NAME_LENGTH_MAX: Final = 30
 """A pod's name is its node ID, which has at most 32 characters."""
@@ -37,10 +38,10 @@ def check(seen: Observation) -> None:
     if spec.backup and (name := spec.backup.credentials_secret) and seen.shard(0).pods and not seen.secret(name):
         raise RefusedError(f"the Secret {name} does not exist; create it with the AWS_ variables")
     record = seen.own_record
-    if spec.restore and record and record.restored and not record.fulfils(spec.restore):
+    if spec.restore and record and record.restore_request not in {None, spec.restore.target}:
         raise RefusedError(
-            f"this cluster was {_origin(record)}, and cannot be restored again; undo the change of spec.restore or "
-            "remove it, and restore under another name"
+            "this cluster cannot be restored again; undo the change of spec.restore or remove it, and restore under "
+            "another name"
         )
     is_new = record is None or record.shards[0].phase == "restoring"
     if spec.restore and len(spec.restore.shard_numbers) not in {0, spec.shards} and is_new:
@@ -61,8 +62,9 @@ def secret_problem(seen: Observation) -> str:
         return missing
     values = secret_values(seen.secret(name))
     for key in SECRET_KEYS:
-        if not values[key].isprintable() or "\ufffd" in values[key]:
-            return f"{key} in the Secret {name} must be one line of text"
+        value = values[key]
+        if not value.isprintable() or "\ufffd" in value or value.isspace() or len(value) > SECRET_LENGTH_MAX:
+            return f"{key} in the Secret {name} must be one line of text, of at most {SECRET_LENGTH_MAX} characters"
     return ""
 
 
@@ -91,7 +93,7 @@ def earlier_claims(seen: Observation, indexes: range) -> str:
 
 
 def admit(seen: Observation, progress: Progress) -> Record | None:
-    """Return the cluster's record, which is new if the resource is, or None while its claims are read.
+    """Return the cluster's record, which is new if the resource is, or None while its claims are read or deleted.
 
     Raises RefusedError.
     """
@@ -102,7 +104,8 @@ def admit(seen: Observation, progress: Progress) -> Record | None:
         progress.events.append("The record was deleted; writing it again from the status")
         return rebuilt
     source = spec.restore.source if spec.restore else ""
-    claims = earlier_claims(seen, range(max(spec.shards, len(record.shards) if record else 0)))
+    indexes = range(max(spec.shards, len(record.shards) if record else 0))
+    claims = earlier_claims(seen, indexes)
     release = seen.shard(0).stateful_set
     if release and OWNER not in release["metadata"].get("labels", {}) and not is_deleted(release):
         if not spec.adopt:
@@ -112,6 +115,9 @@ def admit(seen: Observation, progress: Progress) -> Record | None:
         progress.events.append(f"Adopting the release {seen.name}")
         return _adopt(seen, release)
     if record and claims:
+        if all(_is_going(shard, pod) for shard in map(seen.shard, indexes) for pod in shard.claims):
+            progress.waiting.append(f"the claims of an earlier cluster are being deleted ({claims})")
+            return None
         if spec.restore and record.shards[0].phase != "restoring" and not record.fulfils(spec.restore):
             raise RefusedError(
                 f"claims of an earlier cluster exist ({claims}), which was {_origin(record)}. To resume it, remove "
@@ -141,6 +147,13 @@ def admit(seen: Observation, progress: Progress) -> Record | None:
         return Record(FORMAT, seen.uid, tuple(shards), defaults, restored_from=source)
     progress.events.append("Founding a new cluster")
     return Record(FORMAT, seen.uid, (new_shard(seen, 0, shard_only=False),), defaults)
+
+
+def _is_going(shard: Shard, pod: str) -> bool:
+    """Return whether a claim is deleted, and no pod will keep it. Only an orphaned pod outlives its resource."""
+    holder, stateful_set = shard.pods.get(pod), shard.stateful_set
+    is_orphan = stateful_set is not None and not stateful_set["metadata"].get("ownerReferences")
+    return is_deleted(shard.claims[pod]) and not (holder and not holder.terminating and is_orphan)
 
 
 def _from_status(seen: Observation) -> Record | None:

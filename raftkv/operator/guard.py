@@ -6,6 +6,7 @@ or is deleted, and a claim that the user has deleted goes with its pod. The rule
 * A volume goes only if a healthy majority has its data, if it never held any, or if the user has given it up.
 * A running pod restarts only with a permit from its leader.
 * A voter's pod is not removed for good.
+* No voter is removed while a member that stays is about to lose its volume.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from raftkv.operator.names import CLAIM, claim_of
 from raftkv.operator.observation import Observation, Shard, is_deleted, is_unbound
 from raftkv.operator.record import Record, ShardRecord
 from raftkv.operator.spec import CLUSTER, Json
-from raftkv.operator.steps import Apply, Delete, Patch, Progress, Restart, Step
+from raftkv.operator.steps import Apply, Delete, Patch, Progress, Restart, SetMembers, Step
 
 
 class _UnsafeError(Exception):
@@ -56,11 +57,19 @@ class _Guard:
                 self._scale(name, 0)
             case Delete("Job", name):
                 self._stop_job(name)
+            case SetMembers(index, members):
+                self._set_members(self.seen.shard(index), set(members))
             case Apply(body):
                 self._write(body["kind"], body["metadata"]["name"], body)
             case Patch(kind, name, fields):
                 self._write(kind, name, fields)
         return step
+
+    def _set_members(self, shard: Shard, members: set[str]) -> None:
+        deleted = [pod for pod in sorted(members & shard.claims.keys()) if is_deleted(shard.claims[pod])]
+        # Raising the replicas again must work, even to fewer members than there are voters.
+        if deleted and shard.led and set(shard.led.desired or shard.led.voters) & set(shard.led.voters) - members:
+            raise _UnsafeError(f"no member is removed until the deleted claim of {deleted[0]} is replaced")
 
     def _write(self, kind: str, name: str, fields: Json) -> None:
         if kind == "StatefulSet" and "replicas" in fields.get("spec", {}):
@@ -136,8 +145,11 @@ class _Guard:
             return False
         staying = {name for name, other in shard.pods.items() if not other.terminating} - self.stopping
         running = {name: kind for name, kind in state.health.running.items() if name in staying}
+        groups = [state.voters]
+        if pod in state.desired and pod in state.voters:  # autopilot may remove the other voters at any moment
+            groups.append(tuple(name for name in state.voters if name in state.desired))
         # With is_growing, the rule makes no exception for one or two voters, whose pod would return empty.
-        return not restart_refusal(pod, state.voters, running, is_growing=True)
+        return not any(restart_refusal(pod, voters, running, is_growing=True) for voters in groups)
 
     def _is_removed(self, shard: Shard) -> bool:
         return self.record is not None and len(self.record.shards) <= shard.names.index < self.record.removed_shards

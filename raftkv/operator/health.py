@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.health import Health
+from raftkv.health import Health, assess_shards
 from raftkv.operator.observation import Observation
 from raftkv.operator.record import Record
 
@@ -14,6 +14,12 @@ def of_cluster(seen: Observation, record: Record | None) -> Health:
         if recorded.phase != "founding":  # it has no slots yet
             state = seen.shard(index).nodes.state
             parts[seen.names(index).name] = state.health if state else Health(["no member runs"])
+    if record and seen.directory and seen.directory.get("enabled"):
+        # This adds transactions in doubt, the links between shards, and shards that the record lacks.
+        own = {recorded.cluster_id for recorded in record.shards}
+        covered = {"health": "", "reasons": (), "members": ()}
+        listed = [item | covered if item["cluster_id"] in own else item for item in seen.directory["shards"]]
+        parts["between shards"] = assess_shards(seen.directory | {"shards": listed})
     ranges = [part.restorable_ms for part in parts.values() if part.restorable_ms]
     first, last = max((first for first, _ in ranges), default=0), min((last for _, last in ranges), default=0)
     return Health(

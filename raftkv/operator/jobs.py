@@ -6,7 +6,7 @@ from shlex import join
 from typing import Final
 
 from raftkv.operator import pods
-from raftkv.operator.names import APP, CLIENT_PORT, DATA, OWNER, VOLUME, ShardNames, claim_of, mounted_secret
+from raftkv.operator.names import APP, CLIENT_PORT, DATA, OWNER, UNUSED, VOLUME, ShardNames, claim_of, mounted_secret
 from raftkv.operator.spec import ClusterSpec, Json, Restore
 
 JOB_APP: Final = "raftkv-job"
@@ -33,6 +33,15 @@ export RAFTKV_USER="$(printenv OPERATOR_USER | tr -d '\\r')"
 export REDISCLI_AUTH="$(printf %s "${OPERATOR_PASSWORD:-$PASSWORD}" | tr -d '\\r')"
 """
 """Makes the CLI log in like the operator, which ignores a final line break in a Secret."""
+
+CLEAR: Final = f"""\
+if [ ! -e {UNUSED} ] && [ -e {DATA} ]; then
+  echo "the volume holds the data of an earlier cluster; restore under another name, or delete its claim" >&2
+  exit 1
+fi
+touch {UNUSED} && sync {VOLUME} && rm -rf {DATA} || exit
+"""
+"""Deletes an earlier attempt to restore, and nothing else: even a new claim can be bound to a volume with data."""
 
 RECOVER: Final = f"""\
 set -e
@@ -92,8 +101,7 @@ def restore(spec: ClusterSpec, request: Restore, shards: list[ShardNames], index
     if request.identity_secret:
         secrets["identity"] = (request.identity_secret, "/etc/raftkv-identity")
         words += ["--identity", "/etc/raftkv-identity/identity"]
-    # The claim was created for this restore and no node has used it, so it holds at most an interrupted attempt.
-    script = f"rm -rf {DATA} && {join(words)} >{REPORT} || exit\n"
+    script = f"{CLEAR}{join(words)} >{REPORT} || exit\n"
     script += _summarize("cluster_id", "keys", "source", "time", "point", "warnings")
     return _job(spec, names, script, [], secrets, request.credentials_secret, volume_of=names.pod(0))
 

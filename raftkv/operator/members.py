@@ -25,6 +25,11 @@ def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Prog
     if state is None:
         problems = "".join(f"; {pod}: {error}" for pod, error in list(shard.nodes.errors.items())[:1])
         progress.waiting.append(f"{name} has no leader{problems}")
+        if record.phase == "founding" and replicas < record.size:
+            progress.waiting.append(
+                f"{name} can shrink only after its {record.size} pods have elected a leader; to start with fewer, "
+                + ("first lower spec.shards" if shard.names.index else "delete the resource and its claims")
+            )
         return record
     if record.phase == "founding":
         progress.events.append(f"{name} is founded as {record.cluster_id}; from now on, empty pods only join")

@@ -15,6 +15,8 @@ CLIENT_PORT: Final = 7379
 PEER_PORT: Final = 17379
 VOLUME: Final = "/var/lib/raftkv"
 DATA: Final = f"{VOLUME}/data"
+UNUSED: Final = f"{VOLUME}/restored-unused"
+"""A restore creates this file, and a node deletes it at its start. Only while it exists may a restore replace DATA."""
 CLAIM: Final = "PersistentVolumeClaim"
 
 APP: Final = "app.kubernetes.io/name"

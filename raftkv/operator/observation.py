@@ -146,9 +146,9 @@ class Job:
 
     @property
     def report(self) -> Json:
-        """The result of a Job that has succeeded. It is empty if the pod that had it is gone."""
+        """The result of a Job that has succeeded. It is empty if the Job or the pod that had it is deleted."""
         try:
-            return dict(json.loads(self.message)) if self.succeeded else {}
+            return dict(json.loads(self.message)) if self.succeeded and not is_deleted(self.raw) else {}
         except ValueError:
             return {}
 

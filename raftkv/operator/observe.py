@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import datetime
 from typing import Final
 
 import msgspec
@@ -15,6 +16,8 @@ from raftkv.operator.spec import ClusterSpec, Json, RefusedError
 
 LISTED: Final = ("StatefulSet", "Pod", "PersistentVolumeClaim", "Service", "PodDisruptionBudget", "Job")
 """Pods are read before claims: a claim is created before its pod, so a pod that is seen without one has lost it."""
+JOB_START_S: Final = 30
+"""A Job that has started no container by then counts as stalled. Only events name some causes, such as a quota."""
 
 
 def observe(kubernetes: Kubernetes, resource: Json, now: float) -> Observation:
@@ -43,7 +46,7 @@ def observe(kubernetes: Kubernetes, resource: Json, now: float) -> Observation:
         if found := kubernetes.get("Secret", namespace, secret):
             objects["Secret", secret] = found
     jobs = {
-        job: with_message(kubernetes, item)
+        job: with_message(kubernetes, item, now)
         for (kind, job), item in objects.items()
         if kind == "Job" and item["metadata"]["labels"].get(OWNER) == name
     }
@@ -53,12 +56,12 @@ def observe(kubernetes: Kubernetes, resource: Json, now: float) -> Observation:
     endpoints = [nodes.endpoints(seen, index) for index in indexes]
     seen = replace(seen, jobs=jobs, nodes=dict(enumerate(map(nodes.ask, endpoints))))
     first = seen.shard(0).led
-    if first and first.leader in endpoints[0] and max(spec.shards, len(indexes)) > 1:
+    if first and first.leader in endpoints[0]:
         return replace(seen, directory=nodes.directory(endpoints[0][first.leader]))
     return seen
 
 
-def with_message(kubernetes: Kubernetes, job: Json) -> Job:
+def with_message(kubernetes: Kubernetes, job: Json, now: float) -> Job:
     """Return a Job with the termination message of the pod that ended last, and what keeps a pod from starting."""
     pods = kubernetes.list("Pod", job["metadata"]["namespace"], job["spec"]["selector"]["matchLabels"])
     ended = [
@@ -70,4 +73,10 @@ def with_message(kubernetes: Kubernetes, job: Json) -> Job:
     last: Json = max(ended, key=lambda state: state.get("finishedAt") or "", default={})
     reason = last.get("reason", "") if last.get("exitCode") else ""
     problems = (f"the pod {pod.name} is {pod.problem}" for pod in map(Pod, pods) if pod.cannot_start)
-    return Job(job, str(last.get("message") or reason).strip(), next(problems, ""))
+    found = Job(job, str(last.get("message") or reason).strip(), next(problems, ""))
+    name, created = job["metadata"]["name"], datetime.fromisoformat(job["metadata"]["creationTimestamp"])
+    has_started = found.succeeded or any(pod["status"]["phase"] != "Pending" for pod in pods)
+    if has_started or found.stalled or now < created.timestamp() + JOB_START_S:
+        return found
+    about = f"pod {Pod(pods[0]).name}" if pods else f"job {name}"
+    return replace(found, problem=f"the Job {name} has not started (see kubectl describe {about})")

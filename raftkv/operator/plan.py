@@ -86,6 +86,8 @@ def _apply_spec(seen: Observation, record: Record, progress: Progress) -> Record
         for index in range(len(record.shards)):
             record = _advance_shard(seen, record, index, wanted, progress)
 
+    if seen.spec.restore and record.shards[0].phase != "restoring":
+        record = structs.replace(record, restore_request=seen.spec.restore.target)
     observed = [seen.shard(index) for index in range(len(record.shards))]
     record = structs.replace(record, credentials=record.credentials or objects.credentials(seen))
     tls = rollout.tls_stage(seen, [pod for shard in observed for pod in shard.pods.values()])

@@ -14,6 +14,7 @@ from raftkv.operator.names import (
     PEER_PORT,
     REVISION,
     SERVING,
+    UNUSED,
     VOLUME,
     ShardNames,
     digest,
@@ -160,7 +161,7 @@ def _start_script(spec: ClusterSpec) -> str:
             lines.append(f'if [ "$RAFTKV_NODE_ID" = {quote(pod)} ]; then export RAFTKV_ZONE={quote(zone)}; fi')
         for priority, zone in enumerate(reversed(spec.zones.preferred), 1):
             lines.append(f'if [ "$RAFTKV_ZONE" = {quote(zone)} ]; then export RAFTKV_LEADER_PRIORITY={priority}; fi')
-    return "\n".join([*lines, "exec raftkv server"])
+    return "\n".join([*lines, f"rm -f {UNUSED}", "exec raftkv server"])
 
 
 def _environment(spec: ClusterSpec, names: ShardNames, tls: Tls | None, chosen: dict[str, str]) -> list[Json]:

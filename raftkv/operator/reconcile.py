@@ -95,7 +95,7 @@ class Reconciler:
                 nodes.change_shards(nodes.endpoints(seen, 0)[first.leader], words)
 
     def _delete(self, seen: Observation, kind: str, name: str, *, orphan: bool = False) -> None:
-        # The guard judged the claim as it was before the nodes were asked, which can take many seconds.
+        # The guard saw the claim as it was before the nodes were asked, which can take many seconds.
         if claim := {"Pod": claim_of(name), CLAIM: name}.get(kind):
             then, now = seen.objects.get((CLAIM, claim)), self.kubernetes.get(CLAIM, seen.namespace, claim)
             if now and now["metadata"]["resourceVersion"] != (then and then["metadata"]["resourceVersion"]):
@@ -116,9 +116,8 @@ class Reconciler:
         namespace = resource["metadata"]["namespace"]
         cluster = self.kubernetes.get(CLUSTER, namespace, resource["spec"]["cluster"])
         found = self.kubernetes.get("Job", namespace, backups.job_name(resource))
-        job, new = backups.decide(
-            resource, cluster, with_message(self.kubernetes, found) if found else None, time.time()
-        )
+        now = time.time()
+        job, new = backups.decide(resource, cluster, with_message(self.kubernetes, found, now) if found else None, now)
         if job:
             self._require_lease()
             self.kubernetes.apply(job)

@@ -72,13 +72,14 @@ class Record(Struct, frozen=True):
     restored_from: str = ""
     restored: Restored | None = None
     """Release 0.2.0 recorded only the source."""
+    restore_request: tuple[str, str] | None = None
+    """The source and time in the spec when the operator first saw the cluster restored. They may not change."""
     credentials: str | None = None
     """The digest of the first S3 keys that the operator saw. Only other keys change a pod's revision."""
 
     def fulfils(self, request: Restore) -> bool:
         """Return whether the cluster is known to have been created by this restore."""
-        done, asked = self.restored, (request.source, request.to_time)
-        return done is not None and (self.restored_from, done.to_time) == asked
+        return self.restored is not None and (self.restored_from, self.restored.to_time) == request.target
 
     def with_shard(self, index: int, shard: ShardRecord) -> Record:
         return replace(self, shards=(*self.shards[:index], shard, *self.shards[index + 1 :]))

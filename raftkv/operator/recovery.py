@@ -102,8 +102,8 @@ def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Prog
             progress.events.append("The failed recovery is cancelled")
             return replace(record, phase="running", survivor="", incident=""), []
         progress.waiting.append(
-            f"the recovery failed; correct the spec, delete the Job {name} to try again, or remove spec.recovery: "
-            f"{job.problem or job.message}"
+            f"the recovery {'failed' if job.failed else 'is held up'}; correct the spec, delete the Job {name} to try "
+            f"again, or remove spec.recovery: {job.problem or job.message}"
         )
     elif not (job and job.succeeded):
         progress.waiting.append(f"the Job {name} is recovering {record.survivor}")

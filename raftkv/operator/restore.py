@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftkv.operator import jobs, objects
 from raftkv.operator.admission import new_cluster_id
 from raftkv.operator.names import digest
-from raftkv.operator.observation import Observation
+from raftkv.operator.observation import Observation, is_deleted
 from raftkv.operator.record import Record, Restored
 from raftkv.operator.spec import Json, RefusedError, Restore
 from raftkv.operator.steps import Progress
@@ -32,8 +32,10 @@ def advance(seen: Observation, record: Record, progress: Progress) -> tuple[Reco
     names = [f"{shards[0].name}-restore-{attempt}"]
     if first := seen.jobs[names[0]].report if names[0] in seen.jobs else {}:
         names += [f"{shard.name}-restore-{digest(attempt, first)}" for shard in shards[1:]]
-    if any("-restore-" in name and name not in names for name in seen.jobs):
-        progress.waiting.append("the Jobs of an earlier attempt to restore are stopping")
+    # A deleted claim stays until its Job is gone, and takes the restored data with it.
+    claims = [claim for shard in shards for claim in seen.shard(shard.index).claims.values()]
+    if any(map(is_deleted, claims)) or any("-restore-" in name and name not in names for name in seen.jobs):
+        progress.waiting.append("the restore waits for the Jobs and deleted claims of an earlier attempt to go")
         return record, []
     found = [seen.jobs.get(name) for name in names]
     reports = [job.report for job in found if job and job.report]

@@ -62,6 +62,8 @@ def advance(shards: list[tuple[Shard, int, str]], now: float, progress: Progress
                 blocked |= not pod.ready
             else:
                 outdated.append((shard, pod))
+    if any(shard.names.members(size).keys() - shard.pods.keys() for shard, size, _ in shards):
+        progress.waiting.append("if a pod stays missing, kubectl describe statefulset says why")
     if not outdated:
         return
     progress.waiting.append(f"pods to update: {len(outdated)}")

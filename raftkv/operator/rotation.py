@@ -16,7 +16,7 @@ from raftkv.operator.objects import contains, new_object
 from raftkv.operator.observation import Observation, Shard, annotation, secret_of_volume, secret_values
 from raftkv.operator.spec import GROUP, Json
 from raftkv.operator.steps import Apply, Patch, Progress
-from raftkv.util.secret_files import fingerprint
+from raftkv.util.secret_files import EXTRA_VALUES_MAX, fingerprint
 
 SWAPPED: Final = f"{GROUP}/password-changed"
 """The annotation with the Unix time at which the password became the primary one."""
@@ -45,7 +45,9 @@ def accepted(secret: Json | None) -> Values:
 def next_values(values: list[str], wanted: str, *, confirmed: bool, expired: bool) -> list[str]:
     """Return the next stage of one key. ``expired`` says that former values need no longer be accepted."""
     if wanted not in values:
-        return [*values, wanted]
+        if len(values) <= EXTRA_VALUES_MAX:
+            return [*values, wanted]
+        wanted = values[0]  # no node starts with more values, so the old ones must expire first
     if not confirmed:
         return values
     if values[0] != wanted:
@@ -75,6 +77,8 @@ def advance(seen: Observation, shards: list[Shard], progress: Progress) -> Rotat
         progress.steps.append(
             Apply(body, "; ".join(_event(key, values[key], new[key]) for key in new if new[key] != values[key]))
         )
+    if wanted["password"] not in new["password"] and left_s > 0:
+        behind.insert(0, f"{EXTRA_VALUES_MAX} old passwords must expire first; wait, or lower spec.oldPasswordSeconds")
     if any(values[key][0] != wanted[key] for key in SECRET_KEYS):
         return Rotation(False, "Rotating", "; ".join(["the new values are being distributed", *behind[:3]]))
     replies = [reply for shard in shards for reply in shard.nodes.fingerprints.values()]

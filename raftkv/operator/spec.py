@@ -103,6 +103,10 @@ class Restore(Section, frozen=True):
     identity_secret: Annotated[str, _about("A Secret with an age private key under the key identity.")] = ""
     shard_numbers: Annotated[tuple[int, ...], _about("The source's shard numbers, unless they are 0, 1, 2, ...")] = ()
 
+    @property
+    def target(self) -> tuple[str, str]:
+        return self.source, self.to_time
+
 
 class Recovery(Section, frozen=True):
     """Forces a new cluster from one survivor after the quorum is lost. Acknowledged writes may be lost."""

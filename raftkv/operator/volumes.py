@@ -46,7 +46,7 @@ def maintain(seen: Observation, shard: Shard, size: int, progress: Progress) -> 
             progress.waiting.insert(0, f"{name} waits for a volume of {_request(claim)} in the storage class {chosen}")
             if _is_outdated(seen, shard, claim):
                 delete(shard, [pod], "which has no volume and is of an earlier spec.storage", progress)
-        elif pod in shard.pods and _capacity(claim) and size_bytes(_capacity(claim)) < size_bytes(wanted):
+        elif _capacity(claim) and size_bytes(_capacity(claim)) < size_bytes(wanted):
             progress.waiting.append(f"{name} has {_capacity(claim)}, and is to grow to {wanted}")
             if size_bytes(_request(claim)) != size_bytes(wanted):
                 fields = {"spec": {"resources": {"requests": {"storage": wanted}}}}

@@ -227,3 +227,54 @@ def test_a_prefix_with_two_histories_is_restored_only_after_a_choice(namespace, 
     copy.edit(restore={"source": re.search(rf"{store.url('p/raftkv')}[\w.-]+", message)[0]})
     copy.wait_ready()
     assert "raftkv" in namespace.raftkv("cli", "GET", "key", pod="copy-0")
+
+
+def test_a_restore_follows_corrections_and_replaces_no_earlier_data(namespace, cluster, store):
+    cluster.set_secret("s3", store.env)
+    cluster.create(replicas=1, backup={"to": store.url("p"), "credentialsSecret": "s3"}, settings={"archive_file_s": 2})
+    cluster.wait_ready()
+    namespace.raftkv("cli", "SET", "key", "value")
+    restore = {"source": store.url("p"), "credentialsSecret": "s3", "toTime": mark_time(cluster)}
+    volume = namespace.get("pvc", "data-raftkv-0")["spec"]["volumeName"]
+    cluster.delete()
+
+    # The source's volume is released, and reserved for the claim of the restore.
+    def edit_volume(**spec):
+        namespace.kubectl("patch", "pv", volume, "--type=merge", "-p", json.dumps({"spec": spec}))
+
+    policy = namespace.get("pv", volume)["spec"]["persistentVolumeReclaimPolicy"]
+    edit_volume(persistentVolumeReclaimPolicy="Retain")
+    namespace.kubectl("delete", "pvc", "data-raftkv-0")
+    edit_volume(claimRef={"uid": None, "resourceVersion": None})
+    cluster.create(replicas=1, restore=restore, serviceAccountName="typo")
+    cluster.wait_for("Ready", "Progressing", "has not started (see kubectl describe job")
+    cluster.edit(serviceAccountName="")
+    cluster.wait_for("Ready", "Progressing", "the volume holds the data of an earlier cluster")
+    edit_volume(persistentVolumeReclaimPolicy=policy)
+    namespace.kubectl("delete", "pvc", "data-raftkv-0", "--wait=false")
+    cluster.wait_ready()
+    assert "value" in namespace.raftkv("cli", "GET", "key")
+    cluster.edit(restore={"toTime": ""})
+    cluster.wait_for("Ready", "Refused", "cannot be restored again")
+
+    # The pod still holds the deleted claim when the next resource appears.
+    namespace.kubectl("delete", "raftkvcluster/raftkv", "pvc/data-raftkv-0", "--wait=false")
+    cluster.create(replicas=1, secretName="passwords")
+    cluster.wait_ready()
+    assert "value" not in namespace.raftkv("cli", "GET", "key")
+
+
+def test_combined_edits_and_deletions_lose_no_write(namespace, cluster, load):
+    cluster.create(storage={"size": "1Gi", "retain": False})
+    cluster.wait_ready()
+    load.start(namespace)
+    claim = cluster.uids("pvc")["data-raftkv-0"]
+    cluster.edit(replicas=1, settings={"maxclients": 777}, storage={"size": "2Gi"})
+    cluster.set_secret("passwords", {"password": PASSWORD, "peer-secret": "second-peer-secret"})
+    namespace.kubectl("delete", "pvc", "--all", "--wait=false")
+    namespace.kubectl("delete", "configmap", "raftkv-record")
+    cluster.wait_replaced("raftkv-0", claim)
+    wait_until(lambda: list(cluster.uids("pvc")) == ["data-raftkv-0"], "the other claims are gone")
+    assert "777" in namespace.raftkv("cli", "CONFIG", "GET", "maxclients")
+    load.wait_for_writes()
+    load.check()

@@ -13,6 +13,7 @@ from raftkv.operator.plan import plan
 from raftkv.operator.retention import FINALIZER
 from raftkv.operator.spec import CLUSTER
 from raftkv.operator.steps import Apply, ChangeShards, Delete, Patch, Restart, SetMembers, Step
+from raftkv.operator.traffic import DRAIN_S
 from tests.kubernetes.harness import ROOT
 from tests.unit.operator.test_controller import Recorder
 from tests.unit.operator.world import CLAIM, THREE, World
@@ -164,3 +165,36 @@ def test_owner_references_of_release_0_2_are_removed_even_while_paused():
     world.spec["paused"] = True
     world.step()
     assert [metadata["ownerReferences"] for metadata in owned] == [[{"kind": "Other"}]] * 2
+
+
+@pytest.mark.parametrize("replicas", [2, 3])
+def test_a_shard_does_not_shrink_to_a_member_whose_claim_is_deleted(replicas):
+    world = World.running(replicas=replicas, storage={"retain": False})
+    world.spec["replicas"] = 1
+    world.step()
+    world.now += DRAIN_S + 1
+    world.delete_claim("db-0")
+    assert "no member is removed until the deleted claim of db-0" in world.condition("Ready")["message"]
+    assert not any(isinstance(step, SetMembers) for step in world.step())
+
+
+def test_a_claim_is_not_released_to_voters_that_are_being_removed():
+    world = World.running(replicas=5)
+    world.spec["replicas"] = 1
+    world.lead(*THREE, "db-3", "db-4", desired=("db-0",), settled=False)
+    world.delete_claim("db-0")
+    assert world.restarts() == []
+    world.spec["replicas"] = 3
+    world.now += DRAIN_S + 1
+    assert tuple(world.settle(SetMembers)[0].members) == THREE
+
+
+@pytest.mark.parametrize("orphan", [False, True])
+def test_a_new_resource_resumes_deleted_claims_only_if_their_pods_stay(orphan):
+    world = World.running(replicas=1)
+    world.recreate("ConfigMap", "StatefulSet", "Pod")
+    world.delete_claim("db-0")
+    if orphan:
+        del world.objects["StatefulSet", "db"]["metadata"]["ownerReferences"]
+    world.settle()
+    assert (world.record.owner == world.uid) == orphan

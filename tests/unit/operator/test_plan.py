@@ -12,6 +12,7 @@ from raftkv.operator.observation import Pod, variables
 from raftkv.operator.spec import RefusedError
 from raftkv.operator.steps import ChangeShards, Delete, Patch, Restart, SetMembers
 from raftkv.operator.traffic import DRAIN_S
+from raftkv.util.secret_files import EXTRA_VALUES_MAX
 from tests.kubernetes.harness import ROOT
 from tests.unit.operator.world import CLAIM, THREE, World, node
 
@@ -243,7 +244,21 @@ def test_each_stage_of_a_rotation_waits_for_every_running_node():
     assert world.mounted["password"] == ["new"]
 
 
-@pytest.mark.parametrize("values", [{}, {"password": "two\nlines", "peer-secret": "peer"}])
+def test_frequent_rotations_give_the_nodes_no_more_values_than_they_accept():
+    world = World.running()
+    for number in range(EXTRA_VALUES_MAX + 1):
+        world.set_secret("own", {"password": f"new-{number}", "peer-secret": "peer"})
+        world.settle()
+    assert len(world.mounted["password"]) == 1 + EXTRA_VALUES_MAX
+    assert "lower spec.oldPasswordSeconds" in world.condition("SecretsApplied")["message"]
+    world.now += 3600
+    world.settle()
+    assert world.mounted["password"] == [f"new-{number}", f"new-{number - 1}"]
+
+
+@pytest.mark.parametrize(
+    "values", [{}, *({"password": value, "peer-secret": "peer"} for value in ("two\nlines", " ", "x" * 5000))]
+)
 def test_an_invalid_secret_leaves_the_nodes_their_values(values):
     world = World.running()
     world.set_secret("own", values)

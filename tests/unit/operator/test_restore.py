@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.operator import jobs, objects
+from raftkv.operator.names import VOLUME
 from raftkv.operator.spec import RefusedError
 from raftkv.operator.steps import Delete
 from tests.unit.operator.world import CLAIM, THREE, World
@@ -51,8 +52,12 @@ def test_a_second_restore_is_refused_and_the_first_one_resumes(restored, change)
 
 
 def test_a_cluster_that_release_0_2_restored_runs_on_and_resumes_without_the_request(restored):
-    restored.put(objects.config_map(restored.seen(), replace(restored.record, restored=None)))
+    restored.put(objects.config_map(restored.seen(), replace(restored.record, restored=None, restore_request=None)))
+    restored.step()
     assert restored.condition("Ready")["reason"] == "Progressing"
+    restored.spec["restore"] = REQUEST | OTHERS[0]
+    assert "cannot be restored again" in restored.condition("Ready")["message"]
+    restored.spec["restore"] = REQUEST
     restored.recreate("ConfigMap")
     with pytest.raises(RefusedError, match="a time that was not recorded"):
         restored.step()
@@ -72,6 +77,43 @@ def test_shards_are_restored_to_the_point_of_the_first_or_do_not_start():
     assert world.replicas() == world.replicas("db-s1") == 0
     finish(world, "db-s1", cluster_id="db-s1.aaa", keys=1)
     assert world.replicas() == world.replicas("db-s1") == 1
+
+
+def test_a_restore_replaces_only_data_that_no_node_has_used(tmp_path):
+    world = World(restore={"source": "s3://b/p", "toTime": ""})
+    world.settle()
+    (job,), (server,) = (
+        world.job_containers(),
+        world.objects["StatefulSet", "db"]["spec"]["template"]["spec"]["containers"],
+    )
+    assert not {"--to-time", "--point"} & set(job["command"][2].split())
+
+    def run(container):
+        script = f"raftkv() {{ mkdir {VOLUME}/data; exit; }}\n" + container["command"][2].replace("exec raftkv", "true")
+        script = script.replace(jobs.REPORT, os.devnull).replace(VOLUME, str(tmp_path))
+        return subprocess.run(["sh", "-c", script], check=False).returncode
+
+    assert [run(container) for container in (job, job, server, job)] == [0, 0, 0, 1]
+    assert (tmp_path / "data").exists()
+
+
+def test_a_restore_starts_again_if_its_claim_is_deleted():
+    world = World(restore=REQUEST)
+    world.settle()
+    world.delete_claim("db-0")
+    finish(world, cluster_id="new", **RESULT)
+    assert (world.record.restored, world.seen().jobs) == (None, {})
+    del world.objects[CLAIM, "data-db-0"]
+    assert [step.body["kind"] for step in world.settle()] == [CLAIM, "Job"]
+
+
+def test_a_volume_that_is_too_small_for_a_restore_can_grow():
+    world = World(restore=REQUEST)
+    world.settle()
+    world.add_claim("db-0")
+    world.spec["storage"] = {"size": "1Ti"}
+    world.settle()
+    assert world.objects[CLAIM, "data-db-0"]["spec"]["resources"]["requests"]["storage"] == "1Ti"
 
 
 def volume(*pods, namespace="ns", **fields):
