@@ -274,7 +274,7 @@ spec:
                 required:
                 - to
               restore:
-                description: Creates the cluster from a backup or an archive. It has no effect once the cluster exists.
+                description: Creates the cluster from a backup or an archive. Afterwards, source and toTime cannot change.
                 type: object
                 properties:
                   source:
@@ -287,6 +287,10 @@ spec:
                     type: string
                     maxLength: 64
                     default: ''
+                  acceptEarlier:
+                    description: If that state was never stored, restore the last one before it.
+                    type: boolean
+                    default: false
                   credentialsSecret:
                     description: A Secret with AWS_ACCESS_KEY_ID and the other AWS_ variables.
                     type: string

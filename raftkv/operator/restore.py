@@ -50,8 +50,9 @@ def advance(seen: Observation, record: Record, progress: Progress) -> tuple[Reco
     wanted = []
     for shard, name, job in zip(shards, names, found, strict=False):
         if job and (job.failed or (job.succeeded and not job.report)):
+            error = job.message.replace("--accept-earlier", "acceptEarlier: true").replace("--to-time", "toTime")
             progress.waiting.append(
-                f"the restore failed; correct spec.restore, or delete the Job {name} to try again: {job.message}"
+                f"the restore failed; correct spec.restore, or delete the Job {name} to try again: {error}"
             )
         elif job and job.problem:
             progress.waiting.append(job.problem)
@@ -60,7 +61,8 @@ def advance(seen: Observation, record: Record, progress: Progress) -> tuple[Reco
         point = first.get("point", "") if shard.index else ""
         body = jobs.restore(spec, request, shards, shard.index, new_cluster_id(shards[0], seen.uid), point)
         wanted.append(objects.new_object(seen, "Job", name, {"spec": body}))
-    progress.waiting.append(f"restoring from {request.source}")
+    if not progress.waiting:
+        progress.waiting.append(f"restoring from {request.source}")
     return record, wanted
 
 

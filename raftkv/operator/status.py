@@ -68,7 +68,7 @@ def of_planned(seen: Observation, plan: Plan, problems: list[str]) -> Json:
         ready = Condition("Ready", False, "Paused", "spec.paused is set, so nothing is changed")
     elif plan.refusal:
         ready = Condition("Ready", False, "Refused", "; ".join([plan.refusal, *waiting]))
-    elif waiting or plan.save:
+    elif waiting:
         lost = plan.record is not None and any(shard.incident for shard in plan.record.shards)
         ready = Condition("Ready", False, "QuorumLost" if lost else "Progressing", "; ".join(waiting))
     elif reasons := found.outages + found.problems:
@@ -137,7 +137,7 @@ def _backed_up(found: Health, *, is_led: bool) -> Condition:
         return Condition("BackedUp", False, "NoLeader", "a shard without a leader is not backed up")
     if found.restorable_ms is None:
         return Condition("BackedUp", False, "Pending", "the nodes report no time that can be restored")
-    return Condition("BackedUp", True, "Restorable", "status.restorable has the times that can be restored")
+    return Condition("BackedUp", True, "Restorable", "status.restorable has the first and the last stored time")
 
 
 def _restore(restored: Restored) -> tuple[Json, Condition]:

@@ -200,6 +200,8 @@ def test_shards_of_a_running_source_are_restored_to_one_point(namespace, cluster
     mark_time(cluster)
     copy = Cluster(namespace, "copy")
     copy.create(**size, restore={"source": store.url("p"), "credentialsSecret": "s3", "toTime": "2099-01-01T00:00:00Z"})
+    assert "acceptEarlier" in copy.wait_for("Ready", "Progressing", "the restore failed")
+    copy.edit(restore={"acceptEarlier": True})
     copy.wait_for("Restored", "Warnings")
     load.pause()
     copy.wait_ready()
