@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from math import inf
 
 from persistence.archive import shared_runs
@@ -17,21 +18,21 @@ class Retention:
 
     def __init__(self, lineage: Lineage, keep_s: int, now_ms: int) -> None:
         self._horizon_ms = now_ms - 1000 * keep_s if keep_s else inf
-        self._protected = lineage.protected(now_ms)
+        self._protected = partial(lineage.protected, now_ms)
 
-    def kept(self, records: list[Record], count: int) -> list[Record]:
-        """Return the backups to keep, oldest first. They include the newest ``count``."""
+    def kept(self, records: list[Record], count: int, group: str) -> list[Record]:
+        """Return the backups of ``group`` to keep, oldest first. They include the newest ``count``."""
         return [
             record
             for at, record in enumerate(records)
             if at >= len(records) - count
             or records[at + 1].stamp_ms > self._horizon_ms  # a restore to the horizon needs the backup before it
-            or any(record.started_ms in span for span in self._protected)
+            or any(record.started_ms in span for span in self._protected(record.indexes.get(group, inf)))
         ]
 
     def prune(self, log: str, storage: Storage, index: float = inf) -> None:
         """Delete what no restore to a retained time needs, nor one to entry ``index`` or later."""
-        oldest_ms = min([self._horizon_ms, *(span.start for span in self._protected)])
+        oldest_ms = min([self._horizon_ms, *(span.start for span in self._protected())])
         runs = shared_runs(log, storage.names(log))
         starts = [
             (run, base)

@@ -145,12 +145,12 @@ class Schedule:
         records = self._records()
         if new not in records or not self._has_files(new):  # the listing lags, and so may lack others
             return
-        request = self._request
+        request, own = self._request, self._timeline.group.name
         retention = Retention(self._timeline.lineage, request.keep_s, self._wall_ms())
         records = [record for record in records if record.number <= new.number]
-        kept = retention.kept([*filter(self._has_files, records)], request.keep)
+        kept = retention.kept([*filter(self._has_files, records)], request.keep, own)
         # A backup that has lost files displaces no whole one, but the rest of it may be of use.
-        spared = {record.name for record in (*kept, *retention.kept(records, request.keep))}
+        spared = {record.name for record in (*kept, *retention.kept(records, request.keep, own))}
         for name, number in sorted(self._attempts().items()):
             if number < new.number and name not in spared:
                 self._delete(name)

@@ -11,6 +11,7 @@ The control command is ``lineage EXPECTED NEW``: a compare-and-set of the packed
 from __future__ import annotations
 
 from itertools import pairwise
+from math import inf
 from typing import Final
 
 import msgspec
@@ -29,6 +30,7 @@ from raftkv.store.keyspace import Keyspace
 LINEAGE: Final = b"lineage"
 EPOCHS_MAX: Final = 256
 """After more leaders than this have failed to reach the storage, the next one begins a new timeline."""
+_NEVER_MS: Final = 2**63 - 1
 
 
 class Epoch(Struct, frozen=True, array_like=True):
@@ -87,13 +89,14 @@ class Lineage(Struct, frozen=True, array_like=True):
                 return Fork(min(item.previous_end for item in following), following[0].started_ms)
         return Fork(0, self.epochs[-1].started_ms if self.epochs else 0)
 
-    def protected(self, now_ms: int) -> list[range]:
+    def protected(self, now_ms: int, index: float = inf) -> list[range]:
         """Return the spans of time that earlier leaders in other places would still keep restorable.
 
         While the original is silent, a copy of its disks looks like its successor, and may have a shorter retention.
+        The original may also have run on, so for a backup of one of its own entries, ``index``, its span has no end.
         """
         spans = (
-            range(now_ms - epoch.window_ms + 1, following.started_ms)
+            range(now_ms - epoch.window_ms + 1, _NEVER_MS if index <= following.previous_end else following.started_ms)
             for epoch, following in pairwise(self.epochs)
             if epoch.place != self.epochs[-1].place
         )

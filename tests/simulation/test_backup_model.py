@@ -52,6 +52,10 @@ def ignore_age(original):
     return lambda self, lineage, _keep_s, now_ms: original(self, lineage, 0, now_ms)
 
 
+def protect_by_time(original):
+    return lambda self, now_ms, _index=None: original(self, now_ms)
+
+
 def wait_for_base(original):
     def continue_run(self, view, now):
         (Archiver._step_base if self._base_retry.error else original)(self, view, now)
@@ -89,6 +93,7 @@ BUGS = {
     "the lag starts anew": (archiver, "stamp_after", returns(None), 0),
     "late uploads count": (Timeline, "_end_term", returns(None), 0),
     "a copy applies its own retention": (Lineage, "protected", returns([]), 8),
+    "protection ends when a copy starts": (Lineage, "protected", protect_by_time, 3),
     "retention ignores age": (Retention, "__init__", ignore_age, 0),
     "plaintext is accepted": (Timeline, "_refuse_plaintext", returns(None), 11),
     "entries wait for a base": (Archiver, "_continue_run", wait_for_base, 1),

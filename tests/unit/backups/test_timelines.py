@@ -169,6 +169,13 @@ def test_a_copy_that_writes_first_deletes_nothing_and_leaves_once_the_original_i
     assert before <= contents(shared).keys()
 
 
+def test_a_copy_keeps_a_backup_that_the_idle_original_took_after_the_copy_had_started(tmp_path):
+    original = Leader(tmp_path, window_s=1000)
+    copy = Leader(tmp_path, original, place="staging")
+    original.back_up()
+    assert backups(copy.back_up().folder) == [1, 2]
+
+
 def test_an_abandoned_timeline_is_listed_and_can_be_deleted(tmp_path):
     original = Leader(tmp_path).archive().back_up()
     returned = Leader(tmp_path, original)
