@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from raftkv.server.monitoring.metrics import METRICS
-from tests.programs import needs
+from tests.programs import find, needs
 
 FOLDER: Final = Path(__file__).parents[3] / "docker" / "monitoring"
 PROMETHEUS: Final = FOLDER / "prometheus"
@@ -102,9 +102,8 @@ def test_every_alert_fires_in_some_test():
 
 @needs("promtool")
 def test_alerts_fire_for_failures_and_for_nothing_else():
-    done = subprocess.run(
-        ["promtool", "test", "rules", "alerts.test.yaml"], cwd=PROMETHEUS, capture_output=True, text=True, check=False
-    )
+    command = [find("promtool"), "test", "rules", "alerts.test.yaml"]
+    done = subprocess.run(command, cwd=PROMETHEUS, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
