@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from chaos.cluster import Cluster, wait_until
+from chaos.cluster import Cluster, DeadlineError, wait_until
 from raftkv.admin.connection import Connection
 from raftkv.admin.shards import Json, is_running, slots_of
 from raftkv.admin.topology import LOOPBACK, free_layout, in_shard
@@ -152,8 +152,8 @@ class ShardedCluster:
 
         try:
             wait_until(idle, "the plan is finished", within_s)
-        except AssertionError as error:
-            raise AssertionError(f"{error}; last status: {last}") from None
+        except DeadlineError as error:
+            raise DeadlineError(f"{error}; last status: {last}") from None
         return last
 
     # ------------------------------------------------------------------ ownership

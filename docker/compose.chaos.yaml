@@ -1,7 +1,7 @@
 # Runs `raftkv chaos` against five nodes, with all peer and client connections going through toxiproxy. It writes a report,
 # and the exit code is the verdict:
 #
-#   docker compose -f docker/compose.chaos.yaml up --exit-code-from chaos
+#   docker/chaos.sh
 #
 # Or leave the cluster running and test it from the host, which can also kill and pause containers:
 #

@@ -183,9 +183,9 @@ def run(
 ) -> None:
     """Run clients against a cluster while injecting faults, then check the history.
 
-    Writes history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: valid; 1: invalid, or the cluster
-    never recovered; 2: the run could not start or finish; 3: unknown, because part of the history could not be checked,
-    the cluster recovered late, or the run did not exercise what it was to test.
+    Writes history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: valid; 1: invalid, or a node
+    crashed; 2: the run could not start or finish; 3: unknown, because part of the history could not be checked,
+    the cluster did not recover in time, or the run did not exercise what it was to test.
     """
     from chaos.run.start import RunOptions, start
 

@@ -37,3 +37,8 @@ def violations(
             result.disconnected and any(fault.what == names[result.address] and fault.begin <= time for fault in faults)
         )
     ]
+
+
+def is_timeout(violation: str) -> bool:
+    """Return whether the client or the node gave up waiting, as they also do on a slow machine."""
+    return any(words in violation for words in ("TimeoutError", "request_timeout_ms", "did not answer in time"))

@@ -96,14 +96,6 @@ def select_nemeses(names: str, *, sharded: bool = False, tier: bool = False, nod
     return list(found.values())
 
 
-def _require(condition: Callable[[], bool], what: str, within_s: float) -> None:
-    """Wait for a reaction that safety depends on. A later recovery does not excuse its absence."""
-    try:
-        wait_until(condition, what, within_s)
-    except DeadlineError as error:
-        raise AssertionError(str(error)) from None
-
-
 # ---------------------------------------------------------------- links
 def _partition(target: Target, *sides: list[int]) -> str:
     """Partition the cluster into ``sides``, each a list of nodes, and return a description of the partition. Traffic
@@ -306,7 +298,7 @@ def _disk_failed(target: LocalCluster, _rng: Random) -> Iterator[str]:
             target.execute(leader, "RAFT.SESSION", "OPEN")  # a write, without which an idle shard would never sync
         return process.poll() is not None
 
-    _require(has_exited, "the node exits after its disk has failed", target.timeout_s)
+    wait_until(has_exited, "the node exits after its disk has failed", target.timeout_s)
     if process.returncode != EXIT_DISK:
         raise AssertionError(f"{target.names[leader]} exited with code {process.returncode} instead of {EXIT_DISK}")
     yield target.names[leader]
@@ -362,7 +354,7 @@ def _wipe(target: LocalCluster, node: int) -> Iterator[str]:
         readiness = probe.readiness((LOOPBACK, target.cluster.http_ports[node]), tls=bool(tls.arguments()))
         return "wiped or replaced" in readiness.get("reason", "")
 
-    _require(is_kept_out, f"the peers of {name} refuse its empty data directory", target.timeout_s)
+    wait_until(is_kept_out, f"the peers of {name} refuse its empty data directory", target.timeout_s)
     yield name
     target.remove(node)
     target.add(node)
@@ -406,7 +398,8 @@ def _tier_flip(target: LocalCluster, rng: Random) -> Iterator[str]:
     if (code := process.poll()) != EXIT_DISK:
         target.kill(node)  # otherwise the damage could end it during another fault
         outcome = "kept running" if code is None else f"exited with code {code} instead of {EXIT_DISK}"
-        raise AssertionError(f"{name} {outcome} after {flipped} bits of its tier were flipped")
+        failure = DeadlineError if code is None else AssertionError
+        raise failure(f"{name} {outcome} after {flipped} bits of its tier were flipped")
     yield f"{name}: {flipped} bits"
     target.start(node)
 

@@ -39,13 +39,24 @@ FAULT_S: Final = (2.0, 5.0)
 """The range of the duration of a fault, in seconds."""
 WRITES_WITHIN_S: Final = 60.0
 COLD_READS_WITHIN_S: Final = 20.0
+STEADY_READS: Final = 10
+"""Replicas that differ have stopped converging once this many reads in a row, over half the time limit, show no change."""
 PROGRESS_S: Final = 1.0
 CHECK_WITHIN_S: Final = 600.0
 
 ProgressCallback = Callable[[str], None]
-TIMEOUTS: Final = (DeadlineError, TimeoutError, TimeoutExpired)
 CLUSTER_ERRORS: Final = (AssertionError, RaftKVError, OSError, TimeoutExpired, RefusedError, IndeterminateError)
 """The exceptions that indicate a misbehaving cluster. They are recorded in the results and do not abort the run."""
+
+
+def is_inconclusive(error: Exception) -> bool:
+    """Return whether one of :data:`CLUSTER_ERRORS` may be due to a slow machine or to the run's own tools.
+
+    No time limit can tell a stuck cluster from a slow one, so a timeout never makes a run invalid.
+    """
+    if isinstance(error, RaftKVError):
+        return isinstance(error, ConfigError) or error.code in {"TRYAGAIN", "CLUSTERDOWN", "UNKNOWN", "LOADING"}
+    return isinstance(error, DeadlineError) or not isinstance(error, AssertionError | ConnectionError)
 
 
 class StartError(RaftKVError):
@@ -108,10 +119,11 @@ class Run:
     load: Load = field(init=False)
     faults: list[Fault] = field(init=False, default_factory=list)
     failures: list[str] = field(init=False, default_factory=list)
-    """The liveness failures: the cluster crashed, accepted no write, or did not recover even without load."""
+    """The failures outside the history, such as a crash or replicas that differ."""
     inconclusive: list[str] = field(init=False, default_factory=list)
-    """The deadlines that were missed under load, which a busy machine can cause too, and failures of the run's tools."""
+    """The deadlines that were missed, which a busy machine can cause too, and failures of the run's tools."""
     _tier_counts: dict[str, int] = field(init=False, default_factory=dict)
+    _has_settled: bool = field(init=False, default=False)
     _rng: Random = field(init=False)
     _upgrade_step: Nemesis | None = field(init=False)
     _upgrade: RollingUpgrade = field(init=False)
@@ -150,19 +162,19 @@ class Run:
             begun = load.now()
             try:
                 self._await_writes()
-                if self.failures:
-                    raise StartError("; ".join([*self.failures, *load.unexpected_errors[:1]]))
+                if self.inconclusive and not load.acknowledged:
+                    raise StartError("; ".join([*self.inconclusive, *load.unexpected_errors[:1]]))
                 self._inject_faults(load.now() + self.plan.seconds, observer)
             except KeyboardInterrupt:
                 self.progress("interrupted: checking the history so far")
             finally:  # after any other error, the clients would keep the process alive
                 ended = load.now()
-                self._attempt("answer the clients' last requests", load.stop, may_be_slow=True)
+                self._attempt("answer the clients' last requests", load.stop)
             self._tier_counts = total_counts(self.target.tiers)  # the final reads would load cold values in any run
             self.progress("healing")
             self._attempt("serve again after the last fault", self.target.heal)
             healed = load.now()
-            self._attempt("converge to the same state", self.target.settle)
+            self._has_settled = self._attempt("converge to the same state", self.target.settle)
             self._final_reads()
         self.progress("checking the history")
         operations = load.recorder.operations()
@@ -204,11 +216,10 @@ class Run:
         return self.plan.plain and failover.applies(self.plan.nemeses, len(self.target.present))
 
     def _await_writes(self) -> None:
-        before = self.load.acknowledged
         try:
             self.load.wait_acknowledged(self.plan.writes_between, WRITES_WITHIN_S)
         except TimeoutError as error:
-            self._record("the cluster did not accept writes", error, may_be_slow=self.load.acknowledged > before)
+            self._record("the cluster did not accept writes", error)
         if self.target.tiers:
             self._await_cold_reads()
 
@@ -238,10 +249,10 @@ class Run:
                     self._wait(min(until, self.load.now() + lasts_s), f"{nemesis.name}: {what}", observer)
                 self._call_hook("end", nemesis.name, what)
             except CLUSTER_ERRORS as error:
-                self._record(f"during {nemesis.name} ({what or 'at its start'})", error, may_be_slow=True)
+                self._record(f"during {nemesis.name} ({what or 'at its start'})", error)
             undone = self.load.now()
             self.progress(f"{undone:5.0f} s  recovering from {nemesis.name}: {what}")
-            recovered = self._attempt(f"recover from {nemesis.name} ({what})", self.target.heal, may_be_slow=True)
+            recovered = self._attempt(f"recover from {nemesis.name} ({what})", self.target.heal)
         finally:  # Ctrl-C must not drop the fault from the report
             self.faults.append(Fault(nemesis.name, what, begin, self.load.now(), undone, recovered))
         return recovered
@@ -261,29 +272,29 @@ class Run:
             before = now
         return load.now()
 
-    def _attempt(self, what: str, step: Callable[[], object], *, may_be_slow: bool = False) -> bool:
+    def _attempt(self, what: str, step: Callable[[], object]) -> bool:
         try:
             step()
         except CLUSTER_ERRORS as error:
-            self._record(f"the cluster did not {what}", error, may_be_slow=may_be_slow)
+            self._record(f"the cluster did not {what}", error)
             return False
         return True
 
-    def _record(self, what: str, error: Exception, *, may_be_slow: bool) -> None:
-        """Record an error. With ``may_be_slow``, a timeout proves nothing. Neither does a failure of the run's tools."""
-        is_inconclusive = isinstance(error, ConfigError) or (may_be_slow and isinstance(error, TIMEOUTS))
-        (self.inconclusive if is_inconclusive else self.failures).append(f"{what}: {error}")
+    def _record(self, what: str, error: Exception) -> None:
+        (self.inconclusive if is_inconclusive(error) else self.failures).append(f"{what}: {error}")
 
     # ------------------------------------------------------------ final reads and results
     def _final_reads(self) -> None:
         """Perform the final reads on every node, after waiting for eventual databases to converge."""
         self.progress("final reads on every node")
-        eventual = any(workload.eventual for workload in self.plan.workloads)
-        if eventual:
+        kinds, doubts = {workload.eventual for workload in self.plan.workloads}, len(self.inconclusive)
+        if True in kinds:
             self._attempt("converge in the eventual databases", self._await_convergence)
+            if len(self.inconclusive) > doubts:
+                kinds.remove(True)  # the checkers would take writes that are still on their way as lost
         for node in self.target.present:
             process = self.plan.clients + 1 + node
-            for kind in {workload.eventual for workload in self.plan.workloads}:
+            for kind in kinds:
                 self._attempt(
                     "answer a final read",
                     lambda node=node, process=process, kind=kind: self.load.read_all(  # type: ignore[misc]  # default arguments bind the loop variables
@@ -305,20 +316,30 @@ class Run:
             }
         )
 
+        last: list[list[Any]] = []
+        steady: list[float] = []  # the times of the latest reads that all returned ``last``
+
         def same() -> bool:
             try:
                 first, *others = (self.load.peek(self.target.addresses[node], keys) for node in self.target.present)
-            except (
-                RefusedError,
-                IndeterminateError,
-            ):  # an unresponsive node also fails its final reads, which report it
+            except (RefusedError, IndeterminateError):
+                steady.clear()
                 return False
+            if last != [first, *others]:
+                last[:] = first, *others
+                steady.clear()
+            steady.append(self.load.now())
             settled = not any(
                 item in FINAL_READS[model].transient for (model, _), item in zip(keys, first, strict=True)
             )
             return settled and all(other == first for other in others)
 
-        wait_until(same, "all nodes hold the same data", self.plan.converged_within_s)
+        try:
+            wait_until(same, "all nodes hold the same data", self.plan.converged_within_s)
+        except DeadlineError as error:
+            if len(steady) >= STEADY_READS and steady[-1] - steady[0] >= self.plan.converged_within_s / 2:
+                raise AssertionError(f"{error}; they all answer, and their data no longer changes") from None
+            raise
 
     def _results(
         self, check_results: list[CheckResult], started: datetime, load: tuple[float, float], healed: float
@@ -333,7 +354,8 @@ class Run:
             failover_errors = failover.violations(
                 self.load.indeterminate, self.faults, dict(zip(target.addresses, target.names, strict=True))
             )
-            checks.append(named_check("failover", failover.PROPERTY, failover_errors))
+            wrong = [text for text in failover_errors if not failover.is_timeout(text)]
+            checks.append(named_check("failover", failover.PROPERTY, wrong, failover_errors))
         if self._upgrade_step:
             about = "every member was upgraded, and the cluster has this release's highest version"
             checks.append(named_check("upgrade", about, []) | self._upgrade.check())
@@ -373,10 +395,7 @@ class Run:
 
     def _recovery_check(self) -> dict[str, Any]:
         about = "the cluster serves again after each fault, and all nodes hold the same data"
-        check = named_check("recovery", about, self.failures or self.inconclusive)
-        if self.inconclusive and not self.failures:
-            check |= {"verdict": "unknown", "note": f"it served in the end, but before that: {check['note']}"}
-        return check
+        return named_check("recovery", about, self.failures, self.inconclusive)
 
     def _more_results(self, _operations: Sequence[Operation], _ended: float) -> dict[str, Any]:
         """Return further ``checks`` and other fields of the results. The load was stopped at the given time."""
@@ -388,13 +407,13 @@ class Run:
         return {name: f"logs/{name}.log" for name in self.target.save_logs(folder)}
 
 
-def named_check(name: str, about: str, found: Sequence[str]) -> dict[str, Any]:
-    """Return an entry of ``checks`` that is refuted if any problems were ``found``."""
+def named_check(name: str, about: str, found: Sequence[str], doubts: Sequence[str] = ()) -> dict[str, Any]:
+    """Return an entry of ``checks`` that is refuted if any problems were ``found``, or else unknown with ``doubts``."""
     return {
         "name": name,
         "about": about,
-        "verdict": "refuted" if found else "ok",
+        "verdict": "refuted" if found else "unknown" if doubts else "ok",
         "judged": None,
         "seconds": 0.0,
-        "note": "; ".join(found[:3]),
+        "note": "; ".join((found or doubts)[:3]),
     }

@@ -14,7 +14,7 @@ from chaos.history import Operation
 from chaos.run.nemeses import Nemesis
 from chaos.run.observer import Observer
 from chaos.run.rebalancer import Move, Rebalancer
-from chaos.run.runner import CLUSTER_ERRORS, Plan, ProgressCallback, Run, named_check
+from chaos.run.runner import CLUSTER_ERRORS, Plan, ProgressCallback, Run, is_inconclusive, named_check
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import CONVERGED_WITHIN_S, LocalCluster, Target
 from chaos.shards import slot_of
@@ -37,6 +37,7 @@ class ShardedRun(Run):
         self._rebalancer = Rebalancer(target.cluster, self.load.recorder, rng)
         self._rebalances = any(nemesis.needs == "shards" for nemesis in plan.nemeses)
         self._misplaced: list[str] = []
+        self._unchecked: list[str] = []
 
     @contextmanager
     def _in_shard(self, nemesis: Nemesis, _target: Target, rng: Random) -> Iterator[str]:
@@ -67,7 +68,7 @@ class ShardedRun(Run):
             super()._inject_faults(until, observer)
             # However short the run, one plan must finish while the clients are still writing.
             finished = partial(wait_until, lambda: self._rebalancer.moves, "a plan is finished", CONVERGED_WITHIN_S)
-            if not (self.failures or self.inconclusive) and self._attempt("move any slot", finished, may_be_slow=True):
+            if not (self.failures or self.inconclusive) and self._attempt("move any slot", finished):
                 self._await_writes()
         self.load.unexpected_errors.extend(self._rebalancer.errors)
 
@@ -77,6 +78,9 @@ class ShardedRun(Run):
         """
         self.progress("final reads on every node")
         cluster = self._sharded.cluster
+        if not self._has_settled:
+            self._unchecked.append("the shards did not settle, so slots may still be moving")
+            return
         try:
             self._rebalancer.observe(cluster.status())
             owners = cluster.assert_one_owner_per_slot()
@@ -89,7 +93,7 @@ class ShardedRun(Run):
                     if owners[slot_of(key)] != number
                 ]
         except CLUSTER_ERRORS as error:
-            self._misplaced.append(str(error))
+            (self._unchecked if is_inconclusive(error) else self._misplaced).append(str(error))
             return
         for number, shard in enumerate(self._sharded.shards):
             for node in shard.present:
@@ -103,7 +107,7 @@ class ShardedRun(Run):
 
     def _more_results(self, operations: Sequence[Operation], ended: float) -> dict[str, Any]:
         about = "every slot has exactly one owner, which alone stores its keys"
-        checks = [named_check("ownership", about, self._misplaced)]
+        checks = [named_check("ownership", about, self._misplaced, self._unchecked)]
         moves = self._rebalancer.moves
         in_use = keys_in_use(moves, [operation for operation in operations if operation.invoked < ended])
         if self._rebalances:

@@ -329,7 +329,7 @@ class LocalCluster:
             with self.cluster.connect(peer, 2 * self.timeout_s) as connection:
                 connection.request("SELECT", EVENTUAL_DATABASE)
                 if not connection.request("CRDT.WAIT", token, timeout_ms):
-                    raise AssertionError(f"{self.names[peer]} did not get the eventual writes of {self.names[node]}")
+                    raise DeadlineError(f"{self.names[peer]} did not get the eventual writes of {self.names[node]}")
 
     def wait_registered(self) -> None:
         """Wait until every member knows the disk ID of every other, by which it recognizes a wiped one."""

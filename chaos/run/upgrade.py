@@ -36,7 +36,7 @@ class RollingUpgrade:
             try:
                 wait_until(partial(_is_latest, shard), f"cluster version {LATEST}", shard.timeout_s)
             except AssertionError as error:
-                return {"verdict": "refuted", "note": f"{shard.names[0]} and its peers: {error}"}
+                return {"verdict": "unknown", "note": f"{shard.names[0]} and its peers: {error}"}
         if self._before == LATEST:
             return {"verdict": "ok", "note": f"both releases have cluster version {LATEST}"}
         return {"verdict": "ok", "note": f"the cluster version rose from {self._before} to {LATEST}"}

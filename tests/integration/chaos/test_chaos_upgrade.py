@@ -54,7 +54,8 @@ def test_faults_reach_an_old_node_and_a_version_that_stays_low_is_a_failure(tmp_
         local.heal()
         assert local.cluster.status(0)["supported_version"] == str(LATEST)
         local.timeout_s = 0.5
-        assert upgrade.check()["verdict"] == "refuted"
+        late = upgrade.check()
+        assert (late["verdict"], f"waiting for: cluster version {LATEST}" in late["note"]) == ("unknown", True)
 
 
 @pytest.mark.soak

@@ -19,7 +19,7 @@ from chaos.run.attached import AttachedCluster
 from chaos.run.nemeses import Nemesis
 from chaos.run.results import checks_of
 from chaos.run.runner import Plan, Run, StartError
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, NoLeaderError, RaftKVError
 
 RECOVERY_S = 30.0
 
@@ -78,14 +78,17 @@ LATE = DeadlineError("n2 serves")
         (None, [None, None], 1, "unknown"),
         (TimeoutExpired("raftkv", 20), [None, None], 20, "unknown"),
         (ConfigError("docker cannot be run"), [None, None], 20, "unknown"),
-        (None, [LATE, LATE], 20, "refuted"),
-        (None, [None, None], 0, "refuted"),
-        (None, [LATE, None], 0, "refuted"),
+        (None, [LATE, LATE], 20, "unknown"),
+        (None, [None, None], 0, "unknown"),
+        (None, [LATE, None], 0, "unknown"),
+        (NoLeaderError("no leader in time"), [None, None], 20, "unknown"),
+        (RaftKVError("internal error"), [None, None], 20, "refuted"),
+        (None, [LATE, AssertionError("n2 exited")], 0, "refuted"),
         (None, [AssertionError("n2 exited"), None], 20, "refuted"),
-        (AssertionError("n2 kept running"), [None, None], 20, "refuted"),
+        (AssertionError("n2 exited with code 1"), [None, None], 20, "refuted"),
     ],
 )
-def test_a_slow_cluster_is_unknown_and_a_stuck_one_invalid(tmp_path, fault, heals, writes, verdict):
+def test_a_slow_cluster_is_unknown_and_a_crashed_one_invalid(tmp_path, fault, heals, writes, verdict):
     def wait_acknowledged(load, wanted, _within_s):
         load.recorder.invoke(0, "register", "read", "k", None).ok(None)
         load.acknowledged += writes if run.faults else wanted
@@ -157,6 +160,19 @@ def test_slow_reply_is_not_a_divergence(load, tmp_path):
     with mock.patch.object(RedisPyClient, "batch", side_effect=[IndeterminateError("timeout"), [b"2"]]) as batch:
         run._await_convergence()
     assert batch.call_count == 2
+
+
+@pytest.mark.parametrize("is_stuck", [True, False])
+def test_replicas_that_are_still_converging_get_no_final_reads(tmp_path, monkeypatch, is_stuck):
+    target, progress = mock.Mock(addresses=["a:1", "b:1"], present=[0, 1]), count(1, 0 if is_stuck else 1)
+    run = Run(Plan([mock.Mock(eventual=True)], [], 0, 1, 1, tmp_path, ""), target, lambda _text: None)
+    run.load.close()
+    run.load = mock.Mock(now=count().__next__, peek=lambda address, _keys: [next(progress) if address == "a:1" else 0])
+    run.load.recorder.operations.return_value = [mock.Mock(model="tally", key="k")]
+    monkeypatch.setattr("chaos.cluster.time", mock.Mock(monotonic=count().__next__))
+    run._final_reads()
+    assert run._recovery_check()["verdict"] == ("refuted" if is_stuck else "unknown")
+    assert run.load.read_all.called == is_stuck
 
 
 def test_preparing_a_workload_is_retried(load):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -40,6 +42,16 @@ def test_a_slow_start_is_left_to_the_chaos_run():
     chaos = yaml.safe_load((FOLDER / "compose.chaos.yaml").read_text())["services"]["chaos"]
     assert "service_healthy" not in str(chaos["depends_on"])
     assert "--wait " in chaos["command"]
+
+
+@pytest.mark.parametrize(
+    ("failing", "ended", "code"),
+    [("none", 0, 0), ("none", 1, 1), ("none", 137, 2), ("up", 0, 2), ("wait", 0, 2), ("cp", 3, 3), ("down", 0, 0)],
+)
+def test_only_an_invalid_chaos_run_exits_with_1(tmp_path, failing, ended, code):
+    (tmp_path / "docker").write_text(f'#!/bin/sh\ncase " $* " in *" {failing} "*) exit 1;; esac\necho {ended}\n')
+    (tmp_path / "docker").chmod(0o755)
+    assert subprocess.call([FOLDER / "chaos.sh"], cwd=tmp_path, env={"PATH": f"{tmp_path}:{os.defpath}"}) == code
 
 
 def test_each_shard_has_its_own_members_ports_and_volumes():
