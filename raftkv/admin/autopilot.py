@@ -246,6 +246,8 @@ def _check_restart(leader: _Report, health: Health, node_id: str) -> None:
         raise RaftKVError(f"{node_id} is not a member; the members are: {', '.join(members)}")
     voters = [name for name, item in members.items() if item["voter"]]
     is_growing = any(item["promote"] for item in members.values())
-    refusal = restart_refusal(node_id, voters, health.running, is_growing=is_growing)
+    refusal = restart_refusal(
+        node_id, voters, health.running, is_growing=is_growing, keeps_data=True, broken_links=health.broken_links
+    )
     if refusal and node_id in health.running:
         raise BusyError(f"{node_id} must not restart now: {refusal}")

@@ -48,6 +48,8 @@ MISSES_MAX: Final = 3
 
 HEALTHY, STALLED, CUT_OFF = 0, 3, 5
 """The values of :attr:`PlacementReport.health` that are not the code of a problem."""
+ALSO_STALLED: Final = 128
+"""The bit that replaces :data:`STALLED` if there is a problem to report as well."""
 DRAINING: Final = KINDS["stopping"].code
 _CANNOT_LEAD: Final = {STALLED: "its disk has stalled recently", CUT_OFF: "it cannot reach the leader or a majority"}
 _KIND_OF: Final = dict.fromkeys([HEALTHY, *_CANNOT_LEAD], "") | {kind.code: name for name, kind in KINDS.items()}
@@ -75,13 +77,14 @@ class Peer:
 
     @property
     def problem(self) -> str:
-        return _KIND_OF.get(self.health, "unknown")
+        return _KIND_OF.get(self.health & ~ALSO_STALLED, "unknown")
 
     def why_not_ready(self) -> str:
         """Return why it should not lead according to its last report, or an empty string."""
         if not is_healthy(self.problem):
             return KINDS[self.problem].summary
-        return _CANNOT_LEAD.get(self.health) or ("" if self.keeps_up else KINDS["lagging"].summary)
+        health = STALLED if self.health & ALSO_STALLED else self.health
+        return _CANNOT_LEAD.get(health) or ("" if self.keeps_up else KINDS["lagging"].summary)
 
 
 _UNKNOWN: Final = Peer()
@@ -220,6 +223,10 @@ class Placement:
         is_behind = peer.misses >= MISSES_MAX or (strict and (not peer.keeps_up or peer.health == CUT_OFF))
         return most_serious([peer.problem, "lagging"]) if is_behind else peer.problem
 
+    def is_silent(self, name: str) -> bool:
+        """Return whether there is no recent report from a peer whose release sends them."""
+        return self.understands(name) and not self._is_fresh(self._peers.get(name, _UNKNOWN))
+
     def rank(self, name: str) -> int:
         """Rank a voter as the successor of this leader, which has to give up leadership now.
 
@@ -294,7 +301,7 @@ class Placement:
         if core.apply_paused or core.state_invalid:
             return KINDS["paused"].code  # at once, before the server has noticed
         if now < self._stalled_until:
-            return STALLED
+            return KINDS[problem].code | ALSO_STALLED if problem else STALLED
         linked = sum(peer.hears_us and self._is_fresh(peer) for name, peer in self._peers.items() if name in core.peers)
         has_leader = core.is_leader or self._election.has_leader_contact
         if not (has_leader and core.is_majority(linked)):

@@ -5,7 +5,7 @@ Commands, probes, metrics, the console, autopilot and the operator only collect 
 
 from raftkv.health.cluster import DEGRADED, FAILED, HEALTHY, UNAVAILABLE, Health, Report, assess, best_view
 from raftkv.health.member import KINDS, Effect, Problem, find_problems, is_healthy, most_serious, why_not_serving
-from raftkv.health.restarts import restart_refusal
+from raftkv.health.restarts import has_recovered, restart_refusal
 from raftkv.health.shards import assess_shards
 
 __all__ = [
@@ -22,6 +22,7 @@ __all__ = [
     "assess_shards",
     "best_view",
     "find_problems",
+    "has_recovered",
     "is_healthy",
     "most_serious",
     "restart_refusal",

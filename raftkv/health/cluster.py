@@ -1,14 +1,13 @@
 """Derives the health of a Raft group from the reports of any of its members.
 
-The leader's report is enough for the verdict, because members tell each other their most serious problem. The reports
-of the others add the details, and cover releases that do not.
+The leader's report is enough for the verdict, because members tell each other their links and their most serious
+problem. The reports of the others add the details, and cover releases that do not.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from itertools import combinations
 from typing import Any, Final, Literal
 
 from raftkv.health.member import LAG_MAX, Effect, Problem, find_problems, is_healthy, most_serious
@@ -45,9 +44,6 @@ class Report:
             return [*map(Problem.parse, self.status["problems"])]
         return find_problems(self.info | self.status)
 
-    def has_link_to(self, node: str) -> bool:
-        return all(member["connected"] for member in self.membership["members"] if member["node"] == node)
-
     @property
     def is_leader(self) -> bool:
         """Whether this node is the leader, inferred from the fact that only a leader reports lag.
@@ -71,6 +67,8 @@ class Health:
     """Problems that do not affect the verdict: zones, timeouts, the leader's place and autopilot's progress."""
     running: dict[str, str] = field(default_factory=dict)
     """The kind of the most serious problem, or an empty string, for each member that takes part in Raft."""
+    broken_links: list[tuple[str, str]] = field(default_factory=list)
+    """The pairs of running members that cannot reach each other."""
     membership: Fields = field(default_factory=dict)
     """RAFT.MEMBERS with a ``state`` for each member."""
     has_backups: bool = False
@@ -149,11 +147,12 @@ def assess(reports: Sequence[Report]) -> Health:
             (outages or problems).insert(0, reason)
         elif not (item.kind in _BLOCKING and outages):
             (backup_problems if item.effect is Effect.BACKUP else problems).append(reason)
-    unlinked = _missing_links([by_node[name] for name in running if name in by_node])
+    unlinked = _broken_links(reports, running)
     serving = [member["node"] for member in members if member["node"] in by_node and member["state"] != "halted"]
     return Health(
         outages=outages,
-        problems=problems + unlinked,
+        problems=problems + [f"{a} has no link to {b}" for a, b in unlinked],
+        broken_links=unlinked,
         backup_problems=backup_problems,
         warnings=_warnings(view, reports),
         running=running,
@@ -185,12 +184,13 @@ def _reporters(found: dict[str, list[Problem]]) -> dict[Problem, list[str]]:
     return reporters
 
 
-def _missing_links(reports: Sequence[Report]) -> list[str]:
-    return [
-        f"{a.node} has no link to {b.node}"
-        for a, b in combinations(reports, 2)
-        if not (a.has_link_to(b.node) and b.has_link_to(a.node))
-    ]
+def _broken_links(reports: Sequence[Report], running: Collection[str]) -> list[tuple[str, str]]:
+    pairs: list[list[str]] = []
+    for report in reports:
+        if report.node in running or not report.node:
+            pairs += [[report.node, item["node"]] for item in report.membership["members"] if not item["connected"]]
+            pairs += [link.split() for link in report.membership.get("broken_links", ())]
+    return sorted({(min(pair), max(pair)) for pair in pairs if all(name in running for name in pair)})
 
 
 def _warnings(view: Report, reports: Sequence[Report]) -> list[str]:

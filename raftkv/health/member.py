@@ -31,7 +31,7 @@ class Kind(NamedTuple):
     """A kind of problem."""
 
     code: int
-    """Its number in the reports between members, which must never change. Placement uses 0, 3 and 5."""
+    """Its number in the reports between members, which must never change. Placement uses 0, 3, 5 and the top bit."""
     effect: Effect
     summary: str
 
@@ -43,11 +43,16 @@ KINDS: Final = {
     "data_loss": Kind(8, Effect.NOT_SERVING, "its shard has lost its data"),
     "not_member": Kind(9, Effect.NOT_SERVING, "it has not joined"),
     "stopping": Kind(1, Effect.UNHEALTHY, "it is shutting down"),
-    "digest_conflict": Kind(10, Effect.UNHEALTHY, "digest conflict between the replicas"),
+    "disputed_copy": Kind(
+        25, Effect.UNHEALTHY, "it holds a copy of a disputed state; run RAFT.REPAIR on it, naming a correct member"
+    ),
     "may_lack_entries": Kind(11, Effect.UNHEALTHY, "it may have lost entries, and has not caught up with a leader"),
     "stalled": Kind(12, Effect.UNHEALTHY, "its disk has stalled"),
     "lagging": Kind(13, Effect.UNHEALTHY, "it is catching up"),
+    "unknown": Kind(255, Effect.UNHEALTHY, "it has a problem that this release does not know"),
+    # Restart permits excuse the next two, so they must not hide any of the above.
     "disk_full": Kind(4, Effect.UNHEALTHY, "its disk is full"),
+    "digest_conflict": Kind(10, Effect.UNHEALTHY, "digest conflict between the replicas"),
     "incarnation_conflict": Kind(14, Effect.ATTENTION, "a peer belongs to another incarnation of the cluster"),
     "lost_transactions": Kind(30, Effect.ATTENTION, "another shard has lost its parts of transactions"),
     "bootstrapping": Kind(15, Effect.ATTENTION, "it waits for the other founders"),
@@ -60,7 +65,6 @@ KINDS: Final = {
     "backup_late": Kind(22, Effect.BACKUP, "no backup has succeeded for two intervals"),
     "restore_test_failed": Kind(23, Effect.BACKUP, "the last restore test failed"),
     "listing_failed": Kind(24, Effect.BACKUP, "the backups or the archive cannot be listed or pruned"),
-    "unknown": Kind(255, Effect.UNHEALTHY, "it has a problem that this release does not know"),
 }
 """The kinds of problems by name, the most serious first."""
 
@@ -116,6 +120,7 @@ def find_problems(fields: Mapping[str, Any]) -> list[Problem]:
         return f"{KINDS[kind].summary}: {cause}" if cause else ""
 
     own = f"{fields.get('node')} "  # alarms are replicated, so each member lists those of all
+    copies = fields.get("digest_conflict", "").partition("copied from a leader:")[2].split()
     unapplied = number("commit_index") - number("applied_index")
     lag_s = number("archive_lag_seconds")
     lag_s_max = fields.get("archive_file_s", ASSUMED_FILE_S) + ARCHIVE_GRACE_S
@@ -127,6 +132,7 @@ def find_problems(fields: Mapping[str, Any]) -> list[Problem]:
         "data_loss": fields.get("data_loss"),
         "not_member": fields.get("not_member"),
         "digest_conflict": explained("digest_conflict", fields.get("digest_conflict")),
+        "disputed_copy": fields.get("node") in copies,
         "may_lack_entries": number("may_lack_entries"),
         "stalled": number("stalled"),
         "lagging": unapplied > LAG_MAX and f"{unapplied:.0f} committed entries are not applied",

@@ -28,6 +28,7 @@ from raftkv.server.disk import (
     SaveTracker,
 )
 from raftkv.server.faults import FaultInjector
+from raftkv.server.link_reports import LinkReports
 from raftkv.server.memory import Cursors, MemoryBudget
 from raftkv.server.plugins import PluginService
 from raftkv.server.pubsub import PubSub
@@ -79,6 +80,8 @@ class Node(Protocol):
     """40 hex digits, new at every start."""
     saves: SaveTracker
     """Snapshots of this node."""
+    link_reports: LinkReports
+    """The state of the links between the members."""
     integrity: Integrity
     """Compares state digests between replicas, replaces a diverged state, and lists values that cannot be
     serialized.

@@ -176,6 +176,7 @@ class ServerNode:
         self.backups = group.backups
         self.replicas = group.replicas
         self.archiver = group.archiver
+        self.link_reports = group.link_reports
         self.integrity = group.integrity
         self.memory = group.memory
         self.cursors = group.cursors

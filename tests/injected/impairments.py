@@ -43,6 +43,10 @@ def _impair(context, argv):
             replica.core.apply_paused = "a test" * on
         case "lagging":
             replica.core.engine.gate = SimpleNamespace(admits=lambda *_: False) if on else None
+        case "mute_to_n2":  # as behind a proxy that keeps the connection open and passes nothing
+            replica.placement.understands = lambda peer: not (on and peer == "n2")
+        case "stalled_recently":
+            replica.placement._stalled_until = replica.core.monotonic() + 600 * on
         case "snapshot_failed":
             node.saves.last_ok = not on
         case _:

@@ -28,7 +28,7 @@ from raftkv.consensus.membership.manager import Done, Membership
 from raftkv.consensus.placement import Placement
 from raftkv.consensus.replication import Replication
 from raftkv.errors import BusyError, RaftKVError
-from raftkv.health import KINDS, is_healthy, restart_refusal
+from raftkv.health import KINDS, has_recovered, is_healthy, restart_refusal
 from raftkv.replicator import Add, AutopilotStatus, Promote, Remove
 
 STABLE_S: Final = 5.0
@@ -50,6 +50,8 @@ class Autopilot:
         self.stable_s = max(STABLE_S, 2 * core.timing.election_max_s)
         self.boot_of: Callable[[str], str] = lambda _member: ""
         """Returns the id of a member's current process, or an empty string if it is unknown."""
+        self.broken_links: Callable[[], list[tuple[str, str]]] = list
+        """Returns the pairs of members that cannot reach each other."""
         self._term = -1
         self._due_index = self._next_due_index = 0
         """The commit index at the last two samples. A healthy member holds the older one."""
@@ -88,8 +90,8 @@ class Autopilot:
         # A readmitted learner is under repair until it is promoted.
         return "" if kind == "repairing" and member not in self._core.voters else kind
 
-    def _is_healthy(self, member: str, *, strict: bool = False) -> bool:
-        return self._is_running(member) and is_healthy(self._kind_of_problem(member, strict=strict))
+    def _is_healthy(self, member: str) -> bool:
+        return self._is_running(member) and is_healthy(self._kind_of_problem(member))
 
     def _problem(self, member: str) -> str:
         """Return why a member is not stable, or an empty string."""
@@ -185,14 +187,17 @@ class Autopilot:
         self._sample(self._core.monotonic())
         is_growing = len(latest.desired) > len(latest.voters) or any(item.promote for item in latest.members)
         running = {name: self._kind_of_problem(name, strict=True) for name in filter(self._is_running, latest.ids)}
-        if refusal := restart_refusal(member, latest.voters, running, is_growing=is_growing):
+        if refusal := restart_refusal(
+            member, latest.voters, running, is_growing=is_growing, keeps_data=True, broken_links=self.broken_links()
+        ):
             raise BusyError(f"{member} must not restart now: {refusal}")
 
     def _has_ended(self, permit: Permit, now: float) -> bool:
         if permit != self._permit:
             self._permit, self._permit_until = permit, now + PERMIT_S
         has_restarted = self.boot_of(permit.node_id) not in {"", permit.boot}
-        return now >= self._permit_until or (has_restarted and self._is_healthy(permit.node_id, strict=True))
+        is_back = self._is_running(permit.node_id) and has_recovered(self._kind_of_problem(permit.node_id, strict=True))
+        return now >= self._permit_until or (has_restarted and is_back)
 
     def status(self) -> AutopilotStatus:
         latest = self._membership.latest

@@ -107,6 +107,7 @@ def membership_fields(node: Node) -> dict[bytes, Reply]:
         b"configuration_index": status.configuration_index,
         b"changing": int(status.changing),
         b"members": [_member_fields(member, status) | _versions(member, status, node) for member in members(node)],
+        b"broken_links": [" ".join(link).encode() for link in node.link_reports.broken()],
         b"heartbeat_ms": node.settings.heartbeat_ms,
         b"eventual_databases": list(node.machine.eventual),
         b"cluster_version": node.machine.cluster_version,

@@ -32,6 +32,7 @@ from raftkv.server.group.group_telemetry import GroupTelemetry
 from raftkv.server.group.raft_setup import make_replica
 from raftkv.server.group.replica_service import ReplicaService
 from raftkv.server.handover import HandoverListener
+from raftkv.server.link_reports import LinkReports
 from raftkv.server.memory import Cursors, MemoryBudget, MemoryManager
 from raftkv.server.process import ProcessServices
 from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardRelay
@@ -155,6 +156,7 @@ class RaftGroup(Component):
             settings, raft, machine, self._time, submit, lambda: self.memory.free_bytes, self._memory_use, log
         )
         self.catalog = CatalogService(self.shards, self.acl_replicator)
+        self.link_reports = LinkReports(raft, clock.monotonic)
         self.move_hold = MoveHold(clock.monotonic)
         self.shards.control.mover.may_start_move = self.move_hold.allows_moves
         self.eventual = EventualLoader(
@@ -179,6 +181,7 @@ class RaftGroup(Component):
             Periodic(self.tier.step),
             Periodic(self.readers.step),
             self.cursors,
+            self.link_reports,
             MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),
             self.pubsub,
             self._notifications,

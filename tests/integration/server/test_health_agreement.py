@@ -75,7 +75,9 @@ class Surfaces:
 
 @pytest.fixture
 def surfaces(make_cluster):
-    return Surfaces(make_cluster(start=False, disk_stall_ms=0, election_timeout_ms=1000), impairments.install)
+    return Surfaces(
+        make_cluster(start=False, faults="yes", disk_stall_ms=0, election_timeout_ms=1000), impairments.install
+    )
 
 
 def test_a_problem_with_copies_degrades_the_cluster_and_blocks_no_restart(surfaces):
@@ -106,6 +108,22 @@ def test_an_unhealthy_member_degrades_the_cluster_and_blocks_the_restart_of_anot
     wait_until(lambda: not surfaces.refusal("n3"), "the unhealthy member may restart")
 
 
+def test_a_broken_link_between_followers_degrades_the_cluster_and_keeps_the_leader_running(surfaces):
+    for cut, heal in (("FAULT CUT n2", "FAULT HEAL"), ("IMPAIR mute_to_n2 1", "IMPAIR mute_to_n2 0")):
+        ask(surfaces.cluster, *cut.split(), at=2)
+        surfaces.agree("degraded")
+        wait_until(lambda: b"n2 has no link to n3" in ask(surfaces.cluster, "RAFT.SHARDS", "STATUS"), "the reason")
+        wait_until(lambda: "n2 has no link to n3" in surfaces.refusal("n1"), "the refusal")
+        ask(surfaces.cluster, *heal.split(), at=2)
+        surfaces.agree("healthy")
+
+
+def test_a_past_stall_hides_no_problem(surfaces):
+    for kind in ("stalled_recently", "backup_failing"):
+        ask(surfaces.cluster, "IMPAIR", kind, 1, at=2)
+    surfaces.agree("degraded")
+
+
 def test_rejected_writes_make_the_cluster_unavailable(surfaces):
     ask(surfaces.cluster, "CONFIG", "SET", "disk-high-bytes", 1 << 40, "disk-low-bytes", 1 << 40, at=2)
     surfaces.agree("unavailable")
@@ -126,7 +144,12 @@ def test_a_digest_conflict_degrades_the_cluster_until_it_is_repaired(make_cluste
     wait_until(lambda: has_conflict() == {True}, "the conflict")
     surfaces.agree("degraded")
     assert "digest conflict" in check_health(surfaces.endpoints[1]).reasons[0]
-    wait_until(lambda: "n2 is unhealthy: digest conflict" in surfaces.refusal("n1"), "the refusal")
+    wait_until(lambda: not surfaces.refusal("n2"), "a permit, as for an upgrade")
+    cluster.stop(1)
+    cluster.start(1)
+    cluster.wait_ready()
+    wait_until(lambda: has_conflict() == {True}, "the conflict after the restart")
+    wait_until(lambda: not surfaces.refusal("n1"), "the next permit")
     ask(cluster, "RAFT.REPAIR", "n1", at=1)
     wait_until(lambda: has_conflict() == {False}, "the repair")
     surfaces.agree("healthy")

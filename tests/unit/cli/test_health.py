@@ -15,7 +15,7 @@ from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.cluster import survey
 from raftkv.cli.cluster.members import health_text
 from raftkv.consensus import placement
-from raftkv.health import KINDS, Report, assess, restart_refusal
+from raftkv.health import KINDS, Report, assess, find_problems, most_serious, restart_refusal
 from tests.unit.cli.test_cluster import group, member
 
 DEAD = member("n4", "learner", connected=0)
@@ -97,6 +97,32 @@ def test_members_with_full_disks_may_restart_in_turn():
     assert not restart_refusal("n1", voters, full, is_growing=False)
     assert restart_refusal("n1", voters, full | {"n1": ""}, is_growing=False)
     assert restart_refusal("n1", voters, full | {"n2": "lagging"}, is_growing=False)
+
+
+def test_a_digest_conflict_holds_back_only_what_risks_the_quorum_or_the_data():
+    def refusal(keeps_data=True, **more):
+        running = {
+            name: most_serious(
+                [item.kind for item in find_problems({"node": name, "digest_conflict": "x"} | more.get(name, {}))]
+            )
+            for name in ("n1", "n2", "n3")
+        }
+        return restart_refusal("n1", running, running, is_growing=False, keeps_data=keeps_data)
+
+    assert not refusal()
+    assert not refusal(n1={"alarms": ["n1 NOSPACE"]})
+    assert "digest conflict" in refusal(keeps_data=False)
+    assert "lost entries" in refusal(n2={"may_lack_entries": 1})
+    assert "RAFT.REPAIR" in refusal(n1={"digest_conflict": "x; copied from a leader: n1"})
+
+
+def test_a_restart_must_leave_a_voter_with_links_to_a_majority():
+    def refusal(node, count):
+        running = {f"n{number + 1}": "" for number in range(count)}
+        return restart_refusal(node, running, running, is_growing=False, broken_links=[("n2", "n3")])
+
+    assert refusal("n1", 3).endswith("n2 has no link to n3")
+    assert refusal("n2", 3) == refusal("n1", 5) == ""
 
 
 def test_every_kind_of_problem_has_its_own_code_and_is_documented():

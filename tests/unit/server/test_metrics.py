@@ -118,6 +118,7 @@ def node():
         clock=SimpleNamespace(monotonic=lambda: 12.5),
         started=2.0,
         recovery=SimpleNamespace(seconds={"log": 0.5, "snapshot": 1.5}),
+        link_reports=SimpleNamespace(broken=list),
         integrity=SimpleNamespace(verified_age_s=1.0, digest_cpu_s=0.5, unresolved="", repairing=False, bad_values=[]),
         tls=SimpleNamespace(expiry={}, reload_error="", refusals={}),
     )

@@ -95,6 +95,7 @@ def node():
         eventual=None,
         plugins=SimpleNamespace(running=0),
         shards=SimpleNamespace(enabled=False, data_loss=""),
+        link_reports=SimpleNamespace(broken=list),
         integrity=SimpleNamespace(verified_age_s=1.0, digest_cpu_s=0.5, unresolved="", repairing=False, bad_values=[]),
         tls=SimpleNamespace(expiry={}, reload_error="", refusals={}),
     )

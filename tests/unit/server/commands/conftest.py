@@ -246,6 +246,7 @@ class FakeNode:
     pubsub: PubSub = field(default_factory=lambda: PubSub(PeerSubscriptions(None, lambda: (), None)))
     tracking: Tracking = field(init=False)
     member_drain: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(is_drained=lambda _: True))
+    link_reports: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(broken=list))
     integrity: SimpleNamespace = field(
         default_factory=lambda: SimpleNamespace(repairing=False, unresolved="", bad_values=[])
     )

@@ -53,6 +53,7 @@ class TestMembers:
             b"term": 7,
             b"configuration_index": 42,
             b"changing": 1,
+            b"broken_links": [],
             b"heartbeat_ms": 50,
             b"eventual_databases": [],
             b"cluster_version": 3,
