@@ -135,7 +135,7 @@ def assess(reports: Sequence[Report]) -> Health:
         if detail:
             problems.append(f"{'' if member['voter'] else 'learner '}{name} is {state}: {detail}")
         found[name] = [item for item in listed if not detail or item.effect < Effect.UNHEALTHY]
-    outage = _outage(view, members, reports, confirmed=confirmed)
+    outage = _outage(view, members, reports, confirmed=confirmed) or _stalled_quorum(members, running)
     outages = [outage] if outage else []
     outages += [f"writes that need disk space are rejected: {alarm}" for alarm in view.status.get("alarms", ())]
     outages += [item.text for item in view.problems if item.kind in {"memory_full", "data_loss"}]
@@ -283,3 +283,10 @@ def _outage(view: Report, members: list[Fields], reports: Sequence[Report], *, c
     if not confirmed and view.confirmed is not None:
         return f"leader {leader} gets no confirmation from a quorum; check the members' links and disks"
     return ""
+
+
+def _stalled_quorum(members: list[Fields], running: dict[str, str]) -> str:
+    """A member with a stalled disk stores nothing, but confirms read barriers and may still name a former leader."""
+    voters = [member["node"] for member in members if member["voter"]]
+    storing = sum(name in running and running[name] != "stalled" for name in voters)
+    return "" if 2 * storing > len(voters) else f"quorum lost: {storing} of {len(voters)} voters can write to disk"

@@ -8,6 +8,8 @@ from typing import Any, Final, NamedTuple
 
 LAG_MAX: Final = 1000
 """The number of log entries by which a member may be behind."""
+EVENTUAL_BEHIND_S_MAX: Final = 60
+"""How long a member may lack a connected peer's writes to eventual databases."""
 ARCHIVE_GRACE_S: Final = 60
 """How much longer than ``archive_file_s`` a write may wait to be archived."""
 ASSUMED_FILE_S: Final = 240
@@ -59,6 +61,8 @@ KINDS: Final = {
     "memory_full": Kind(16, Effect.ATTENTION, "writes that need memory are rejected (OOM)"),
     "bad_values": Kind(17, Effect.ATTENTION, "it holds values that cannot be saved; see RAFT.STATUS bad_values"),
     "snapshot_failed": Kind(18, Effect.ATTENTION, "its last snapshot failed; its log gives the cause"),
+    "tls_invalid": Kind(26, Effect.ATTENTION, "its TLS files must be replaced before it restarts"),
+    "eventual_behind": Kind(27, Effect.ATTENTION, "its eventual databases are behind; check the members' clocks"),
     "archive_failing": Kind(19, Effect.BACKUP, "archiving fails"),
     "archive_late": Kind(20, Effect.BACKUP, "the archive is late"),
     "backup_failing": Kind(21, Effect.BACKUP, "the last scheduled backup failed"),
@@ -143,6 +147,8 @@ def find_problems(fields: Mapping[str, Any]) -> list[Problem]:
         "memory_full": number("memory_full") and explained("memory_full", "delete keys or raise maxmemory"),
         "bad_values": bool(fields.get("bad_values")),
         "snapshot_failed": fields.get("rdb_last_bgsave_status") == "err",
+        "tls_invalid": explained("tls_invalid", fields.get("tls_error")),
+        "eventual_behind": number("eventual_behind_s") > EVENTUAL_BEHIND_S_MAX,
         "archive_failing": explained("archive_failing", fields.get("archive_error")),
         "archive_late": lag_s > lag_s_max and f"the archive is {lag_s:.0f} s behind",
         "backup_failing": explained("backup_failing", fields.get("backup_error")),

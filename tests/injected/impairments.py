@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 from chaos.patches import inject
@@ -47,6 +48,8 @@ def _impair(context, argv):
             replica.placement.understands = lambda peer: not (on and peer == "n2")
         case "stalled_recently":
             replica.placement._stalled_until = replica.core.monotonic() + 600 * on
+        case "tls_invalid":
+            node.tls.expiry["tls_cert_file"] = datetime(2000 if on else 3000, 1, 1, tzinfo=UTC)
         case "snapshot_failed":
             node.saves.last_ok = not on
         case _:

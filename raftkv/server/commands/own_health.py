@@ -60,9 +60,27 @@ def _fields(node: Node) -> dict[str, Any]:
         "memory_full": node.machine.memory.full,
         "bad_values": node.integrity.bad_values,
         "rdb_last_bgsave_status": "ok" if node.saves.last_ok else "err",
+        "tls_error": node.tls.reload_error or _expired_certificates(node),
+        "eventual_behind_s": _eventual_behind_s(node),
         "archive_file_s": node.settings.archive_file_s,
         **backup_fields(node, status),
     }
+
+
+def _expired_certificates(node: Node) -> str:
+    """Open connections outlive a certificate, so nothing else shows its end. A bundle may contain expired CAs."""
+    return "; ".join(
+        f"{name} expired at {end}"
+        for name, end in node.tls.expiry.items()
+        if not name.endswith("ca_cert_file") and 1000 * end.timestamp() <= node.clock.wall_ms()
+    )
+
+
+def _eventual_behind_s(node: Node) -> float:
+    if node.eventual is None or not node.machine.eventual:
+        return 0.0
+    clocks = [peer.clock_ms for peer in node.eventual.replicator.peers.values() if peer.up and peer.clock_ms]
+    return (node.clock.wall_ms() - min(clocks)) / 1000 if clocks else 0.0
 
 
 def _how_to_join(node: Node, status: ReplicationStatus) -> str:

@@ -80,8 +80,8 @@ def surfaces(make_cluster):
     )
 
 
-def test_a_problem_with_copies_degrades_the_cluster_and_blocks_no_restart(surfaces):
-    for kind in ("snapshot_failed", *impairments.BACKUP_FIELDS):
+def test_a_problem_with_copies_or_certificates_degrades_the_cluster_and_blocks_no_restart(surfaces):
+    for kind in ("snapshot_failed", "tls_invalid", *impairments.BACKUP_FIELDS):
         ask(surfaces.cluster, "IMPAIR", kind, 1, at=2)
         surfaces.agree("degraded")
         wait_until(lambda: not surfaces.refusal("n2"), f"a permit despite {kind}")

@@ -62,6 +62,8 @@ def follower(name, status=None, confirmed=False, **fields):
             "degraded: n1 reports: archiving fails: no space",
         ),
         ([leader(member("n4", problem="stalled"))], "degraded: n4 reports: its disk has stalled"),
+        ([leader(member("n4", problem="stalled"), status={"stalled": 1})], "unavailable: quorum lost: 2 of 4"),
+        ([leader(status={"eventual_behind_s": 61})], "degraded: n1 reports: its eventual databases are behind"),
         ([leader(member("n4", last_contact_ms=2000))], "degraded: n4 is unresponsive"),
         ([leader(member("n4", last_contact_ms=2000), heartbeat_ms=1000)], "healthy"),
     ],

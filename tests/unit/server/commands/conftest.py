@@ -247,6 +247,7 @@ class FakeNode:
     tracking: Tracking = field(init=False)
     member_drain: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(is_drained=lambda _: True))
     link_reports: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(broken=list))
+    tls: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(expiry={}, reload_error=""))
     integrity: SimpleNamespace = field(
         default_factory=lambda: SimpleNamespace(repairing=False, unresolved="", bad_values=[])
     )
