@@ -1,7 +1,8 @@
 # Runs `raftkv chaos` against five nodes, with all peer and client connections going through toxiproxy. It writes a report,
 # and the exit code is the verdict:
 #
-#   docker/chaos.sh
+#   docker compose -f docker/compose.chaos.yaml up --exit-code-from chaos
+#   docker/chaos.sh  # the same, but Compose's own errors exit with 2 instead of 1, which means INVALID
 #
 # Or leave the cluster running and test it from the host, which can also kill and pause containers:
 #
