@@ -32,6 +32,7 @@ REDUNDANT_SYNCS: Final = {
     "close: sync segment": "the closing mark only distinguishes corruption in the last round from a torn write",
     "set aside: syncdir damaged-1": "damaged data is kept only for inspection; the node resynchronizes from its peers",
     "open stopped directory: syncdir n1": "every change to a stopped node's directory rewrites and syncs its identity",
+    "prune archive: sync part": "only the name of the pruning marker is read",
 }
 """The failpoints whose sync can be omitted without data loss, each with the reason."""
 
