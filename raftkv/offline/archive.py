@@ -57,10 +57,11 @@ class Inventory:
 
 
 def _lost_start(found: Coverage) -> Iterator[tuple[str, str]]:
-    """Notice that the oldest file is gone. Retention would have deleted all up to a base."""
+    """Notice that the oldest file is gone. Retention would have deleted all up to one of the archive's own bases."""
     for run in [run for run in found.runs if run.entries][:1]:
         first, last = run.entries[0].first, run.entries[0].last
-        if 1 < first <= last <= run.first and all(gap.last != first - 1 for gap in found.gaps):
+        is_cut = any(base.index < last and base.path.startswith(run.path) for base in run.bases)
+        if first > 1 and not is_cut and all(gap.last != first - 1 for gap in found.gaps):
             yield found.path, f"the files before entry {first} are missing"
 
 

@@ -58,7 +58,7 @@ def protect_by_time(original):
 
 def wait_for_base(original):
     def continue_run(self, view, now):
-        (Archiver._step_base if self._base_retry.error else original)(self, view, now)
+        (Archiver._step_base if self._base_retry.error and not view.needs_base_from else original)(self, view, now)
 
     return continue_run
 

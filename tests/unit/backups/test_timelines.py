@@ -318,6 +318,13 @@ def test_a_restore_test_with_another_key_names_the_setting(tmp_path):
         restore_and_compare(RestoreTest(leader.destination, 1, 0, bytes(key)), lambda: 5)
 
 
+def test_verify_reports_a_lost_first_file_although_the_next_spans_a_backup(tmp_path):
+    Leader(tmp_path).archive().set(1).back_up(keep=2).set(2).archive(bases=False)
+    min(tmp_path.glob("*/log/*.entries")).unlink()
+    (problem,) = Inventory(str(tmp_path), Storage()).verify()
+    assert problem["reason"] == "the files before entry 2 are missing"
+
+
 def test_verify_reports_a_damaged_claim(tmp_path):
     Leader(tmp_path).archive()
     (claim,) = tmp_path.glob("*/claims/*")
