@@ -69,6 +69,8 @@ def pod_spec(spec: ClusterSpec, container: Json, secrets: dict[str, tuple[str, s
         "tolerations": list(spec.tolerations),
         "imagePullSecrets": [{"name": name} for name in spec.image_pull_secrets],
         "serviceAccountName": spec.service_account_name,
+        # The API server fills in this alias. Unless the operator owns it too, a removed name comes back from it.
+        "serviceAccount": spec.service_account_name,
     }
     return {
         "automountServiceAccountToken": False,
