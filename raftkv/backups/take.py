@@ -37,6 +37,7 @@ TRANSFERS_MAX: Final = 2
 KEEP_ALIVE_S: Final = 10.0
 """How often a shard that waits for its turn is read from, so that it keeps its snapshot."""
 
+_REMEDY: Final = "try again, unless raftkv shards status reports lost transactions"
 _STALE_REMEDY: Final = "leave out --stale, or run RAFT.SNAPSHOT on the leader of each shard while nothing spans shards"
 
 
@@ -108,7 +109,7 @@ def save_shards(
                 return _save_shards_once(find_shards(), folder, storage, options)
         except (OwnershipError, InconsistentError) as error:
             if attempt == ATTEMPTS or options.stale:
-                remedy = _STALE_REMEDY if options.stale else "try again"
+                remedy = _STALE_REMEDY if options.stale else _REMEDY
                 raise RaftKVError(f"{error.message}. Nothing was written; {remedy}") from None
         attempt += 1
 

@@ -24,13 +24,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from xxhash import xxh32_hexdigest
-
 FOREIGN_INCARNATION: Final = "foreign incarnation"
 """The reason for refusing a peer of another incarnation."""
 SUPERSEDED: Final = "superseded incarnation"
 """The refusal with which a founder that has halted for the first incarnation halts the other members of the second."""
 _DATED: Final = re.compile(r".*-(?P<kind>[fj])(?P<ms>[0-9a-f]{1,16})")
+REMOVED_SENT: Final = 8
 DISK_DIGITS: Final = 16
 """Disk ids are shortened to this length, so that those of the largest cluster fit into a handshake."""
 
@@ -47,10 +46,14 @@ class Ancestry:
     """The disk ids of the node and of the members that it knows."""
     is_founded: bool = False
     """Whether any configuration entry is known to be committed."""
-    committed_index: int = 0
-    """The index of the last such entry. Releases up to 0.2.0 send neither this field nor the next."""
     voters: tuple[str, ...] = ()
-    """The :func:`fingerprints` of the voters in the node's latest configuration."""
+    """The disk ids of the latest voters, as far as they are committed. Releases up to 0.2.0 end before this field."""
+    promoted: tuple[str, ...] = ()
+    """Those among them whose promotion may not be committed."""
+    removed: tuple[str, ...] = ()
+    """The disk ids of the last :data:`REMOVED_SENT` committed removals."""
+    last_term: int = 0
+    """The term of the node's last entry."""
 
     def conflicts_with(self, other: Ancestry) -> bool:
         """Return whether the two nodes belong to different incarnations."""
@@ -60,11 +63,6 @@ class Ancestry:
             return True
         return bool(self.disks and other.disks) and set(self.disks).isdisjoint(other.disks)
 
-    def can_elect_without(self, voters: Iterable[str]) -> bool:
-        """Return whether a majority of this node's voters and a majority of ``voters`` can be disjoint."""
-        ours, theirs = set(self.voters), set(fingerprints(voters))
-        return bool(ours and theirs) and len(ours | theirs) >= (len(ours) // 2 + 1) + (len(theirs) // 2 + 1)
-
     @classmethod
     def decode(cls, fields: object) -> Ancestry:
         """Read the fields from a JSON object in a handshake or a damage report."""
@@ -73,24 +71,25 @@ class Ancestry:
         return cls(
             str(fields.get("incarnation", "")),
             fields.get("is_committed") is True,
-            tuple(map(str, disks)),
+            _strings(disks),
             fields.get("is_founded") is True,
-            index if isinstance(index := fields.get("committed_index"), int) else 0,
-            tuple(map(str, voters)) if isinstance(voters := fields.get("voters"), list) else (),
+            _strings(fields.get("voters")),
+            _strings(fields.get("promoted")),
+            _strings(fields.get("removed")),
+            term if isinstance(term := fields.get("last_term"), int) else 0,
         )
 
 
 NO_ANCESTRY: Final = Ancestry()
 
 
+def _strings(items: object) -> tuple[str, ...]:
+    return tuple(map(str, items)) if isinstance(items, list) else ()
+
+
 def shorten(disks: Iterable[str]) -> tuple[str, ...]:
     """Return disk ids in the form of :attr:`Ancestry.disks`."""
     return tuple(sorted(disk[:DISK_DIGITS] for disk in disks if disk))
-
-
-def fingerprints(node_ids: Iterable[str]) -> tuple[str, ...]:
-    """Return short hashes of node ids, which fit into a handshake however long the ids are."""
-    return tuple(xxh32_hexdigest(node_id.encode()) for node_id in node_ids)
 
 
 def dated_disk_id(random: str, now_ms: int, *, joins: bool) -> str:

@@ -33,14 +33,15 @@ from raftkv.consensus.membership.configuration import CONFIGURATION, Change, Con
 from raftkv.consensus.membership.incarnation import (
     FOREIGN_INCARNATION,
     NO_ANCESTRY,
+    REMOVED_SENT,
     SUPERSEDED,
     Ancestry,
     describe_conflict,
     describe_superseded,
-    fingerprints,
     is_later_founder,
     shorten,
 )
+from raftkv.consensus.membership.later_voters import FORGOTTEN, describe_forgotten, why_outdated
 from raftkv.consensus.membership.readmission import Readmission, is_former
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.replicator import Promote, Remove, SetDesired
@@ -131,6 +132,8 @@ class Membership:
         self._waits_to_join = waits_to_join
         self._place_taken_until = 0.0
         self._foreign_until: dict[str, float] = {}
+        self._forgotten_until: dict[str, float] = {}
+        self._checked_term = 0
         self._incarnation_index = -1
         """The index of the entry that introduced the incarnation ID, if this process has applied it."""
         self._base = Configuration()
@@ -227,21 +230,29 @@ class Membership:
         disks = {member.disk for member in self.latest.members if member.disk}
         if not disks or not self._is_listed:
             return self.former_ancestry
+        voters = [member for member in self._committed.members if member.node_id in self.latest.voters]
         return Ancestry(
             self.latest.incarnation,
             bool(self.incarnation),
             shorten({*disks, self.disk}),
             self._committed.index > 0,
-            self._committed.index,
-            fingerprints(self.latest.voters),
+            shorten(member.disk for member in voters),
+            shorten(member.disk for member in voters if not member.voter),
+            shorten(self._committed.removed[-REMOVED_SENT:]),
+            self._core.log.last_term,
         )
 
     @property
     def incarnation_conflict(self) -> str:
-        """A description of the peers of another incarnation, with the remedy; empty if there are none."""
+        """A description of the peers of another incarnation or history, with the remedy; empty if there are none."""
         now = self._core.monotonic()
-        peers = sorted(peer for peer, until in self._foreign_until.items() if now < until)
-        return describe_conflict(peers) if peers else ""
+        for reports, describe in (
+            (self._foreign_until, describe_conflict),
+            (self._forgotten_until, describe_forgotten),
+        ):
+            if peers := sorted(peer for peer, until in reports.items() if now < until):
+                return describe(peers)
+        return ""
 
     def awaits_founders(self) -> bool:
         """Return whether this node would found the cluster, and may do so only together with every other founder."""
@@ -258,18 +269,11 @@ class Membership:
         return any(self._is_behind(handshake.ancestry) for handshake in self._handshakes.values())
 
     def outdated_voters(self) -> str:
-        """Return why this node must not lead, if a peer has committed later voters who can elect a second leader.
-
-        In Raft such a node gets no majority anyway. It does if its own voters run on old copies of their disks.
-        """
-        for peer in sorted(self._handshakes.keys() - self.rejected_peers):
-            theirs = self._handshakes[peer].ancestry
-            if theirs.committed_index > self.index > 0 and theirs.can_elect_without(self.latest.voters):
-                return (
-                    f"the election waits for the voters of {peer}, because this node's data is from before a change of "
-                    "members; start those voters, or see the runbook for quorum loss"
-                )
-        return ""
+        """Return why this node's configuration is too old for it to lead, or an empty string."""
+        peers = {
+            peer: (it.disk, it.ancestry) for peer, it in self._handshakes.items() if peer not in self.rejected_peers
+        }
+        return why_outdated(self.latest, self.disk, self._core.log.last_term, peers)
 
     def _is_behind(self, peer: Ancestry) -> bool:
         lacks_id = peer.is_committed and not self.incarnation and peer.incarnation != self.latest.incarnation
@@ -379,7 +383,11 @@ class Membership:
             self.record_peer(peer, disk, address, index, former, ancestry)
             if self._core.is_leader and self.outdated_voters():
                 self.step_down()  # before the link carries an append that would overwrite the peer's log
-        elif verdict == "foreign disk":
+        is_unlisted = verdict == "foreign disk" or (not verdict and self.latest.get(peer) is None)
+        if is_unlisted and self._core.is_leader and ancestry.voters and disk not in self.latest.removed:
+            self._forgotten_until[peer] = self._core.monotonic() + CONFLICT_S
+            return FORGOTTEN
+        if verdict == "foreign disk":
             known, listed = self.latest.require(peer), dict(self.latest.desired).get(peer)
             # Elsewhere it may be a second process with the same id, which must not take over when the member restarts.
             if listed is not None and address in {listed, known.address}:
@@ -396,7 +404,8 @@ class Membership:
         A removed node is refused only once its removal is committed. A member is refused if the latest configuration,
         committed or not, lists a different disk id for it. The disk id is not compared if the peer has a newer
         configuration than the local node. In that case, a log entry that the local node lacks may have registered the
-        peer's disk id. Indexes are comparable only within one incarnation, so that is checked first.
+        peer's disk id. A leader makes no such exception, because it would count that disk's acknowledgements.
+        Indexes are comparable only within one incarnation, so that is checked first.
         """
         if disk and disk in self._applied.removed:
             return "removed"
@@ -406,7 +415,7 @@ class Membership:
             return SUPERSEDED
         latest = self.latest
         known = latest.get(peer)
-        if known is None or not disk or known.disk == disk or index > latest.index:
+        if known is None or not disk or known.disk == disk or (index > latest.index and not self._core.is_leader):
             return ""
         if is_former(known, disk, former):
             return "repairing"
@@ -459,6 +468,13 @@ class Membership:
                 self.rejected_peers.add(peer)
                 self.on_peer_rejected(peer)
 
+    def _recheck_as_leader(self) -> None:
+        """Close the links of peers that wrongly count themselves as members. The next handshake tells them why."""
+        self._recheck_peers()
+        for peer, handshake in sorted(self._handshakes.items()):
+            if handshake.ancestry.voters and self.latest.get(peer) is None:
+                self.on_peer_rejected(peer)
+
     def on_refused(self, peer: str, reason: str) -> None:
         """Handle a member's refusal to admit this node."""
         reason, _, lost_disk = reason.partition(IN_PLACE_OF)
@@ -473,6 +489,8 @@ class Membership:
             self._on_foreign(peer)
             if lost_disk and self._was_founded_without(peer, lost_disk):
                 self.on_refused(peer, SUPERSEDED)
+        elif reason == FORGOTTEN:
+            self._forgotten_until[self._core.node_id] = self._core.monotonic() + CONFLICT_S
         elif reason == SUPERSEDED:
             self._supersede(peer)
             self._record_refusal(peer)
@@ -638,6 +656,9 @@ class Membership:
             self._track_catch_up(item)
         if not self.can_change:
             return
+        if self._checked_term != core.term:
+            self._checked_term = core.term
+            self._recheck_as_leader()
         self._register()
         readmit = self._readmission.next(self.latest)
         if readmit is not None:

@@ -107,7 +107,7 @@ def test_a_member_that_missed_the_rollback_of_the_others_keeps_its_data_aside(cl
 
 
 def grow(cluster, folder, *, copy_has_learners):
-    """Add two voters to a sole founder and take a lock. Return what takes the founder back to before that."""
+    """Add the spares as voters to a sole founder and take a lock. Return what takes the founder back to before that."""
     cluster.wait_founded()
     go_back = None if copy_has_learners else copy_disk(cluster, 0, folder)
     joiners = cluster.members[1:]
@@ -150,3 +150,19 @@ def test_a_copy_from_before_the_cluster_grew_yields_to_the_first_voter_that_it_m
     cluster.start(0)
     cluster.wait_converged()
     assert request(cluster, 0, "GET", "lock") == b"held"
+
+
+def test_a_cluster_that_has_continued_from_a_copy_reports_the_member_that_it_has_forgotten(make_cluster, tmp_path):
+    cluster = make_cluster(1, spares=1)
+    go_back = grow(cluster, tmp_path, copy_has_learners=False)
+    cluster.kill(1)
+    go_back()
+    cluster.start(0)
+    request(cluster, cluster.leader(), "INCR", "counter")
+    cluster.start(1)
+
+    def reports(node):
+        return "from before n2 joined" in (cluster.status(node) or {}).get("incarnation_conflict", "")
+
+    wait_until(lambda: reports(0) and reports(1), "a report on both nodes")
+    assert request(cluster, 0, "INCR", "counter") == 2

@@ -11,11 +11,12 @@ from raftkv.consensus.membership.configuration import MEMBERS_MAX, VOTERS_MAX, C
 from raftkv.consensus.membership.incarnation import (
     FOREIGN_INCARNATION,
     NO_ANCESTRY,
+    REMOVED_SENT,
     Ancestry,
     dated_disk_id,
-    fingerprints,
     shorten,
 )
+from raftkv.consensus.membership.later_voters import FORGOTTEN
 from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.transport.handshake import HANDSHAKE_BYTES_MAX, pack_message
@@ -64,6 +65,12 @@ def test_a_higher_configuration_index_does_not_admit_a_stranger():
     assert not leader.membership.incarnation_conflict
 
 
+def test_a_leader_does_not_count_a_disk_that_only_an_abandoned_history_lists():
+    membership, peer = Leader().membership, Ancestry(disks=("disk-1", "new"), voters=("disk-1", "new"))
+    assert membership.on_handshake("n2", "new", "db2:1", 99, (), peer) == FORGOTTEN
+    assert "from before n2 joined" in membership.incarnation_conflict
+
+
 def test_a_node_that_lacks_a_committed_id_must_not_lead():
     membership, peer = Leader().membership, Ancestry("x", True, ("disk-1",))
     assert membership.admit("n2", "disk-2", 9, (), peer) == FOREIGN_INCARNATION
@@ -84,24 +91,16 @@ def test_a_majority_of_pre_votes_is_not_always_enough(rule, elections):
         assert election.elections == expected
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "can"),
-    [
-        ("a", "ab", False),
-        ("a", "abc", True),
-        ("abc", "abcd", False),
-        ("abc", "abcde", True),
-        ("abc", "abd", True),
-        ("abc", "", False),
-    ],
-)
-def test_two_leaders_need_majorities_without_a_common_voter(old, new, can):
-    assert Ancestry(voters=fingerprints(new)).can_elect_without(old) == can
-
-
 def test_the_largest_cluster_leaves_room_in_the_handshake():
     ancestry = Ancestry(
-        "0" * 32, True, shorten(["f" * 32] * MEMBERS_MAX), True, 2**63, fingerprints(["n" * 64] * VOTERS_MAX)
+        "0" * 32,
+        True,
+        shorten(["f" * 32] * MEMBERS_MAX),
+        True,
+        shorten(["f" * 32] * VOTERS_MAX),
+        ("f" * 16,),
+        ("f" * 16,) * REMOVED_SENT,
+        2**63,
     )
     assert len(pack_message(asdict(ancestry))) < HANDSHAKE_BYTES_MAX / 2
 

@@ -37,8 +37,8 @@ class LossCheck:
         shards = [shard for shard in sorted(self._lost) if self._view.identity(shard).is_live]
         found = ", ".join(f"at least {self._lost[shard]:,} on shard {shard}" for shard in shards)
         return found and (
-            f"disks went back in time, and transactions that this shard has applied are lost elsewhere: {found}; mount "
-            "the current disks, or recover the cluster (docs/runbooks/quorum-loss.md)"
+            f"disks went back in time, and transactions that this shard has applied are lost elsewhere: {found}; "
+            "recover the cluster (docs/runbooks/quorum-loss.md)"
         )
 
     async def run(self) -> None:
