@@ -287,8 +287,8 @@ spec:
                     type: string
                     maxLength: 64
                     default: ''
-                  acceptEarlier:
-                    description: If that state was never stored, restore the last one before it.
+                  strict:
+                    description: Fail if that state was never stored, instead of restoring an earlier one.
                     type: boolean
                     default: false
                   credentialsSecret:

@@ -153,7 +153,7 @@ class RecoveryPoint:
             raise RaftKVError(
                 f"{RestoreTarget(stamp_ms=self._at_ms)} cannot be restored: {'; '.join(self._shortfalls)}. Nothing was "
                 f"written. Pass --to-time {format_timestamp(stored_ms)}, the last restorable time before it, or "
-                "--accept-earlier"
+                "leave out --strict"
             )
         for reason in self._shortfalls:
             self._warn(reason)

@@ -98,8 +98,8 @@ def restore(spec: ClusterSpec, request: Restore, shards: list[ShardNames], index
         words += ["--point", point]
     if request.to_time:
         words += ["--to-time", request.to_time]
-    if request.accept_earlier:
-        words.append("--accept-earlier")
+    if request.strict:
+        words.append("--strict")
     if request.identity_secret:
         secrets["identity"] = (request.identity_secret, "/etc/raftkv-identity")
         words += ["--identity", "/etc/raftkv-identity/identity"]

@@ -50,7 +50,7 @@ def advance(seen: Observation, record: Record, progress: Progress) -> tuple[Reco
     wanted = []
     for shard, name, job in zip(shards, names, found, strict=False):
         if job and (job.failed or (job.succeeded and not job.report)):
-            error = job.message.replace("--accept-earlier", "acceptEarlier: true").replace("--to-time", "toTime")
+            error = job.message.replace("--strict", "strict: true").replace("--to-time", "toTime")
             progress.waiting.append(
                 f"the restore failed; correct spec.restore, or delete the Job {name} to try again: {error}"
             )

@@ -99,7 +99,7 @@ class Restore(Section, frozen=True):
 
     source: Annotated[Address, _about("One backup, or the backup.to of another cluster.")]
     to_time: Annotated[str, _about("A time in RFC 3339. Empty: the newest state.", max_length=64)] = ""
-    accept_earlier: Annotated[bool, _about("If that state was never stored, restore the last one before it.")] = False
+    strict: Annotated[bool, _about("Fail if that state was never stored, instead of restoring an earlier one.")] = False
     credentials_secret: Annotated[str, _about("A Secret with AWS_ACCESS_KEY_ID and the other AWS_ variables.")] = ""
     identity_secret: Annotated[str, _about("A Secret with an age private key under the key identity.")] = ""
     shard_numbers: Annotated[tuple[int, ...], _about("The source's shard numbers, unless they are 0, 1, 2, ...")] = ()

@@ -199,9 +199,12 @@ def test_shards_of_a_running_source_are_restored_to_one_point(namespace, cluster
     load.start(namespace, redis_port=10379)
     mark_time(cluster)
     copy = Cluster(namespace, "copy")
-    copy.create(**size, restore={"source": store.url("p"), "credentialsSecret": "s3", "toTime": "2099-01-01T00:00:00Z"})
-    assert "acceptEarlier" in copy.wait_for("Ready", "Progressing", "the restore failed")
-    copy.edit(restore={"acceptEarlier": True})
+    copy.create(
+        **size,
+        restore={"source": store.url("p"), "credentialsSecret": "s3", "toTime": "2099-01-01T00:00:00Z", "strict": True},
+    )
+    assert "strict" in copy.wait_for("Ready", "Progressing", "the restore failed")
+    copy.edit(restore={"strict": False})
     copy.wait_for("Restored", "Warnings")
     load.pause()
     copy.wait_ready()

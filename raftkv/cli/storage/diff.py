@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftkv.cli.storage.transfers import Identity, not_empty, open_storage
+from raftkv.cli.storage.transfers import Identity, open_storage
 from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
@@ -31,10 +31,7 @@ def diff(
     ],
     keys_only: Annotated[bool, typer.Option("--keys-only", help="Leave out types, sizes and values.")] = False,
     match: Annotated[
-        str,
-        typer.Option(
-            "--match", metavar="PATTERN", callback=not_empty, help="Only keys that match this pattern, as in KEYS."
-        ),
+        str, typer.Option("--match", metavar="PATTERN", help="Only keys that match this pattern, as in KEYS.")
     ] = "*",
     identity: Identity = None,
     as_json: Annotated[

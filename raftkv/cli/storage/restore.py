@@ -51,15 +51,14 @@ def restore(
     ],
     node_id: Annotated[str, typer.Option("--id", callback=not_empty, help="Name of the node.")] = "n1",
     peers: Annotated[
-        str | None,
+        str,
         typer.Option(
             "--peers",
-            callback=not_empty,
             metavar="ID=HOST:PORT,...",
             help="All members of the new cluster. Default: this node alone.",
             show_default=False,
         ),
-    ] = None,
+    ] = "",
     shard: Annotated[
         list[str] | None,
         typer.Option(
@@ -91,9 +90,9 @@ def restore(
             show_default=False,
         ),
     ] = None,
-    accept_earlier: Annotated[
+    strict: Annotated[
         bool,
-        typer.Option("--accept-earlier", help="If a prefix never stored that time, restore the last point before it."),
+        typer.Option("--strict", help="Fail if a prefix never stored that time, instead of restoring an earlier one."),
     ] = False,
     pinned: Annotated[
         str | None,
@@ -106,15 +105,14 @@ def restore(
         ),
     ] = None,
     cluster_id: Annotated[
-        str | None,
+        str,
         typer.Option(
             "--cluster-id",
-            callback=not_empty,
             metavar="ID",
             help="Id of the new cluster. Default: random; needed with several members or shards.",
             show_default=False,
         ),
-    ] = None,
+    ] = "",
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases empty.")] = False,
     identity: Identity = None,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")] = False,
@@ -123,10 +121,10 @@ def restore(
 
     The simplest way is to restore one node, start it, and add the others with `raftkv cluster add`. See docs/operations/backup.md.
     """
-    name, directory = cluster_id or "", Path(data)
+    directory = Path(data)
     try:
         members = _members(node_id, peers)
-        _check("cluster_id", name, "--cluster-id")
+        _check("cluster_id", cluster_id, "--cluster-id")
         _check("node_id", node_id, "--id")
         from raftkv.offline.restore import check_destination, new_cluster_id
         from raftkv.offline.restore import restore as make
@@ -139,12 +137,12 @@ def restore(
             node_id,
             members,
             _layout(shard or []),
-            name,
-            accept_earlier,
+            cluster_id,
+            strict,
         )
         point = job.load(archive, pinned, has_peers=bool(peers), eventual=not no_eventual)
         print(f"entry {point.index}, term {point.term}, of cluster {point.cluster_id} is loaded", file=sys.stderr)
-        chosen = job.shard_id or new_cluster_id(name, secrets.token_hex(8), point, members)
+        chosen = job.shard_id or new_cluster_id(cluster_id, secrets.token_hex(8), point, members)
         _check("cluster_id", chosen, "--cluster-id")
         restored = make(
             point, str(directory), node_id=node_id, members=job.members, cluster_id=chosen, disk_id=secrets.token_hex(8)
@@ -169,7 +167,7 @@ class _Job:
     members: dict[str, str]
     layout: dict[int, dict[str, str]]
     name: str
-    accept_earlier: bool
+    strict: bool
     shard_id: str = ""
     """The cluster id of the node's new shard."""
     pin: Pin | None = None
@@ -216,7 +214,7 @@ class _Job:
         if pin and at_ms not in {None, pin.requested_ms}:
             raise RaftKVError("--point is from a restore with another --to-time; pass only the one that you mean")
         cluster = pin.cluster_among(clusters) if pin else choose_cluster(clusters, at_ms, self.name, self.warn)
-        search = partial(RecoveryPoint, cluster, at_ms, self.warn, accept_earlier=self.accept_earlier)
+        search = partial(RecoveryPoint, cluster, at_ms, self.warn, accept_earlier=not self.strict)
         if self.layout:
             pin = pin or search().find_cut()
             if pin.manifest is None:
@@ -346,7 +344,7 @@ def _layout(shards: list[str]) -> dict[int, dict[str, str]]:
     return layout
 
 
-def _members(node_id: str, peers: str | None) -> dict[str, str]:
+def _members(node_id: str, peers: str) -> dict[str, str]:
     if not peers:
         return {node_id: ""}
     _check("peers", peers, "--peers")

@@ -54,7 +54,7 @@ def test_a_time_without_a_point_is_refused_unless_an_earlier_one_is_accepted(tmp
     assert [restore(tmp_path, index, warn=warnings.append)[1] for index in (3.5, 13)] == [3, 13]
     assert warnings == []
     for index, last in ((7, 5), (10, 8), (99, 15)):
-        with pytest.raises(RaftKVError, match=f"Pass --to-time {format_timestamp(at(last))}, .* --accept-earlier"):
+        with pytest.raises(RaftKVError, match=f"Pass --to-time {format_timestamp(at(last))}, .* --strict"):
             restore(tmp_path, index)
         assert restore(tmp_path, last)[1] == last
         assert restore(tmp_path, index, warn=warnings.append, accept_earlier=True)[1] == last

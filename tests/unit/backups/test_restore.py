@@ -196,9 +196,8 @@ def test_idleness_counts_only_at_the_last_entry(tmp_path, monkeypatch, marked, l
 
 def test_a_restore_says_that_it_fell_short(tmp_path, restoring):
     five_per_file(tmp_path, 10)
-    assert "--accept-earlier" in restoring("--to-time", format_timestamp(at(30)), code=2)
+    assert "leave out --strict" in restoring("--strict", "--to-time", format_timestamp(at(30)), code=2)
     assert not (tmp_path / "d0").exists()
-    restoring = partial(restoring, "--accept-earlier")
     inside, beyond = (restoring("--to-time", format_timestamp(at(index)), "--json") for index in (7.5, 30))
     assert (inside["complete"], inside["time"], inside["warnings"]) == (True, format_timestamp(at(7.5)), [])
     assert (beyond["complete"], beyond["time"]) == (False, format_timestamp(at(10)))
@@ -210,11 +209,11 @@ def test_a_restore_says_that_it_fell_short(tmp_path, restoring):
     "flag",
     [item.opts[0] for item in get_command(restore_app).params if item.opts[0][0] == "-" and not item.is_flag],
 )
-def test_no_option_takes_an_empty_value(tmp_path, restoring, monkeypatch, flag):
+def test_no_option_that_selects_data_takes_an_empty_value(tmp_path, restoring, monkeypatch, flag):
     five_per_file(tmp_path, 5)
     (tmp_path / "empty").mkdir()
     monkeypatch.chdir(tmp_path / "empty")
-    restoring(flag, "", code=2)
+    restoring(flag, "", code=0 if flag in {"--peers", "--cluster-id"} else 2)
 
 
 def test_a_damaged_record_does_not_make_an_older_backup_the_newest(tmp_path):
@@ -397,17 +396,17 @@ def test_shards_go_back_to_one_whose_archive_has_died(tmp_path, restoring, end_m
     bank.tick(end_ms)
     assert restorable_times(str(tmp_path / "a_aa"), Storage()) == (1000, 1100)
     assert restorable_times(str(tmp_path / "a_aa"), Storage(), [0]) == (1000, end_ms), "shard 1 was removed"
-    asked = (*LAYOUT, "--to-time", format_timestamp(end_ms), "--accept-earlier")
+    asked = (*LAYOUT, "--to-time", format_timestamp(end_ms))
     report = restoring(*asked, "--id", "a", "--json")
     assert (report["complete"], report["time"]) == (False, format_timestamp(1100))
     assert f"shard 1      entry {report['shards'][1]['index']}, with every write up to" in restoring(
         *asked, "--id", "b"
     )
     assert balances(tmp_path) == [90, 110]
-    assert f"Pass --to-time {format_timestamp(1100)}" in restoring(*asked[:-1], "--id", "a", code=2)
+    assert f"Pass --to-time {format_timestamp(1100)}" in restoring(*asked, "--strict", "--id", "a", code=2)
     assert restoring(*LAYOUT, "--id", "a", "--to-time", format_timestamp(1100), "--json")["complete"]
     assert not restoring(*LAYOUT, "--id", "b", "--point", report["point"], "--json")["complete"]
-    restoring(*LAYOUT, "--id", "a", code=0 if end_ms == 2000 else 2)
+    restoring(*LAYOUT, "--id", "a", "--strict", code=0 if end_ms == 2000 else 2)
 
 
 def test_a_shard_that_goes_back_for_a_transaction_is_not_complete(tmp_path, restoring):

@@ -98,14 +98,14 @@ def test_a_restore_replaces_only_data_that_no_node_has_used(tmp_path):
 
 
 def test_a_time_that_was_never_stored_is_refused_in_the_terms_of_the_spec():
-    world = World(restore=REQUEST)
+    world = World(restore=REQUEST | {"strict": True})
     world.settle()
-    assert "--accept-earlier" not in world.job_containers()[0]["command"][2]
-    world.finish_job("Failed", "use another --to-time, or --accept-earlier")
-    assert world.condition("Ready")["message"].endswith("use another toTime, or acceptEarlier: true")
-    world.spec["restore"] = REQUEST | {"acceptEarlier": True}
+    assert "--strict" in world.job_containers()[0]["command"][2]
+    world.finish_job("Failed", "use another --to-time, or leave out --strict")
+    assert world.condition("Ready")["message"].endswith("use another toTime, or leave out strict: true")
+    world.spec["restore"] = REQUEST
     world.settle()
-    assert "--accept-earlier" in world.job_containers()[0]["command"][2]
+    assert "--strict" not in world.job_containers()[0]["command"][2]
 
 
 def test_a_restore_starts_again_if_its_claim_is_deleted():
