@@ -404,8 +404,7 @@ class Membership:
         A removed node is refused only once its removal is committed. A member is refused if the latest configuration,
         committed or not, lists a different disk id for it. The disk id is not compared if the peer has a newer
         configuration than the local node. In that case, a log entry that the local node lacks may have registered the
-        peer's disk id. A leader makes no such exception, because it would count that disk's acknowledgements.
-        Indexes are comparable only within one incarnation, so that is checked first.
+        peer's disk id. Indexes are comparable only within one incarnation, so that is checked first.
         """
         if disk and disk in self._applied.removed:
             return "removed"
@@ -415,7 +414,9 @@ class Membership:
             return SUPERSEDED
         latest = self.latest
         known = latest.get(peer)
-        if known is None or not disk or known.disk == disk or (index > latest.index and not self._core.is_leader):
+        # An entry of a later term follows all that the peer's log has committed, unless disks went back in time.
+        is_abandoned = 0 < ancestry.last_term < self._core.log.last_term
+        if known is None or not disk or known.disk == disk or (index > latest.index and not is_abandoned):
             return ""
         if is_former(known, disk, former):
             return "repairing"

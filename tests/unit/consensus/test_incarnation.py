@@ -66,7 +66,10 @@ def test_a_higher_configuration_index_does_not_admit_a_stranger():
 
 
 def test_a_leader_does_not_count_a_disk_that_only_an_abandoned_history_lists():
-    membership, peer = Leader().membership, Ancestry(disks=("disk-1", "new"), voters=("disk-1", "new"))
+    leader = Leader()
+    membership, peer = leader.membership, Ancestry(disks=("disk-1", "new"), voters=("disk-1", "new"), last_term=8)
+    assert not membership.admit("n2", "new", 99, (), peer)
+    leader.fake.write(9)
     assert membership.on_handshake("n2", "new", "db2:1", 99, (), peer) == FORGOTTEN
     assert "from before n2 joined" in membership.incarnation_conflict
 
