@@ -99,16 +99,23 @@ class Timeline:
 
     def before_write(self, last: LogPosition) -> None:
         self.require_own_term(last.term)
-        if self._has_claimed:
-            self._require_folder()
-        else:
+        if not self._has_claimed:
             self.claim(last.index)
+        else:
+            self._require_folder()
+            self._require_claim()
 
     def after_write(self) -> None:
         self._check_claims()
 
     def found_deleted(self, path: str) -> NoReturn:
         raise DeletedError(f"{path} was deleted, wholly or in part; it is created again")
+
+    def _require_claim(self) -> None:
+        """A directory that was deleted and written again no longer says where this leader's term ends."""
+        if self._name and not self.storage.exists(join(join(self.folder, CLAIMS), self._name)):
+            self._check_claims()
+            self.found_deleted(self.folder)
 
     def _require_folder(self) -> None:
         if not self.storage.exists(join(self.folder, GROUP)):

@@ -176,6 +176,15 @@ def test_a_copy_keeps_a_backup_that_the_idle_original_took_after_the_copy_had_st
     assert backups(copy.back_up().folder) == [1, 2]
 
 
+def test_a_displaced_leader_adds_nothing_to_a_directory_that_was_deleted_and_written_again(tmp_path):
+    original = Leader(tmp_path).archive()
+    copy = Leader(tmp_path, original, place="staging").archive()
+    shutil.rmtree(copy.folder)
+    before = contents(log := f"{copy.archive().archive().archive().folder}/log")
+    original.set(1, 5).archive()
+    assert contents(log) == before != {}
+
+
 def test_an_abandoned_timeline_is_listed_and_can_be_deleted(tmp_path):
     original = Leader(tmp_path).archive().back_up()
     returned = Leader(tmp_path, original)
