@@ -55,7 +55,9 @@ KINDS: Final = {
     # Restart permits excuse the next two, so they must not hide any of the above.
     "disk_full": Kind(4, Effect.UNHEALTHY, "its disk is full"),
     "digest_conflict": Kind(10, Effect.UNHEALTHY, "digest conflict between the replicas"),
-    "incarnation_conflict": Kind(14, Effect.ATTENTION, "a peer belongs to another incarnation of the cluster"),
+    "incarnation_conflict": Kind(
+        14, Effect.ATTENTION, "a peer belongs to another incarnation or history of the cluster"
+    ),
     "lost_transactions": Kind(30, Effect.ATTENTION, "another shard has lost its parts of transactions"),
     "bootstrapping": Kind(15, Effect.ATTENTION, "it waits for the other founders"),
     "memory_full": Kind(16, Effect.ATTENTION, "writes that need memory are rejected (OOM)"),
