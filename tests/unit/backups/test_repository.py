@@ -11,8 +11,9 @@ import pytest
 from msgspec.structs import replace
 from pyrage import x25519
 
-from persistence.archive import runs
+from persistence.archive import RunStart, run_starts, runs
 from persistence.backup import format_timestamp
+from persistence.markers import pruning_index
 from persistence.points import verify
 from persistence.storage import Storage
 from raftkv.backups.timeline import Timeline
@@ -139,6 +140,11 @@ def test_an_old_encrypted_repository_is_still_restored(tmp_path, version):
             for name in written
             if name.endswith(".json") and "/backups/" not in name
         )
+
+
+def test_the_markers_of_interrupted_work_in_format_2_are_still_read():
+    names = ["start-3-1-1700000003000.json", "pruning-12.json"]
+    assert (run_starts(names), pruning_index(names)) == ([RunStart(3, 1, 1700000003000)], 12)
 
 
 def test_any_change_to_a_group_file_is_noticed(tmp_path):

@@ -24,10 +24,12 @@ ARGUMENTS = {
     "ahead_ms": 1,
     "divisor": 2,
     "fails": True,
+    "flag": "flag",
     "folder": "folder",
     "gate": "gate",
     "minute_ms": 1,
     "name": "LCS",
+    "ports": [],
     "seconds": 1,
     "table": "table",
 }
