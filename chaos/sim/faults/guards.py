@@ -470,7 +470,7 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
     ),
     "repair-standing": GuardSwitch(
         "a node whose disk was damaged is admitted because of an uncommitted configuration in which it has no vote",
-        ((Membership, "voter_configuration_index", Membership.index),),
+        ((Membership, "voter_configuration_index", Membership.index), (Membership, "_is_later_than", lambda *_: False)),
     ),
     "stall": GuardSwitch(
         "a leader with a stalled disk remains the leader, and nothing is committed",

@@ -414,13 +414,20 @@ class Membership:
             return SUPERSEDED
         latest = self.latest
         known = latest.get(peer)
-        # An entry of a later term follows all that the peer's log has committed, unless disks went back in time.
-        is_abandoned = 0 < ancestry.last_term < self._core.log.last_term
-        if known is None or not disk or known.disk == disk or (index > latest.index and not is_abandoned):
+        if (
+            known is None
+            or not disk
+            or known.disk == disk
+            or (index > latest.index and not self._is_later_than(ancestry))
+        ):
             return ""
         if is_former(known, disk, former):
             return "repairing"
         return "foreign disk" if known.disk else ""
+
+    def _is_later_than(self, peer: Ancestry) -> bool:
+        """Return whether this log has a later term, so that what only the peer holds is uncommitted or was rolled back."""
+        return 0 < peer.last_term < self._core.log.last_term
 
     def _is_foreign(self, ancestry: Ancestry) -> bool:
         # A leader that is behind is founding the cluster a second time, or is about to step down.
