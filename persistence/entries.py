@@ -186,21 +186,27 @@ def read_entries(file: Readable) -> Iterator[ArchivedEntry]:
     records.finish()
 
 
+@dataclass(slots=True)
+class _Source:
+    """Supplies the compressed bytes. It must not refer to the decompressor: the collector cannot free that cycle."""
+
+    file: Readable
+    offset: int
+
+    def read(self, size: int = -1) -> bytes:
+        data = self.file.pread(READ_BYTES if size < 0 else size, self.offset)
+        self.offset += len(data)
+        return data
+
+
 class _BodyReader:
     """Reads the decompressed body sequentially, never past its declared length."""
 
     def __init__(self, file: Readable, start: int, raw_bytes: int) -> None:
         self.remaining = raw_bytes
-        self._file = file
-        self._offset = start
+        self._source = _Source(file, start)
         decompressor = zstandard.ZstdDecompressor(max_window_size=WINDOW_BYTES_MAX)
-        self._read: Callable[[int], bytes] = decompressor.stream_reader(self, read_size=READ_BYTES).read
-
-    def read(self, size: int = -1) -> bytes:
-        """Supply compressed bytes to the decompressor, which treats this object as a file."""
-        data = self._file.pread(READ_BYTES if size < 0 else size, self._offset)
-        self._offset += len(data)
-        return data
+        self._read: Callable[[int], bytes] = decompressor.stream_reader(self._source, read_size=READ_BYTES).read
 
     def take(self, length: int) -> bytes:
         if length > self.remaining:
@@ -227,7 +233,7 @@ class _BodyReader:
             raise self.corruption(f"decompression failed: {error}") from error
 
     def corruption(self, reason: str) -> CorruptArchiveError:
-        return CorruptArchiveError(self._file.path, self._offset, reason)
+        return CorruptArchiveError(self._source.file.path, self._source.offset, reason)
 
 
 def _read_exact(file: Readable, at: int, length: int) -> bytes:

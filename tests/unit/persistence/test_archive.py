@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import random
+import sys
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -514,3 +515,10 @@ def test_a_version_that_is_not_known_is_refused_by_number():
     data[8:12] = crc32c(bytes(data[12 : 20 + length])).to_bytes(4, "little")
     with pytest.raises(CorruptArchiveError, match="format version 2 is unknown; this release reads version 1"):
         read_header(InMemory(data))
+
+
+def test_reading_a_file_of_entries_leaves_nothing_in_memory():
+    file = InMemory(entries_file(entry_range(1, 3)))
+    references = sys.getrefcount(file)
+    assert len(list(read_entries(file))) == 3
+    assert sys.getrefcount(file) == references, "a decompressor still holds the file"
