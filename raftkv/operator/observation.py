@@ -18,7 +18,7 @@ DETAIL_LENGTH_MAX: Final = 400
 
 
 def is_deleted(item: Json) -> bool:
-    return "deletionTimestamp" in item["metadata"]
+    return "deletionTimestamp" in item.get("metadata", {})
 
 
 def is_unbound(claim: Json) -> bool:
