@@ -108,6 +108,12 @@ class RecoveryPoint:
         if self._head not in self._ranges:
             when = "yet" if at_ms is None else f"at or before {format_timestamp(at_ms)}"
             raise RaftKVError(f"{cluster.path} holds no point {when}. It holds {cluster.coverages[self._head]}")
+        if (mixed_ms := cluster.mixed_from_ms) is not None and (at_ms is None or at_ms >= mixed_ms):
+            raise AmbiguousError(
+                f"from {format_timestamp(mixed_ms)} on, some shards of {cluster.path} were written by a copy of the "
+                "cluster; pass an earlier --to-time, or one of these instead:"
+                + "".join(f"\n  {fork}" for fork in cluster.forks)
+            )
         for group in self._ranges:
             self._require_one_history(group)
 

@@ -17,6 +17,7 @@ from persistence.markers import lost_files
 from persistence.points import Coverage, coverage
 from persistence.storage import Storage, is_directory, parent_of, relative
 from raftkv.errors import RaftKVError
+from raftkv.machine.lineage import Lineage
 from raftkv.offline import repository
 from raftkv.offline.backup import format_timestamp, translate_errors
 from raftkv.offline.repository import (
@@ -45,6 +46,8 @@ class StoredCluster:
     prefix: str
     groups: tuple[Group, ...]
     storage: Storage
+    forks: tuple[StoredCluster, ...] = ()
+    """The timelines that have left this one."""
 
     def __str__(self) -> str:
         head, times = self.groups[0], self.restorable_times()
@@ -98,6 +101,35 @@ class StoredCluster:
     def last_seen_ms(self) -> int:
         """When a leader last renewed its claim, or 0."""
         return max((claim.seen_ms for claim in self.claims[self.groups[0]].values() if claim), default=0)
+
+    def last_claim(self, group: Group) -> Claim | None:
+        """Return the claim of the last leader that wrote to a group's directory."""
+        found = filter(None, self.claims[group].values())
+        return max(found, key=lambda claim: (claim.epochs[-1].term, claim.index), default=None)
+
+    @cached_property
+    def mixed_from_ms(self) -> int | None:
+        """From when on the shards hold different histories, if they do.
+
+        Shards claim their directories one by one. So a copy and its original can each win some, before both fork.
+        """
+        forks = self.forks if len(self.groups) > 1 else ()
+        return min((time_ms for fork in forks for time_ms in self._shared_with_rival(fork)), default=None)
+
+    def _shared_with_rival(self, fork: StoredCluster) -> list[int]:
+        """If a leader of ``fork`` held one shard here, return when each shard that its rival holds parted from it."""
+        has_held, times = False, []
+        for old, new in ((old, new) for old in self.groups for new in fork.groups if old.shard == new.shard):
+            before, after = self.last_claim(old), fork.last_claim(new)
+            if before is None or after is None or not (common := {*before.epochs} & {*after.epochs}):
+                continue
+            holder, last = before.epochs[-1], max([before.index, *(run.last for run in self.coverages[old].runs)])
+            if holder in common and holder.index == new.claimed_after:
+                has_held = True
+            elif not Lineage(epochs=after.epochs).holds(holder.id, last):
+                term = max(epoch.term for epoch in common)
+                times += [epoch.started_ms for epoch in before.epochs + after.epochs if epoch.term > term]
+        return times if has_held else []
 
     @cached_property
     def coverages(self) -> dict[Group, Coverage]:
@@ -176,6 +208,8 @@ class StoredCluster:
             theirs = [*self._spans(group, head.last_ms, shards)]
             common = ((max(one[0], other[0]), min(one[1], other[1])) for one in spans for other in theirs)
             spans = [(first, last) for first, last in common if first <= last]
+        if (mixed_ms := self.mixed_from_ms) is not None:
+            spans = [(first, min(last, mixed_ms - 1)) for first, last in spans if first < mixed_ms]
         return (min(spans)[0], max(last for _, last in spans)) if spans else None
 
     def _spans(self, group: Group, end_ms: int, shards: Collection[int] | None) -> Iterator[tuple[int, int]]:
@@ -232,7 +266,13 @@ def _clusters(prefix: str, storage: Storage) -> list[StoredCluster]:
     ):
         own = (item for item in shards if (item.directory_id, item.timeline) == (head.directory_id, head.timeline))
         found.append(StoredCluster(prefix, (head, *own), storage))
-    return found
+    return [replace(parent, forks=tuple(item for item in found if _is_fork(item, parent))) for parent in found]
+
+
+def _is_fork(cluster: StoredCluster, parent: StoredCluster) -> bool:
+    head = cluster.groups[0]
+    name = repository.group_name(head.cluster_id, head.incarnation, head.parent)
+    return bool(head.timeline) and name == parent.groups[0].name
 
 
 def _cluster_of(group: Group, prefix: str, storage: Storage) -> StoredCluster:
