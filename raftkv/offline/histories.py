@@ -93,7 +93,8 @@ def _may_replace(new: StoredCluster, old: StoredCluster) -> bool:
     """
     head = new.groups[0]
     if not _have_same_id(new, old):
-        return is_restored_id(head.cluster_id) or all(run.first != 1 for run in new.coverages[head].runs)
+        was_empty = head.founded_empty or any(run.first == 1 for run in new.coverages[head].runs)
+        return is_restored_id(head.cluster_id) or not was_empty
     before = _claimed_epochs(old)
     if head.incarnation != old.groups[0].incarnation or not before:
         return False

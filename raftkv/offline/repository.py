@@ -70,6 +70,8 @@ class Group(Struct, frozen=True):
     """Whether a node with recipients has written here. One without them then must not."""
     claimed_after: int = 0
     """Unless it is 0, every later entry was stored under a claim."""
+    founded_empty: bool = False
+    """Whether the group is known not to come from a restore or a recovery."""
 
     @property
     def name(self) -> str:
@@ -193,6 +195,7 @@ def register(prefix: str, group: Group, storage: Storage, *, has_claimed: bool =
         group = replace(
             known if group.shard is None else group,
             started_ms=known.started_ms,
+            founded_empty=known.founded_empty,
             encrypted=known.encrypted or group.encrypted,
             claimed_after=known.claimed_after or (group.claimed_after if has_claimed else 0),
         )

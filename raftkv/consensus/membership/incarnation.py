@@ -97,6 +97,11 @@ def dated_disk_id(random: str, now_ms: int, *, joins: bool) -> str:
     return f"{random}-{'j' if joins else 'f'}{now_ms:x}"
 
 
+def all_began_empty(disks: Iterable[str]) -> bool:
+    """Return whether a server created each of these disks, so that none brought the data of a restore or a recovery."""
+    return all(_DATED.fullmatch(disk) for disk in disks if disk)
+
+
 def is_later_founder(disk: str, other: str) -> bool:
     """Return whether ``disk`` began empty as that of a founder, and later than the same node's disk ``other``.
 

@@ -22,6 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftkv.backups.channel import Destination, ForkError, Survey, SurveyDirectory
+from raftkv.consensus.membership.incarnation import all_began_empty
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
 from raftkv.machine.lineage import Fork, Lineage
@@ -175,6 +176,9 @@ class OffsiteCopies(Component):
         node, shards = self._node, self._node.machine.shards
         names = self._raft.me.cluster_id, self._raft.replica.membership.incarnation
         group = Group(FIRST_FORMAT, *names, node.clock.wall_ms(), shards.number, shards.directory.id)
+        configuration = self._raft.replica.membership.latest
+        disks = *configuration.removed, *(member.disk for member in configuration.members)
+        group = replace(group, founded_empty=all_began_empty(disks))
         return Destination(b"", group, node.settings.backup_recipients, lineage)
 
     def _found_loss(self) -> None:

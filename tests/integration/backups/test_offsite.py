@@ -9,6 +9,8 @@ import pytest
 from chaos.cluster import wait_until
 from chaos.patches import Patch
 from chaos.shards import ShardedCluster
+from persistence.storage import Storage
+from raftkv.offline.repository import read_group
 from raftkv.tls.authority import Authority
 from tests.certificates import node_files
 from tests.injected.backups import die_during_first_backup, stall_backups
@@ -99,6 +101,20 @@ def test_the_prefix_alone_restores_any_point_after_leaders_were_killed(store, ma
     assert {key: store.client().get(key).bytes().to_bytes() for key in old_files} == old_files
     assert restored(prefix, tmp_path / "newest", *identity)["k"] == b"new"
     assert restored(prefix, tmp_path / "still-early", "--to-time", before, *identity)["k"] == b"before"
+
+
+def test_a_cluster_records_whether_it_was_founded_empty(make_cluster, tmp_path):
+    prefix = tmp_path / "prefix"
+    for name in ("founded", "restored"):
+        cluster = make_cluster(1, start=False, backup_to=prefix, fsync="no")
+        cluster.extra_args[0] = ["--cluster-id", name]
+        if name == "restored":
+            restore_members(cluster, prefix, name, [0])
+        cluster.heal()
+        wait_backed_up(cluster)
+        cluster.kill(0)
+        (folder,) = prefix.glob(f"{name}_*")
+        assert read_group(str(folder), Storage()).founded_empty == (name == "founded")
 
 
 def test_the_next_leader_takes_the_backup_during_which_one_was_killed(store, make_cluster, tmp_path):

@@ -44,9 +44,9 @@ def snapshot(index):
 class Stored:
     """One unsharded cluster that writes to ``prefix``."""
 
-    def __init__(self, prefix, cluster_id="shop", incarnation="aa", started=0, storage=None):
+    def __init__(self, prefix, cluster_id="shop", incarnation="aa", started=0, storage=None, **fields):
         self.prefix, self.storage = str(prefix), storage or Storage()
-        self.group = repository.Group(repository.FIRST_FORMAT, cluster_id, incarnation, at(started))
+        self.group = repository.Group(repository.FIRST_FORMAT, cluster_id, incarnation, at(started), **fields)
         self.folder = repository.register(self.prefix, self.group, self.storage)
         self.destination = Destination(self.prefix.encode(), self.group, tuple(map(str, self.storage._recipients)))
         self.log = join(self.folder, repository.LOG)

@@ -295,6 +295,13 @@ def test_a_cluster_that_was_founded_empty_is_no_successor(tmp_path, name, write)
     assert restore(tmp_path, 10) == ("shop", 10)
 
 
+def test_a_cluster_that_was_founded_empty_is_recognized_without_its_first_entry(tmp_path):
+    five_per_file(tmp_path, 10)
+    Stored(tmp_path, "other", "bb", started=20, founded_empty=True).back_up(25)
+    with pytest.raises(AmbiguousError):
+        restore(tmp_path)
+
+
 def test_a_cluster_without_an_archive_has_ended_once_it_misses_a_backup(tmp_path):
     production, other = Stored(tmp_path), Stored(tmp_path, "other", started=22)
     for stored, index in ((production, 10), (production, 20), (other, 25)):
