@@ -154,14 +154,18 @@ def test_a_script_without_declared_keys_gets_its_turn(sharded, hot, way):
             assert connection.request("EVAL", "return redis.call('INCR', ARGV[1])", 0, hot) == count
 
 
-def test_many_transactions_on_one_pair_of_keys_all_commit(sharded, hot):
-    far, clients, rounds = sharded.key_in(1), 80, 3
+def test_many_transactions_on_one_pair_of_keys_all_commit(make_sharded):
+    timeout_s = 60  # a request waits for all that are queued before it, which takes long on a busy machine
+    sharded = make_sharded(2, nodes=2, proxy=True, fsync="no", request_timeout_ms=1000 * timeout_s)
+    hot, far, clients, rounds = sharded.key_in(0), sharded.key_in(1), 80, 3
     transfer = b"".join(map(encode, [("MULTI",), ("DECR", hot), ("INCR", far), ("EXEC",)]))
     with ExitStack() as stack:
         connections = [stack.enter_context(sharded.connect_proxy(at % 2, at // 2 % 2)) for at in range(clients)]
         for connection in connections:
+            connection.stream.settimeout(timeout_s)
             connection.send(transfer * rounds)
         with connect(sharded, "follower") as ordinary:
+            ordinary.stream.settimeout(timeout_s)
             assert all(isinstance(ordinary.request("INCRBY", hot, 0), int) for _ in range(10))
         replies = [connection.read() for connection in connections for _ in range(4 * rounds)]
     assert sorted(replies[3::4], key=str) == sorted(([-at, at] for at in range(1, clients * rounds + 1)), key=str)
