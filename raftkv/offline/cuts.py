@@ -3,14 +3,14 @@
 A cut is consistent if no shard shows the effect of a step that another has yet to take. For transactions, each shard
 counts those that it has decided, by participant, and those that it has committed, by decider. In a consistent cut, the
 decided ones of each pair are those committed plus those that a restore can commit. Two errors cannot cancel out: one
-would put the decider's point after the participant's in real time, and the other before it.
+would put the decider's point after the participant's in real time, and the other before it. Losses can, if the
+disks of both shards went back in time, so the sums of the transactions' IDs must agree too.
 
 The states of all shards at one instant are consistent. So lowering a cut loses no more than the shards' clocks differ.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import permutations
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from typing import NamedTuple
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.state import Move
 from raftkv.machine.shards.transaction_orders import TransactionId
+from raftkv.machine.shards.transaction_sums import EMPTY_SUM, IdSum
 
 
 class Progress(NamedTuple):
@@ -25,6 +26,8 @@ class Progress(NamedTuple):
 
     decided: Mapping[int, int]
     committed: Mapping[int, int]
+    decided_sums: Mapping[int, IdSum]
+    committed_sums: Mapping[int, IdSum]
     decisions: frozenset[TransactionId]
     """The transactions that are known here to have committed."""
     prepared: Mapping[TransactionId, int]
@@ -45,6 +48,8 @@ def progress_of(machine: StateMachine, given: Mapping[int, Move] | None = None) 
     return Progress(
         dict(transactions.decided),
         dict(transactions.committed),
+        dict(transactions.decided_sums),
+        dict(transactions.committed_sums),
         frozenset(transactions.decisions),
         {name: item.order.decider for name, item in transactions.prepared.items() if item.is_final},
         shards.last_move,
@@ -60,11 +65,13 @@ class Conflict(NamedTuple):
     ahead: int
     behind: int
     transactions: int = 0
-    """The number of transactions that are on one side only, or 0 if the step belongs to a move."""
+    """The least number of transactions that are on one side only, or 0 if the step belongs to a move."""
 
     def __str__(self) -> str:
         if self.transactions:
-            return f"shard {self.ahead} holds {self.transactions:,} transaction(s) that shard {self.behind} lacks"
+            return (
+                f"shard {self.ahead} holds at least {self.transactions:,} transaction(s) that shard {self.behind} lacks"
+            )
         return f"slots moved between shards {self.ahead} and {self.behind} after the point of shard {self.behind}"
 
 
@@ -76,10 +83,15 @@ def parts_to_commit(cut: Mapping[int, Progress], number: int) -> list[Transactio
 
 def conflicts(cut: Mapping[int, Progress]) -> Iterator[Conflict]:
     """Yield what makes a cut inconsistent."""
-    pending = Counter((cut[number].prepared[name], number) for number in cut for name in parts_to_commit(cut, number))
+    to_commit = {number: parts_to_commit(cut, number) for number in cut}
     for (one, ours), (other, theirs) in permutations(sorted(cut.items()), 2):
-        if missing := ours.decided.get(other, 0) - theirs.committed.get(one, 0) - pending[one, other]:
+        pending = [name for name in to_commit[other] if theirs.prepared[name] == one]
+        if missing := ours.decided.get(other, 0) - theirs.committed.get(one, 0) - len(pending):
             yield Conflict(one, other, missing) if missing > 0 else Conflict(other, one, -missing)
+        elif (decided_sum := ours.decided_sums.get(other)) is not None:
+            committed_sum = theirs.committed_sums.get(one, EMPTY_SUM).plus(*pending)
+            if committed_sum.contradicts(decided_sum):  # no earlier point of the decider has what it lacks
+                yield Conflict(other, one, 1)
         # Slots that were still in use at the source's point bring the effects of its later transactions with them.
         received, staged = theirs.incoming.get(one, (0, 0))
         if received > ours.last_move:

@@ -87,6 +87,7 @@ from raftkv.machine.shards import orders
 from raftkv.machine.shards import transaction_orders as two_phase
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Transfer
 from raftkv.machine.shards.slot_map import SlotRange
+from raftkv.machine.shards.transaction_sums import marked
 from raftkv.machine.shards.transfer import pack_slots
 from raftkv.machine.summary import StateSummary
 from raftkv.machine.transactions import ALL_OR_NOTHING
@@ -356,10 +357,12 @@ def write_history_orders(path: Path) -> None:
     path.write_bytes(header(STAMP_MS + 9, V10) + b"".join(map(encode_group, groups)))
 
 
-def transaction_entry() -> bytes:
+def transaction_entry(version: int = V10) -> bytes:
     """Return an entry with every order of two-phase commit, and with a proxy's pipeline in a session."""
 
     def attempt(number: int) -> two_phase.TransactionId:
+        if version >= V11:
+            return marked(two_phase.TransactionId(b"origin11", number, STAMP_MS))
         return two_phase.TransactionId(b"origin", number, STAMP_MS)
 
     def part(*lines: bytes, **fields: Any) -> two_phase.Part:
@@ -391,12 +394,12 @@ def transaction_entry() -> bytes:
         plain_group([b"INCR", b"piped"], [b"GET", b"piped"])._replace(run=second, numbers=(3,)),
         control_group(SESSIONS, RENEW, first.session),
     )
-    return header(STAMP_MS, V10) + b"".join(map(encode_group, groups))
+    return header(STAMP_MS, version) + b"".join(map(encode_group, groups))
 
 
-def write_transaction_snapshot(path: Path) -> None:
+def write_transaction_snapshot(path: Path, version: int = V10) -> None:
     machine = StateMachine()
-    machine.apply(10, transaction_entry())
+    machine.apply(10, transaction_entry(version))
     write_machine_snapshot(path, machine)
 
 
@@ -415,7 +418,8 @@ def _transactions(machine: StateMachine) -> Any:
     state = machine.transactions
     replies = [assemble(item.layout, {0: item.replies, 1: [b":1\r\n"]}) for item in state.decisions.values()]
     rows = (*state.prepared.values(), *state.decisions.values(), *replies, *state.outcomes.by_origin.items())
-    return [*map(repr, (*rows, *state.decided.items(), *state.committed.items()))]
+    sums = (*state.decided_sums.items(), *state.committed_sums.items())
+    return [*map(repr, (*rows, *state.decided.items(), *state.committed.items(), *sums))]
 
 
 def write_shard_snapshot(path: Path) -> None:
@@ -961,6 +965,8 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"orders-{V7}", write_shard_orders
     yield f"transactions-{V10}", lambda path: path.write_bytes(transaction_entry())
     yield "snapshot-1-state-6-cluster-10-transactions", write_transaction_snapshot
+    yield f"transactions-{V11}", lambda path: path.write_bytes(transaction_entry(V11))
+    yield "snapshot-1-state-6-cluster-11-transactions", lambda path: write_transaction_snapshot(path, V11)
     yield f"orders-{V10}-history", write_history_orders
     yield f"orders-{V10}", lambda path: path.write_bytes(incarnation_orders())
     yield "snapshot-1-state-6-cluster-10", lambda path: write_machine_snapshot(path, version_10_machine())

@@ -34,6 +34,7 @@ from raftkv.machine.shards.outcomes import Origin, Outcomes
 from raftkv.machine.shards.reservations import reservation_of
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
+from raftkv.machine.shards.transaction_sums import EMPTY_SUM, IdSum, is_marked
 from raftkv.machine.transactions import admit_transaction, run_admitted
 from raftkv.machine.watches import Watches
 from raftkv.protocol.encoder import encode, encode_commands
@@ -42,7 +43,7 @@ from raftkv.protocol.sizes import exceeds
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN
-from raftkv.versions import LATEST, V10
+from raftkv.versions import LATEST, V10, V11
 
 REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most that the replies of one part may take, as every replica encodes and keeps them."""
@@ -78,6 +79,8 @@ class _Packed(msgspec.Struct, array_like=True):
     origins: dict[bytes, Origin] = {}
     decided: dict[ShardNumber, Natural] = {}
     committed: dict[ShardNumber, Natural] = {}
+    decided_sums: dict[ShardNumber, IdSum] = {}
+    committed_sums: dict[ShardNumber, IdSum] = {}
 
 
 class Host(Protocol):
@@ -112,6 +115,9 @@ class TransactionState:
         """The number of decisions by other participant, and of committed parts by decider. They show whether the
         snapshots of several shards hold whole transactions (:mod:`raftkv.offline.cuts`).
         """
+        self.decided_sums: dict[int, IdSum] = {}
+        self.committed_sums: dict[int, IdSum] = {}
+        """The checksums of the same transactions, which differ if both shards have lost equally many."""
         self._claims: dict[Hashable, Claim] = {}
         self._by_request: dict[Hashable, Decision] = {}
         self.listeners: list[Callable[[], None]] = []
@@ -214,6 +220,7 @@ class TransactionState:
         replies = self._run(context, order, time_ms, {}, out_of_memory=context.out_of_memory)
         for shard in order.others:
             self.decided[shard] += 1
+            _add_to_sum(context, self.decided_sums, shard, order.id)
         if order.others or order.session or once:
             slots = tuple(sorted(claim.slots if once is None else claim.slots | {once.slot}))
             self._keep(
@@ -244,6 +251,7 @@ class TransactionState:
             return Outcome("committed", None if ending is None else ending.replies, context.now_ms)
         order = prepared.order
         self.committed[order.decider] += 1
+        _add_to_sum(context, self.committed_sums, order.decider, transaction)
         stepper, commands = self._host.runner.stepper, order.part.commands
         aborted = {} if stepper is None else stepper.admit_each(commands)
         if aborted and (order.part.all_or_nothing or len(commands) in aborted):  # the cause may be any of the commands
@@ -415,15 +423,21 @@ class TransactionState:
 
     # ------------------------------------------------------------ snapshots
     @property
+    def _sums(self) -> tuple[dict[int, IdSum], ...]:
+        """Empty sums are left out, which gives the digests and snapshots of cluster version 10."""
+        sums = self.decided_sums, self.committed_sums
+        return sums if any(sums) else ()
+
+    @property
     def checksum(self) -> int:
         """It leaves out the replies, because the wording of errors may differ between releases."""
-        state = [*self.prepared.values()], [*self.decisions], self.decided, self.committed
+        state = [*self.prepared.values()], [*self.decisions], self.decided, self.committed, *self._sums
         return xxh3_64_intdigest(encode_msgpack(state)) if any(state) else 0
 
     def packed(self) -> bytes:
-        counts = dict(self.decided), dict(self.committed)
-        state = _Packed([*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin, *counts)
-        return b"" if state == _Packed() else encode_msgpack(state)
+        counts = dict(self.decided), dict(self.committed), *self._sums
+        state = [*self.prepared.values()], [*self.decisions.values()], self.outcomes.by_origin, *counts
+        return encode_msgpack(state) if any(state) else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         try:
@@ -438,12 +452,18 @@ class TransactionState:
             table.clear()
         self.outcomes = Outcomes(state.origins)
         self.decided, self.committed = Counter(state.decided), Counter(state.committed)
+        self.decided_sums, self.committed_sums = state.decided_sums, state.committed_sums
         for item in state.prepared:
             slots = EVERYTHING.slots if item.slots is None else frozenset(item.slots)
             self._lock(item, Claim(slots, None if item.keys is None else frozenset(item.keys), item.writes))
         for decision in state.decisions:
             self._keep(decision)
         self._notify()
+
+
+def _add_to_sum(context: Context, sums: dict[int, IdSum], shard: int, transaction: TransactionId) -> None:
+    if context.version >= V11 and is_marked(transaction):
+        sums[shard] = sums.get(shard, EMPTY_SUM).plus(transaction)
 
 
 def _request_of(item: orders.Decide | Decision) -> Hashable:

@@ -87,7 +87,7 @@ class ShardControl:
             self._cancel()
             return
         status = self._replica.status()
-        self.view.learn_status(_shard_status(number, status))
+        self.view.learn_status(_shard_status(number, status, self._replica.machine.cluster_version))
         if self._role != (role := (number, status.term, status.leader_id)):
             self._cancel()
             self._role = role
@@ -155,7 +155,7 @@ class ShardControl:
             now_ms = replica.clock.wall_ms()
             sessions = sum(item.used_ms + item.ttl_ms > now_ms for item in replica.machine.sessions.by_id.values())
         return ShardReport(
-            status=_shard_status(number, status),
+            status=_shard_status(number, status, replica.machine.cluster_version),
             ranges=tuple(item for item in state.map.ranges() if item.shard == number),
             revision=state.directory.revision,
             rebalancing=state.rebalancing,
@@ -177,5 +177,5 @@ class ShardControl:
         )
 
 
-def _shard_status(number: int, status: GroupStatus) -> ShardStatus:
-    return ShardStatus(number, status.term, status.leader_id, status.members)
+def _shard_status(number: int, status: GroupStatus, cluster_version: int) -> ShardStatus:
+    return ShardStatus(number, status.term, status.leader_id, status.members, cluster_version)

@@ -41,6 +41,8 @@ class ShardStatus(Struct, frozen=True, array_like=True):
     term: int
     leader: str
     members: tuple[MemberView, ...]
+    cluster_version: int = 0
+    """It is 0 if unknown. Releases before cluster version 11 neither send it nor pass it on."""
 
 
 class ShardReport(Struct, frozen=True, array_like=True):

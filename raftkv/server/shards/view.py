@@ -112,6 +112,11 @@ class ClusterView:
         )
         return ShardView(number, listed.state, listed.cluster_id, status.leader, members)
 
+    def cluster_version(self, number: int) -> int:
+        """Return a cluster version that a shard has reached, or 0 if none is known."""
+        status = self._statuses.get(number)
+        return 0 if status is None else status.cluster_version
+
     def identity(self, number: int) -> ShardIdentity:
         """Return what a node must be in order to answer for a shard."""
         directory_id, listed = self._replica.state.directory.id, self._shards.get(number)
@@ -172,14 +177,15 @@ class ClusterView:
         known = self._statuses.get(number)
         if (known is None or term > known.term or not known.leader) and (shard := self.shard(number)) is not None:
             members = tuple(replace(m, reachable=True) if m.node_id == leader else m for m in shard.members)
-            self.learn_status(ShardStatus(number, term, leader, members))
+            self.learn_status(ShardStatus(number, term, leader, members, self.cluster_version(number)))
 
     def learn_silence(self, number: int, unreachable: set[str]) -> None:
         """Record that no leader of another shard answers."""
         known, shard = self._statuses.get(number), self.shard(number)
         if shard is not None:
             members = tuple(replace(m, reachable=m.node_id not in unreachable) for m in shard.members)
-            self.learn_status(ShardStatus(number, 0 if known is None else known.term, "", members))
+            term = 0 if known is None else known.term
+            self.learn_status(ShardStatus(number, term, "", members, self.cluster_version(number)))
 
     def learn_logged_ranges(self) -> None:
         """Take in this shard's slot map, without the slots that their target may not have taken yet."""

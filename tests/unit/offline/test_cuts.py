@@ -7,10 +7,12 @@ import pytest
 from raftkv.errors import RaftKVError
 from raftkv.machine.blocked_clients import block_group
 from raftkv.machine.shards import transaction_orders as orders
+from raftkv.machine.shards.transaction_sums import marked
 from raftkv.offline.cuts import Conflict, Trace, conflicts, latest_consistent, progress_of
 from raftkv.offline.manifest import Part, assemble, candidate, inconsistencies
 from raftkv.offline.restore_shard import finish_transactions
 from raftkv.store.slots import key_slot
+from raftkv.versions import V10, V11
 from tests.unit.machine.shard_machines import ShardMachine, words
 
 A, B = 0, 1
@@ -47,7 +49,7 @@ class Run:
 
     def transfer(self, *, rounds=1, commits=True, line="DECRBY a 10", once=None):
         self.sequence += 1
-        name, debit = orders.TransactionId(b"o", self.sequence, 1000), orders.Part(0, [words(line)])
+        name, debit = marked(orders.TransactionId(bytes(8), self.sequence, 1000)), orders.Part(0, [words(line)])
         if rounds == 2:
             self.send(A, orders.Prepare(name, 0, orders.Part(0, keys=[b"a"], writes=True), 2, B, 1500))
         self.send(A, orders.Prepare(name, 0, debit, 2, B, 1500, rounds))
@@ -110,6 +112,31 @@ def test_lowering_finds_the_latest_consistent_cut_before_any_other(transfers):
         found = latest_consistent(traces)
         below = [item for item in consistent if item[A] <= cut[A] and item[B] <= cut[B]]
         assert (found[A].position, found[B].position) == tuple(map(max, zip(*below, strict=True)))
+
+
+def test_equal_losses_on_two_shards_do_not_cancel_out():
+    run, other = Run(), Run()
+    run.transfer()
+    other.transfer()
+    other.sequence += 1
+    run.transfer()
+    other.transfer()
+    run.snapshots[B], run.traces[B] = other.snapshots[B], other.traces[B]
+    assert inconsistencies(run.load((-1, -1))[1]) == [Conflict(A, B, 1)]
+    cut = latest_consistent(dict(enumerate(run.traces)))
+    one, two = run.restore((cut[A].position, cut[B].position))
+    assert one.run("GET a") + two.run("GET b") == [b"90", b"110"]
+
+
+@pytest.mark.parametrize("old", [A, B])
+def test_a_shard_that_is_older_than_the_coordinator_thought_causes_no_conflict(old):
+    run = Run()
+    for version in (V10, V11):
+        run.shards[old].version = run.shards[old].machine.cluster_version = version
+        run.transfer()
+        state = run.shards[old].machine.transactions
+        assert bool(state.decided_sums or state.committed_sums) == (version == V11)
+        assert inconsistencies(run.load((-1, -1))[1]) == []
 
 
 def test_a_slot_cannot_bring_half_a_transfer_to_a_third_shard():

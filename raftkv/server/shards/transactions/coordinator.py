@@ -21,6 +21,7 @@ from raftkv.machine.batch import WatchedKey
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
+from raftkv.machine.shards.transaction_sums import marked
 from raftkv.machine.shards.transactions import claim_of_part
 from raftkv.machine.transactions import DISCARDED
 from raftkv.protocol.encoder import encode
@@ -45,6 +46,7 @@ from raftkv.server.shards.transactions.replies import assemble, constant_layout
 from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.view import ClusterView
 from raftkv.store.slots import key_slot
+from raftkv.versions import V11
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
 WORD_BYTES: Final = 100
@@ -209,6 +211,8 @@ class TransactionCoordinator:
         attempt.decider = decider = max(parts) if fixed is None else fixed
         if decider not in parts and transaction.session is not None:
             raise SlotError(min(claim_of_part(self._replica.machine.keyspace, parts[max(parts)]).slots, default=0))
+        if all(self._view.cluster_version(shard) >= V11 for shard in (decider, *parts)):
+            attempt.id = marked(attempt.id)
         if plan.only_reads and fixed is None and not (plan.queries or transaction.watches):
             attempt.read = {}
         values, at_ms, revision = {}, 0, 0

@@ -8,7 +8,8 @@ from msgspec import Struct
 
 from raftkv.errors import CommandError
 from raftkv.machine.shards.directory import Natural
-from raftkv.machine.shards.transaction_orders import Outcome, TransactionOrder
+from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, TransactionOrder
+from raftkv.machine.shards.transaction_sums import IdSum
 from raftkv.server.shards.messages import Method
 from raftkv.server.shards.transactions.request import Caller
 
@@ -57,6 +58,9 @@ class Counts(Struct, frozen=True, array_like=True):
     committed: Natural
     """With ``prepared``, its parts of those that the caller decides."""
     prepared: Natural
+    decided_sum: IdSum
+    unconfirmed: frozenset[TransactionId]
+    """The decided ones that the caller may have yet to commit."""
 
 
 COUNT: Final = Method[int, Counts]("count transactions", int, Counts, leader_only=True)

@@ -22,6 +22,7 @@ from raftkv.server.commands.shards import shards_status
 from raftkv.server.shards import MoveSlots, Task, Transaction
 from raftkv.server.shards.transactions import loss_check
 from raftkv.store.slots import key_slot
+from raftkv.versions import V10, V11
 from tests.unit.server.shards.harness import World
 
 
@@ -74,6 +75,53 @@ def test_a_shard_that_went_back_is_reported_and_transactions_in_flight_are_not(w
     problems = [world.node(shard).control.loss_check.problem for shard in range(3)]
     assert [f"at least 1 on shard {old}" in text for text in problems] == [old == 1, old == 0, False]
     assert world.events.count("shard has lost transactions") == (old is not None)
+
+
+def lose_a_part(world, shard, other):
+    """Run a transaction on two shards, of which the first then forgets it."""
+    machine = world[shard].machine
+    before = machine.transactions.packed()
+    run(world, 2, *([b"INCR", key_in(world, number)] for number in (shard, other)))
+    world.wait(0.1)
+    machine.transactions.restore(before, machine.keyspace)
+
+
+@pytest.mark.parametrize("upgrades", [(0, 1), (1, 0)])
+def test_equal_losses_are_reported_and_an_upgrade_under_load_is_not(monkeypatch, upgrades):
+    monkeypatch.setattr(loss_check, "INTERVAL_S", 0.003)
+    world = World(0)
+    world.tasks = []
+    for _ in range(3):
+        world.start(version=V10)
+    for shard in (1, 2):
+        world.add(shard)
+        world.finish()
+    world.wait(1)
+    commands = [[b"INCR", key_in(world, shard)] for shard in (0, 1)]
+    for shard in upgrades:
+        results = [start(world, at % 3, *commands) for at in range(20)]
+        world.until(lambda: world[0].machine.transactions.prepared)
+        world[shard].version = V11
+        world.until(lambda results=results: all(results))
+        world.wait(1)
+    assert "shard has lost transactions" not in world.events
+
+    lose_a_part(world, 0, 1)
+    lose_a_part(world, 1, 0)
+    world.wait(0.1)
+    for _ in range(20):
+        run(world, 2, *commands)
+        assert "at least 1 on shard 1" in world.node(0).control.loss_check.problem
+
+
+def test_a_new_leader_reports_all_losses_at_once():
+    world = World(3, size=3)
+    world.tasks = []
+    lose_a_part(world, 1, 0)
+    lose_a_part(world, 2, 0)
+    world[0].kill_leader()
+    check = world[0].nodes[1].control.loss_check
+    world.until(lambda: "1 on shard 1, at least 1 on shard 2" in check.problem, within_s=0.2)
 
 
 def test_the_locks_of_a_dead_coordinator_are_released(world):
