@@ -54,6 +54,8 @@ class Ancestry:
     """The disk ids of the last :data:`REMOVED_SENT` committed removals."""
     last_term: int = 0
     """The term of the node's last entry."""
+    committed_index: int = 0
+    """The index of the latest configuration that is known to be committed."""
 
     def conflicts_with(self, other: Ancestry) -> bool:
         """Return whether the two nodes belong to different incarnations."""
@@ -77,6 +79,7 @@ class Ancestry:
             _strings(fields.get("promoted")),
             _strings(fields.get("removed")),
             term if isinstance(term := fields.get("last_term"), int) else 0,
+            index if isinstance(index := fields.get("committed_index"), int) else 0,
         )
 
 

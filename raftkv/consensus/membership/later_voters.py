@@ -19,11 +19,13 @@ FORGOTTEN: Final = "forgotten member"
 
 def has_later_voters(peer: Ancestry, own: Configuration) -> bool:
     """Return whether the peer's voters prove that ``own`` lacks a committed change."""
-    if not own.index or len(own.removed) >= REMOVED_MAX:  # a full list may have dropped a removed disk
+    if not own.index:
         return False
     voters = set(shorten(member.disk for member in own.members if member.voter))
     learners = set(shorten(member.disk for member in own.members if not member.voter))
     added = set(peer.voters).difference(voters, shorten(own.removed), learners.intersection(peer.promoted))
+    if len(own.removed) >= REMOVED_MAX and peer.committed_index <= own.index:
+        added.clear()  # the peer may be so far behind that the full list has dropped its voters
     return bool(added or voters.intersection(peer.removed))
 
 

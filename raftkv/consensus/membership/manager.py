@@ -240,6 +240,7 @@ class Membership:
             shorten(member.disk for member in voters if not member.voter),
             shorten(self._committed.removed[-REMOVED_SENT:]),
             self._core.log.last_term,
+            self._committed.index,
         )
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import asdict
 
 import pytest
@@ -104,6 +105,7 @@ def test_the_largest_cluster_leaves_room_in_the_handshake():
         ("f" * 16,),
         ("f" * 16,) * REMOVED_SENT,
         2**63,
+        2**63,
     )
     assert len(pack_message(asdict(ancestry))) < HANDSHAKE_BYTES_MAX / 2
 
@@ -119,6 +121,11 @@ def member_of(node_id, removed=(), **disks):
     members = tuple(Member(name, "", disk) for name, disk in disks.items())
     membership.start(Configuration(members, 2, removed), fake.log, 0)
     return membership
+
+
+def test_the_handshake_carries_the_index_of_the_committed_configuration():
+    fields = json.loads(json.dumps(asdict(member_of("n1", n1=OLD).ancestry)))
+    assert Ancestry.decode(fields).committed_index == 2
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,18 @@ def test_only_a_committed_change_counts(own, promoted, is_later):
 
 
 @pytest.mark.parametrize(
+    ("peer", "is_later"),
+    [
+        pytest.param(Ancestry(voters=tuple("abc"), committed_index=3), True, id="a later voter"),
+        pytest.param(Ancestry(voters=tuple("abc"), committed_index=1), False, id="a voter that the list has dropped"),
+        pytest.param(Ancestry(voters=("a",), removed=("b",)), True, id="a later removal"),
+    ],
+)
+def test_changes_count_after_the_list_of_removed_disks_is_full(peer, is_later):
+    assert has_later_voters(peer, configuration("ab", removed="z" * REMOVED_MAX)) == is_later
+
+
+@pytest.mark.parametrize(
     ("copies", "has_elected", "yields"), [("bc", False, True), ("b", True, True), ("bc", True, False)]
 )
 def test_copies_yield_only_to_voters_that_can_win(copies, has_elected, yields):
