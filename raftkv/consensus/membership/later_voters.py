@@ -38,7 +38,8 @@ def why_outdated(own: Configuration, disk: str, last_term: int, peers: Mapping[s
     later = {peer: theirs for peer, (_, theirs) in peers.items() if has_later_voters(theirs, own)}
     for peer, theirs in sorted(later.items()):
         ours = shorten([disk, *own.removed, *(peers[other][0] for other in peers.keys() - later.keys())])
-        if theirs.last_term >= last_term or 2 * len(set(theirs.voters).difference(ours)) > len(theirs.voters):
+        candidates = set(theirs.voters).difference(ours)  # none if only a learner has kept its disk
+        if candidates and (theirs.last_term >= last_term or 2 * len(candidates) > len(theirs.voters)):
             return (
                 f"the election waits for the voters of {peer}, because this node's data is from before a change of "
                 "members; start those voters, or see the runbook for quorum loss"

@@ -52,3 +52,9 @@ def test_copies_yield_only_to_voters_that_can_win(copies, has_elected, yields):
 def test_copies_of_removed_members_yield_to_the_voter_that_is_left():
     peers = {"a": ("a", Ancestry(voters=("a",), removed=("c",))), "c": ("c", Ancestry(voters=tuple("abc")))}
     assert "voters of a" in why_outdated(configuration("abc"), "b", 9, peers)
+
+
+def test_copies_of_all_voters_do_not_wait_for_a_learner():
+    learner = Ancestry(voters=tuple("ab"), removed=("c",), last_term=5)
+    peers = {"b": ("b", Ancestry(voters=tuple("abc"))), "d": ("d", learner)}
+    assert not why_outdated(configuration("abc"), "a", 5, peers)
