@@ -407,7 +407,7 @@ class Membership:
         configuration than the local node. In that case, a log entry that the local node lacks may have registered the
         peer's disk id. Indexes are comparable only within one incarnation, so that is checked first.
         """
-        if disk and disk in self._applied.removed:
+        if disk and disk in self._applied.removed and not self._may_have_undone_removal(peer, disk, ancestry):
             return "removed"
         if self._is_foreign(ancestry):
             return FOREIGN_INCARNATION
@@ -425,6 +425,19 @@ class Membership:
         if is_former(known, disk, former):
             return "repairing"
         return "foreign disk" if known.disk else ""
+
+    def _may_have_undone_removal(self, peer: str, disk: str, ancestry: Ancestry) -> bool:
+        """Return whether the cluster may have continued from copies of its disks from before ``peer`` was removed.
+
+        Only then does a log of a later term still list the peer. A refusal would halt it. Instead it sees its removal
+        in this node's handshake, and yields if the later voters can win. Their leader then refuses it.
+        """
+        return (
+            ancestry.last_term > self._core.log.last_term
+            and not self._core.is_leader
+            and self.latest.get(peer) is None
+            and disk in self._committed.removed[-REMOVED_SENT:]
+        )
 
     def _is_later_than(self, peer: Ancestry) -> bool:
         """Return whether this log has a later term, so that what only the peer holds is uncommitted or was rolled back."""

@@ -166,3 +166,26 @@ def test_a_cluster_that_has_continued_from_a_copy_reports_the_member_that_it_has
 
     wait_until(lambda: reports(0) and reports(1), "a report on both nodes")
     assert request(cluster, 0, "INCR", "counter") == 2
+
+
+def test_a_removal_that_was_rolled_back_halts_no_member(cluster, tmp_path):
+    cluster.wait_founded()
+    copies = [copy_disk(cluster, node, tmp_path) for node in (0, 1)]
+    with cluster.connect(2) as client:
+        wait_until(lambda: not isinstance(client.call("RAFT.REMOVE", "n1"), ErrorText), "the removal")
+    request(cluster, 2, "GET", "counter")
+    request(cluster, 2, "SAVE")
+    cluster.kill(2)
+    for go_back in copies:
+        go_back()
+    cluster.start(0)
+    cluster.start(1)
+    request(cluster, cluster.leader(), "INCR", "counter")
+    cluster.kill(1)  # so that the returning node meets the member that it has removed
+    cluster.start(2)
+    wait_until(lambda: cluster.processes[2].poll() == 74, "the exit of the diverged member")
+    cluster.kill(2)
+    cluster.start(1)
+    cluster.start(2)
+    cluster.wait_converged()
+    assert request(cluster, 0, "INCR", "counter") == 2
