@@ -23,7 +23,7 @@ BUGS = {
 }
 
 
-@pytest.mark.parametrize(("nodes", "profile"), [(3, "crashes"), (5, "everysec")])
+@pytest.mark.parametrize(("nodes", "profile"), [(3, "crashes"), (5, "everysec"), (3, "members")])
 @pytest.mark.parametrize(
     "seeds", [range(1, 3), pytest.param(range(3, 30), marks=pytest.mark.soak)], ids=["few", "many"]
 )

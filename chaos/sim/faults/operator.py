@@ -77,7 +77,7 @@ class Operator:
         if promote:
             self.submit(Task(member.id, add, lambda now: _is_voter(now, member.id), _nothing))
         else:
-            self.submit(Task(member.id, add, lambda now: now.get(member.id) is not None, lambda: self._promote(member)))
+            self.submit(Task(member.id, add, lambda now: now.get(member.id) is not None, lambda: self.promote(member)))
         return member
 
     def replace(self, victim: str) -> SimMember:
@@ -106,7 +106,8 @@ class Operator:
         self._world.note("new", member.id, f"disk {member.disk_id}")
         member.start()
 
-    def _promote(self, member: SimMember) -> None:
+    def promote(self, member: SimMember) -> None:
+        """Make a learner a voter."""
         self.submit(Task(member.id, Promote(member.id), lambda now: _is_voter(now, member.id), _nothing))
 
     def remove(self, node: str, then: Callable[[], None]) -> None:

@@ -6,6 +6,8 @@ invariants are not checked. After each fault, these must hold without an operato
 
 * **Progress**: the cluster commits again, and every node is a voter with the same state.
 * **No needless loss**: every acknowledged write remains if a node that held them all stayed up and reachable.
+
+With a profile that changes members, the copies are from before such changes (:class:`MembershipRollback`).
 """
 
 from __future__ import annotations
@@ -20,11 +22,14 @@ from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.node import Node
 from chaos.sim.cluster.progress import ProgressFile
 from chaos.sim.faults.basic import InjectedFault, cut_off
+from chaos.sim.faults.nemesis import FAULTS
+from chaos.sim.faults.operator import Task
 from chaos.sim.profiles import Profile
 from chaos.sim.simulation import SETTLED_POLL_S, Result, run_checked
 from chaos.sim.variants.forking import ForkingSimulation, StepChecker
 from persistence.directory import DataDirectory
 from raftkv.consensus.appends import DIVERGED
+from raftkv.replicator import Add
 
 WRITE_INTERVAL_S: Final = 0.1
 STORM_S_PER_ROLLBACK: Final = 3.0
@@ -33,13 +38,14 @@ AWAY_S: Final = 6.0
 RECOVERY_S: Final = 20.0
 OTHER_FAULTS: Final = ("transfer", "isolate_leader", "isolate_follower", "break")
 """The faults between two copies, which give the copies different terms and uncommitted entries."""
+CHANGES: Final = ("join", "remove", "replace", "learner")
 
 
 class _HaltChecker(StepChecker):
     """Checks only for halts that a restart does not end."""
 
     def after_step(self, member: Node) -> None:
-        if (halted := member.replica.core.halted) not in {"", DIVERGED}:
+        if (halted := member.replica.core.halted) not in {"", DIVERGED} and not member.replica.membership.removed:
             raise Violation("halt", f"{member.id} stopped: {halted}")
 
 
@@ -100,9 +106,16 @@ class RollbackSimulation(ForkingSimulation):
             copies.append({member.id: deepcopy(member.disk) for member in self.members.values()})
         self._wait(AWAY_S)
         self._recover()
-        chosen = sorted(rng.sample(self.ids, rng.randint(1, len(self.ids))))
+        return self._go_back(kind, self.ids, copies, rng)
+
+    def _go_back(self, kind: str, ids: list[str], copies: list[dict[str, Disk]], rng: Random) -> InjectedFault:
+        """Restart some of the nodes ``ids`` on one of their copies."""
+        chosen = sorted(rng.sample(ids, rng.randint(1, len(ids))))
         for member in map(self.members.__getitem__, chosen):
-            self.crash(member, power=False)
+            if member.id in self.ids:
+                self.crash(member, power=False)
+            else:
+                self.ids.append(member.id)  # it was removed after the copy
             member.disk, member.progress = rng.choice(copies)[member.id], ProgressFile()
             member.disk.power_cut()
             self.plan_restart(member, 0.2 + rng.random())
@@ -134,6 +147,72 @@ class RollbackSimulation(ForkingSimulation):
             self._require(key in leader.machine.keyspace.databases[0], "lost write", f"{key.decode()} is gone")
 
 
+class MembershipRollback(RollbackSimulation):
+    """Returns once to copies from before changes of members, also on nodes that were removed since.
+
+    The cluster must commit again if any voter has a majority of its voters running. An operator then stops the nodes
+    that the leader does not list and removes those that are gone. The rest must converge, and survive a failover.
+    """
+
+    def run(self) -> None:
+        for node_id in self.ids:
+            self.members[node_id].start()
+        self._write()
+        self._recover()
+        self._inject_fault(1, "old_copies")
+        self._wait(2 * AWAY_S)
+        self._acknowledged.clear()  # either history may have won
+        running = {node_id: self.members[node_id] for node_id in self.ids}
+        before = self.history.acknowledged
+        self._wait(1.0)
+        if (leader := self.leader()) is None or self.history.acknowledged == before:
+            disks = {it.disk_id for it in running.values()}
+            self._require(
+                not any(_has_majority(it, disks) for it in running.values()), "no progress", self.describe_nodes()
+            )
+            self.guards["quorum_lost"] += 1
+            return
+        listed = leader.replica.membership.latest.ids
+        for node_id in running:
+            if node_id not in listed:
+                self.operator.retire(node_id)
+        for node_id in listed:
+            if node_id not in running:
+                self.operator.remove(node_id, lambda: None)
+        self._recover()
+        self.plan_crash(self.leader() or leader, 0.0)
+        self._wait(1.0)
+        self._recover()
+
+    def inject(self, kind: str, rng: Random) -> InjectedFault | None:
+        self._change_members(rng.randint(0, 1), rng)
+        copy = {node_id: deepcopy(self.members[node_id].disk) for node_id in self.ids}
+        self._change_members(rng.randint(1, 3), rng)
+        return self._go_back(kind, list(copy), [copy], rng)
+
+    def _change_members(self, count: int, rng: Random) -> None:
+        for change in rng.choices(CHANGES, k=count):
+            if change == "learner":
+                self._add_or_promote_learner()
+            else:
+                FAULTS[change](self, rng)
+            self._recover()
+
+    def _add_or_promote_learner(self) -> None:
+        latest = self.members[self.ids[0]].replica.membership.latest
+        if learner := next((it.node_id for it in latest.members if not it.voter), ""):
+            self.operator.promote(self.members[learner])
+        else:
+            new = self.operator.start_new()
+            add = Add(new.id, new.address, promote=False)
+            self.operator.submit(Task(new.id, add, lambda now: new.id in now.ids, lambda: None))
+
+
+def _has_majority(member: SimMember, disks: set[str]) -> bool:
+    voters = [it.disk for it in member.replica.membership.latest.members if it.voter]
+    return member.disk_id in voters and 2 * len(disks.intersection(voters)) > len(voters)
+
+
 def simulate_rollbacks(
     seed: int, profile: Profile, nodes: int = 3, only_faults: frozenset[int] | None = None, *, lines: int = 0
 ) -> Result:
@@ -147,6 +226,8 @@ def simulate_rollbacks(
         everysec=profile.everysec,
         snapshot_entries=profile.snapshot_entries,
         retain_bytes=profile.retain_bytes,
+        reserve=4 if profile.reserve else 0,  # one for each change, so that no id is used twice
         clients=0,
     )
-    return run_checked(lambda: RollbackSimulation(seed, chosen, nodes, only_faults), lines)
+    simulation = MembershipRollback if profile.reserve else RollbackSimulation
+    return run_checked(lambda: simulation(seed, chosen, nodes, only_faults), lines)
