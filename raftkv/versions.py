@@ -2,7 +2,8 @@
 
 A cluster version fixes what a log entry means: which commands exist and what each one does. Every entry carries the
 version that it was proposed under, so an old log replays to the state that was acknowledged when it was written.
-Code whose behaviour changed between versions branches on ``Context.version``.
+A handler states only today's rule, and :mod:`raftkv.legacy` has the earlier ones. Other code that must tell versions
+apart asks for one of the capabilities below, as in ``version in TIERING``, and never compares with a number.
 
 The version of a cluster is the highest one among its applied entries (``StateMachine.cluster_version``). It never goes
 down. :mod:`raftkv.server.writes.cluster_version` decides when it rises.
@@ -40,8 +41,75 @@ LATEST: Final = V11
 """The highest version that this build supports."""
 
 
+def since(version: int) -> range:
+    """Return a capability: the versions that have it. Its ``start`` is the first. An entry stores its version in a byte."""
+    return range(version, 256)
+
+
+MAXMEMORY: Final = since(V3)
+"""The leader logs evictions."""
+MEMBER_CALLS: Final = since(V3)
+"""A member can be asked to enforce an ACL change, and to drain its eventual writes."""
+GROWTH_CEILING: Final = since(V4)
+"""Apply checks each command against the free memory that the leader has logged."""
+REPAIR: Final = since(V4)
+"""Members compare digests by majority, and agree on aborting a command that fails in apply."""
+FORWARDING_SESSIONS: Final = since(V4)
+"""A follower forwards writes in batches that survive a change of leader, and which the leader logs unchanged."""
+LOGGED_PUBLISH: Final = since(V4)
+"""A transaction's PUBLISH is part of its entry."""
+EVENTUAL_CHUNKS: Final = since(V4)
+"""Eventual databases have chunked files, evict keys, and are included in backups."""
+SHARDING: Final = since(V7)
+"""A group can be a shard. Before, a reply that looks like a slot's refusal is the error text of a script."""
+TIERING: Final = since(V8)
+"""Values may be on disk. Before, the policy ``tier`` means ``noeviction``."""
+SNAPSHOT_CODECS: Final = since(V8)
+"""Members read snapshots in other codecs than zstd."""
+EXTENSIONS: Final = since(V9)
+"""History, branches, hooks, schemas and plugins."""
+INCARNATIONS: Final = since(V10)
+"""The configuration and the shard directory hold incarnation IDs."""
+AUTOPILOT: Final = since(V10)
+"""Desired members and restart permits."""
+PLACEMENT: Final = since(V10)
+"""Members measure round trips, report their zone and progress, and confirm the reads of followers."""
+DATABASE_CLAIMS: Final = since(V10)
+"""The log holds the number of databases, and which of them are in use."""
+JOB_LIMITS: Final = since(V10)
+"""The leader logs the memory that background jobs may use."""
+POP_BATCHES: Final = since(V10)
+"""Blocking commands that find data at once share a group of the entry."""
+ALL_OR_NOTHING_TRANSACTIONS: Final = since(V10)
+"""A transaction can ask that none of its writes run if a hook refuses one."""
+EVENTUAL_LIFETIMES: Final = since(V10)
+"""Eventual databases use file format 4."""
+CROSS_SHARD: Final = since(V10)
+"""Transactions, scripts, history, search and the proxy's sessions span shards."""
+TIMELINES: Final = since(V11)
+"""Leaders commit epochs, so that archives and backups can tell histories apart."""
+RESTRICTED_VOTES: Final = since(V11)
+"""A member that may have lost entries restricts its vote."""
+HEALTH_PERMITS: Final = since(V11)
+"""The leader applies the rules of health before it grants a restart permit."""
+
+PEER_MESSAGES: Final = {
+    b"K": since(V3),  # analytics
+    b"P": since(V3),  # pub/sub
+    b"M": since(V3),  # memory reports
+    b"L": since(V11),  # link reports
+}
+"""The members that may be sent a message of the server, by its first byte. An older one would close the link."""
+
+
 def redis_version(cluster_version: int) -> str:
     """Return the Redis version that a cluster reports. Clients choose their commands by it, so it rises only when the
     cluster accepts the newer ones.
     """
     return "8.4.0" if cluster_version >= V8 else "7.0.0"
+
+
+def redis_modules(cluster_version: int) -> dict[str, int]:
+    """Return the Redis modules whose commands a cluster accepts, with their versions in Redis 8.8."""
+    modules = {"search": 80800, "ReJSON": 80800, "timeseries": 80800, "vectorset": 1} if cluster_version >= V8 else {}
+    return modules | {"bf": 80800} if cluster_version >= V10 else modules

@@ -16,7 +16,7 @@ from raftkv.admin.reports import read_report
 from raftkv.client.conversion import report
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.health import Health, Report, assess, restart_refusal
-from raftkv.versions import V10, V11
+from raftkv.versions import AUTOPILOT, HEALTH_PERMITS
 
 PROBE_S: Final = 3.0
 """How long a node may take to report its state."""
@@ -114,7 +114,7 @@ def _read(node: Endpoint) -> _Report | Exception:
         with replace(node, timeout_s=min(node.timeout_s, PROBE_S), retry=False).connect(PROBE_S) as connection:
             own = read_report(connection, node.address)
             status = own.status or report(connection.request("RAFT.STATUS"))  # raises the user's NOPERM
-            has_autopilot = status.get("cluster_version", 0) >= V10
+            has_autopilot = status.get("cluster_version", 0) in AUTOPILOT
             autopilot = report(connection.request("RAFT.AUTOPILOT", "STATUS")) if has_autopilot else {}
     except (OSError, RaftKVError, ValueError) as error:
         return error
@@ -176,8 +176,10 @@ def _node_state(status: Fields) -> NodeState:
 
 def _send(leader: _Report, *words: str) -> None:
     """Send a request that is safe to repeat."""
-    if (version := leader.status.get("supported_version", 0)) < V10:
-        raise RaftKVError(f"autopilot needs cluster version {V10}, and the leader supports {version}: upgrade it")
+    if (version := leader.status.get("supported_version", 0)) not in AUTOPILOT:
+        raise RaftKVError(
+            f"autopilot needs cluster version {AUTOPILOT.start}, and the leader supports {version}: upgrade it"
+        )
     _request(leader, "RAFT.AUTOPILOT", *words)
 
 
@@ -220,9 +222,9 @@ def request_restart(nodes: Sequence[Endpoint], node_id: str, stopped: Collection
             return
         time.sleep(POLL_S)
     leader = survey.require_leader()
-    if (version := leader.status.get("cluster_version", 0)) < V11:
+    if (version := leader.status.get("cluster_version", 0)) not in HEALTH_PERMITS:
         _check_restart(leader, survey.health, node_id)
-    if version >= V10:
+    if version in AUTOPILOT:
         _send(leader, "RESTART", node_id)
     else:
         _request(leader, "RAFT.TOKEN")  # a leader that is cut off takes the members of the majority to be down

@@ -43,7 +43,7 @@ from raftkv.replicator import (
 )
 from raftkv.util.clock import Clock
 from raftkv.util.secret_files import RotatingSecret
-from raftkv.versions import V10
+from raftkv.versions import PEER_MESSAGES, PLACEMENT, REPAIR, RESTRICTED_VOTES
 
 TICKS_PER_HEARTBEAT: Final = 5
 """How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
@@ -169,12 +169,14 @@ class RaftNode:
         self.replica.replication.on_flush_due = self._start_flush_timer
         self.replica.reads.on_remote_request = self._tick_often
         self.replica.reads.on_pause = self._start_read_timer
-        self.replica.reads.supports_follower_reads = lambda peer: self.supports(peer, V10)
+        self.replica.reads.supports_follower_reads = lambda peer: self.supports(peer, PLACEMENT)
         self.replica.snapshots.on_written = self._on_snapshot
         self.replica.snapshots.receiver.on_end = self._on_received
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
         self.replica.state_repair.on_repaired.append(self._on_repaired)
-        self.replica.placement.understands = self._understands_placement
+        self.replica.placement.understands = lambda peer: self._has(PLACEMENT, peer)
+        self.replica.election.restart.understands = lambda peer: self._has(RESTRICTED_VOTES, peer)
+        self.replica.apply_recovery.understands = lambda peer: self.supports(peer, REPAIR)
         self.replica.placement.on_transfer = self._on_preferred_transfer
 
     # ------------------------------------------------------------ lifecycle
@@ -307,7 +309,7 @@ class RaftNode:
         if up:
             self.replica.replication.link_up(peer)
             self.replica.placement.announce()
-            if not self._understands_placement(peer):
+            if not self._has(PLACEMENT, peer):
                 self.replica.placement.forget(peer)
         else:
             self.replica.replication.link_down(peer)
@@ -315,8 +317,8 @@ class RaftNode:
         self._notify_link(peer, up)
         self._schedule_tick()
 
-    def _understands_placement(self, peer: str) -> bool:
-        return self.links.info.get(peer, UNKNOWN_PEER).version >= V10
+    def _has(self, capability: range, peer: str) -> bool:
+        return self.links.info.get(peer, UNKNOWN_PEER).version in capability
 
     def _on_preferred_transfer(self, target: str) -> None:
         self._report.info("transferring leadership to a member with a higher leader_priority", target=target)
@@ -499,12 +501,17 @@ class RaftNode:
         """Send a non-Raft message of the server layer, such as a forwarded write, to ``peer``. ``answers`` marks the
         message as a reply. Return False if it was definitely not sent.
         """
+        if data[:1] in PEER_MESSAGES and not (answers or self.can_send(peer, data[:1])):
+            return False
         return self.links.send(peer, Application(data, answers))
 
-    def supports(self, peer: str, version: int) -> bool:
-        """Whether ``peer`` can be reached, and its release supports that cluster version."""
-        info = self.links.info.get(peer)
-        return info is not None and info.version >= version and self.links.both_ways(peer)
+    def can_send(self, peer: str, mark: bytes) -> bool:
+        """Whether ``peer`` can be reached, and handles the messages that begin with ``mark``."""
+        return self.supports(peer, PEER_MESSAGES[mark])
+
+    def supports(self, peer: str, capability: range) -> bool:
+        """Whether ``peer`` can be reached, and its release has the capability (:mod:`raftkv.versions`)."""
+        return self._has(capability, peer) and self.links.both_ways(peer)
 
     def status(self) -> ReplicationStatus:
         replica = self.replica

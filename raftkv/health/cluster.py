@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from raftkv.health.member import LAG_MAX, Effect, Problem, find_problems, is_healthy, most_serious
-from raftkv.versions import V10
+from raftkv.versions import PLACEMENT
 
 HEALTHY: Final = "healthy"
 DEGRADED: Final = "degraded"
@@ -258,7 +258,7 @@ def _why_behind(member: Fields, problems: list[Problem], *, failed_barrier: bool
     if failed_barrier:
         return "it did not catch up with the leader in time"
     # Every voter is unmatched for a moment after an election. One that reports its progress is judged by that instead.
-    reports_progress = member["voter"] and "problem" in member and member.get("supported_version", 0) >= V10
+    reports_progress = member["voter"] and "problem" in member and member.get("supported_version", 0) in PLACEMENT
     if member["lag"] > (LAG_MAX if member["match_index"] or reports_progress else 0):
         return f"{member['lag']} entries behind"
     return next((problem.text for problem in problems if problem.kind == "lagging"), "")

@@ -15,7 +15,7 @@ from raftkv.machine.database_use import claim_group, count_group
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import ClientRegistry, PendingGroup, PendingRequest
 from raftkv.server.runtime import Component
-from raftkv.versions import V10
+from raftkv.versions import DATABASE_CLAIMS
 
 PENDING_MAX: Final = 16
 
@@ -50,7 +50,7 @@ class DatabaseClaims(Component):
     def step(self) -> None:
         if self._pending:
             return
-        if self._count > self._machine.database_count and self._machine.cluster_version >= V10:
+        if self._count > self._machine.database_count and self._machine.cluster_version in DATABASE_CLAIMS:
             self._pending += 1
             self.add_databases(self._sent)
         self._update()
@@ -67,7 +67,7 @@ class DatabaseClaims(Component):
         keyspace = self._machine.keyspace
         if (
             not 0 < number < len(keyspace.databases)
-            or keyspace.cluster_version < V10
+            or keyspace.cluster_version not in DATABASE_CLAIMS
             or keyspace.slot_states is not None
         ):
             return False

@@ -8,7 +8,6 @@ from typing import Final
 
 from raftkv.consensus.node import RaftNode
 from raftkv.server.runtime import Component, GroupEvents
-from raftkv.versions import V11
 
 LINKS_MARK: Final = b"L"
 """The type prefix of a report. The ids of the members that the sender hears follow, separated by spaces."""
@@ -49,8 +48,7 @@ class LinkReports(Component):
     def step(self) -> None:
         raft, heard = self._raft, self._heard()
         for peer in heard:
-            is_due = self._sent.get(peer) != heard and raft.supports(peer, V11)
-            if is_due and raft.send_application(peer, LINKS_MARK + " ".join(heard).encode()):
+            if self._sent.get(peer) != heard and raft.send_application(peer, LINKS_MARK + " ".join(heard).encode()):
                 self._sent[peer] = heard
 
     def broken(self, grace_s: float = CONNECTING_S) -> list[tuple[str, str]]:

@@ -21,7 +21,7 @@ from raftkv.server.pubsub import PeerSubscriptions, PubSub
 from raftkv.server.runtime import GroupEvents
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes import tick_group
-from raftkv.versions import LATEST, V3
+from raftkv.versions import LATEST
 
 STEP_S: Final = 0.1
 REPLY_BYTES_MAX: Final = 1024
@@ -41,7 +41,7 @@ class ServerLayer:
         self._metrics = Metrics()
         self._inbound: dict[str, int] = {}
         """The epoch of each peer's inbound connection."""
-        self.forwarder = Forwarding(member, lambda peer: self.supports(peer, V3), self.send).forwarder
+        self.forwarder = Forwarding(member, self.can_send, self.send).forwarder
         self.pubsub = PubSub(PeerSubscriptions(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.publish_from_entry
         member.replica.on_applied = lambda _seconds: self.pubsub.deliver_entry()
@@ -87,7 +87,7 @@ class ServerLayer:
         if epoch == self._inbound.get(peer):
             self._events.messages.dispatch(peer, data)
 
-    def supports(self, peer: str, _version: int) -> bool:
+    def can_send(self, peer: str, _mark: bytes = b"") -> bool:
         return peer in self._inbound and self._network.links[self._member.id, peer].up
 
     def send_application(self, peer: str, data: bytes) -> bool:
@@ -97,7 +97,7 @@ class ServerLayer:
         """Handle a connection to or from ``peer`` opening or closing."""
         self._events.link_changed.emit(peer, up)
         if up:
-            if self._network.links[peer, self._member.id].up and self.supports(peer, V3):
+            if self._network.links[peer, self._member.id].up and self.can_send(peer):
                 origin = _origin_of(self._member.others[peer])
                 self._member.connected_origins[origin] = self._incarnation
                 self.dispatcher.track_origin(origin)

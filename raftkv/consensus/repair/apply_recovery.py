@@ -48,7 +48,7 @@ from raftkv.consensus.snapshots.receiver import Staged
 from raftkv.consensus.transport.messages import ApplyStatus
 from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, ApplyFailedError, CommandError, InvariantError, Position
 from raftkv.replicator import Applied
-from raftkv.versions import V4
+from raftkv.versions import REPAIR
 
 RELEASE_UNITS: Final = 512
 """How many hash slots of the keyspace discarded after a failed apply are freed per tick."""
@@ -244,7 +244,7 @@ class ApplyRecovery:
             return "this replica has applied it before"
         if index <= self._last_index_at_start and index not in self._first_tried:
             ((entry, _, _),) = self._core.log.entries(index, 1)
-            if entry[1] < V4:
+            if entry[1] not in REPAIR:
                 return "an older release may have applied it"
         return ""
 

@@ -52,7 +52,7 @@ from raftkv.tls.errors import explain, is_tls_failure
 from raftkv.tls.port import HANDSHAKE_BYTE
 from raftkv.util.secret_files import RotatingSecret
 from raftkv.util.setting_types import listening_hosts
-from raftkv.versions import LATEST, V1, V10
+from raftkv.versions import LATEST, PLACEMENT, V1
 
 MAGIC: Final = b"RAFTKV1\n"
 PROTOCOL_VERSION: Final = 3
@@ -398,7 +398,7 @@ class Links:
 
     async def _ping_until_closed(self, peer: str, link: Outbound) -> None:
         sent = 0
-        while self.info[peer].version >= V10 and not link.closed.done():
+        while self.info[peer].version in PLACEMENT and not link.closed.done():
             link.send(self.round_trips.ping(self.wall_ms()))
             sent += 1
             await asyncio.wait([link.closed], timeout=self.round_trips.interval_s(sent))

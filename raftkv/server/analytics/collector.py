@@ -16,7 +16,6 @@ from raftkv.server.analytics.histories import Usage
 from raftkv.server.analytics.sampler import Sampler, short_name
 from raftkv.server.analytics.windows import Ranking
 from raftkv.server.runtime import Component, GroupEvents
-from raftkv.versions import V3
 
 ANALYTICS_MARK: Final = b"K"
 """The first byte of each analytics message, as :data:`raftkv.server.writes.CALL_MARK` is for peer calls."""
@@ -74,9 +73,7 @@ class AnalyticsCollector(Component):
         reports: dict[str, Report | None] = dict.fromkeys(() if local else raft.status().peers)
         data = ANALYTICS_MARK + encode_msgpack(_Message(number, question))
         awaited = self._pending[number] = {
-            peer: asyncio.get_running_loop().create_future()
-            for peer in reports
-            if raft.supports(peer, V3) and raft.send_application(peer, data)
+            peer: asyncio.get_running_loop().create_future() for peer in reports if raft.send_application(peer, data)
         }
         try:
             reports[raft.me.node_id] = self._report(question)

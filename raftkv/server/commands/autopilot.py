@@ -12,7 +12,7 @@ from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help
 from raftkv.server.commands.membership import commit_change, read_members, require_leader
 from raftkv.server.context import Node, ServerContext
-from raftkv.versions import V10
+from raftkv.versions import AUTOPILOT
 
 _SINCE = "raftkv 0.2.0"
 
@@ -20,9 +20,9 @@ _SINCE = "raftkv 0.2.0"
 def _require_version(node: Node) -> None:
     """Raise an error unless this node leads, and no member runs a release that would drop autopilot's state."""
     require_leader(node)
-    if (version := node.machine.cluster_version) < V10:
+    if (version := node.machine.cluster_version) not in AUTOPILOT:
         raise CommandError(
-            f"autopilot needs cluster version {V10}, and this cluster is at {version}: upgrade and start every member"
+            f"autopilot needs cluster version {AUTOPILOT.start}, and this cluster is at {version}: upgrade and start every member"
         )
 
 

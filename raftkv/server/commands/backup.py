@@ -19,7 +19,7 @@ from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help
 from raftkv.server.context import Node, ServerContext
 from raftkv.server.disk import PIECE_BYTES_MAX
-from raftkv.versions import V4
+from raftkv.versions import EVENTUAL_CHUNKS
 
 _SINCE = "raftkv 0.1.0"
 _LEASE_MS_MAX: Final = 600_000
@@ -84,7 +84,7 @@ async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, R
     Return (None, {}) if there are no eventual databases or the cluster version is below 4. Below that version, backups
     must stay readable by the previous release.
     """
-    if node.eventual is None or not node.eventual.store.views or node.machine.cluster_version < V4:
+    if node.eventual is None or not node.eventual.store.views or node.machine.cluster_version not in EVENTUAL_CHUNKS:
         return None, {}
     from raftkv.server.eventual import catch_up, write_snapshot
 

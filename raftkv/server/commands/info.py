@@ -21,7 +21,6 @@ from raftkv.replicator import ReplicationStatus
 from raftkv.revision import COMMIT
 from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client
 from raftkv.server.commands.common import host_port, text
-from raftkv.server.commands.modules import module_versions
 from raftkv.server.commands.persistence import last_save_s
 from raftkv.server.commands.topology import cluster_name, is_cluster_node, leader, members
 from raftkv.server.context import Node, ServerContext, databases_of, hot_keys
@@ -29,7 +28,7 @@ from raftkv.server.telemetry import CommandStatistics, human_bytes
 from raftkv.store.extensions import extensions_of
 from raftkv.store.index_builds import all_indexes
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.versions import LATEST, redis_version
+from raftkv.versions import LATEST, redis_modules, redis_version
 
 Fields: TypeAlias = dict[str, object]
 
@@ -346,7 +345,7 @@ def _cpu(node: Node, _status: ReplicationStatus) -> Fields:
 def _modules(node: Node, _status: ReplicationStatus) -> Fields:
     lines = [
         f"name={name},ver={version},api=1,filters=0,usedby=[],using=[],options=[]"
-        for name, version in module_versions(node).items()
+        for name, version in redis_modules(node.machine.cluster_version).items()
     ]
     return {"module": "\r\nmodule:".join(lines)} if lines else {}  # the one field that repeats
 

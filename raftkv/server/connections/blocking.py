@@ -13,7 +13,7 @@ from raftkv.server.blocking import BlockedRequest, EncodedReply
 from raftkv.server.client_state import Client, ResolvedCommand, error_of, slot_of_result
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_sequencer import ReplySequencer
-from raftkv.versions import V10
+from raftkv.versions import POP_BATCHES
 
 
 def blocking_timeout_ms(client: Client, resolved: ResolvedCommand) -> int | None:
@@ -63,7 +63,7 @@ def run_blocking(
             if close_if_disconnected(connection, was_awaiting=client.blocked or is_awaiting):
                 return False
             client.blocked, client.blocked_command = False, None
-            connection.pops_at_once = not request.has_waited and node.machine.cluster_version >= V10
+            connection.pops_at_once = not request.has_waited and node.machine.cluster_version in POP_BATCHES
             value = error if reply is None else _reply(reply[client.proto - 2])
             if (slot := slot_of_result(value)) is not None and node.redirector.applies:
                 take_turn = None if turns is None else partial(turns.take, resender=client.address)

@@ -26,7 +26,7 @@ from raftkv.replicator import ReadReady
 from raftkv.server.connections.routing import MovedError, moved_to
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Metrics, Where
-from raftkv.versions import V7
+from raftkv.versions import SHARDING
 
 Verdicts: TypeAlias = dict[int, RaftKVError | None]
 """The reply for the commands of each slot, or None if they should run again on this shard."""
@@ -100,7 +100,7 @@ class Redirector(Component):
     @property
     def applies(self) -> bool:
         """Whether a reply that looks like a refusal is one. Below version 7 it is the error text of a script."""
-        return self._machine.cluster_version >= V7
+        return self._machine.cluster_version in SHARDING
 
     def deadline(self) -> float:
         """Return the time until which a command that was refused just now may wait."""

@@ -29,7 +29,7 @@ from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer, t
 from raftkv.server.connections.single_slot import SlotFollower, submit_group
 from raftkv.server.context import ServerContext
 from raftkv.store.slots import key_slot
-from raftkv.versions import V4
+from raftkv.versions import LOGGED_PUBLISH
 
 _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
 
@@ -173,7 +173,7 @@ def _publishes_in_the_log(connection: ReplySequencer, commands: list[Command]) -
         not names.isdisjoint(_PUBLISHES)
         and not any(name.endswith("SUBSCRIBE") for name in names)
         and not connection.client.eventual
-        and connection.node.machine.cluster_version >= V4
+        and connection.node.machine.cluster_version in LOGGED_PUBLISH
     )
 
 

@@ -49,7 +49,7 @@ from raftkv.server.memory import MemoryBudget
 from raftkv.server.telemetry import Logger, internal_errors
 from raftkv.server.writes import EVENTUAL_MARK, PeerCalls
 from raftkv.util.clock import Clock
-from raftkv.versions import V4, V10
+from raftkv.versions import EVENTUAL_CHUNKS, EVENTUAL_LIFETIMES
 
 PROPOSE_RETRY_S: Final = 2.0
 LOG_WRITE_FAILED: Final = (
@@ -286,7 +286,7 @@ class EventualDatabases:
         Earlier releases never evict from these databases. Eviction is also off while the node replays the Raft log,
         because the node's memory settings come from that log and may still be outdated.
         """
-        upgraded = self._machine.cluster_version >= V4 or self.store.format >= KEY_TTLS
+        upgraded = self._machine.cluster_version in EVENTUAL_CHUNKS or self.store.format >= KEY_TTLS
         allowed = self._budget.evicts and upgraded and (self._replayed() or not self._raft.leader_id)
         self._budget.eventual_evicts = allowed and self._fence.refusal() is None
 
@@ -413,8 +413,8 @@ class EventualDatabases:
 
     def _raise_format(self) -> None:
         version = self._machine.cluster_version
-        if version >= V4:
-            self.store.format = max(self.store.format, LIFETIMES if version >= V10 else CHUNKED)
+        if version in EVENTUAL_CHUNKS:
+            self.store.format = max(self.store.format, LIFETIMES if version in EVENTUAL_LIFETIMES else CHUNKED)
 
     def _context(self, database: int) -> Context:
         self._raise_format()

@@ -57,7 +57,6 @@ from raftkv.server.writes import (
     Ticker,
 )
 from raftkv.store.database.loads import REQUEST_SHARE
-from raftkv.versions import V4
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -149,7 +148,7 @@ class RaftGroup(Component):
             submit,
             self.events.alarms_changed.emit,
         )
-        self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), log)
+        self.integrity = Integrity(raft.replica, machine, raft.replica.apply_recovery.understands, log)
         self.tier_switch = TierSwitch(self.tier, self.memory, machine, raft, self.calls, self._versions)
         self.disk_monitor.tier_engine = lambda: disk.tier.engine
         self.shards = ShardService(

@@ -13,7 +13,7 @@ from raftkv.config import Settings
 from raftkv.consensus.appends import DIVERGED
 from raftkv.consensus.core import Timing
 from raftkv.consensus.membership.configuration import Configuration, Member
-from raftkv.consensus.node import UNKNOWN_PEER, RaftNode
+from raftkv.consensus.node import RaftNode
 from raftkv.consensus.snapshots.compaction import CompactionPolicy
 from raftkv.consensus.snapshots.fork import ForkedWriter
 from raftkv.consensus.transport.connectors import Connector
@@ -26,7 +26,7 @@ from raftkv.server.telemetry import logs
 from raftkv.util.clock import Clock
 from raftkv.util.secret_files import RotatingSecret
 from raftkv.util.setting_types import split_address
-from raftkv.versions import V4, V8, V10, V11
+from raftkv.versions import INCARNATIONS, SNAPSHOT_CODECS
 
 
 def make_replica(
@@ -43,7 +43,7 @@ def make_replica(
 
     def begin_snapshot(index: int, term: int, extra: bytes) -> SnapshotWriter:
         # Any member may be sent this file, and releases before cluster version 8 read only zstd.
-        codec = settings.snapshot_compression if disk.machine.cluster_version >= V8 else "zstd"
+        codec = settings.snapshot_compression if disk.machine.cluster_version in SNAPSHOT_CODECS else "zstd"
         return store.begin(SnapshotMeta(index, term, extra), settings.snapshot_level, codec)
 
     writer = ForkedWriter(
@@ -103,8 +103,6 @@ def make_replica(
         progress=_open_progress(directory, report),
     )
     raft.links.address_book.routes, raft.links.address_book.connector = settings.peer_routes, connector
-    raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
-    raft.replica.election.restart.understands = lambda peer: raft.links.info.get(peer, UNKNOWN_PEER).version >= V11
     raft.replica.election.on_waiting = report.warning
     raft.replica.appends.on_diverged = lambda: _exit_diverged(directory)
     membership = raft.replica.membership
@@ -114,7 +112,7 @@ def make_replica(
         membership.former_ancestry = former_ancestry(directory)
     membership.record_former_disk = directory.record_former_disk
     membership.persist_refusal(directory)
-    membership.new_incarnation = lambda: secrets.token_hex(16) if disk.machine.cluster_version >= V10 else ""
+    membership.new_incarnation = lambda: secrets.token_hex(16) if disk.machine.cluster_version in INCARNATIONS else ""
     return raft
 
 

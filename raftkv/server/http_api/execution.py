@@ -26,7 +26,7 @@ from raftkv.server.http_api.routing import Plan
 from raftkv.server.http_api.schemas import INDEX, REPLAYED, QueryParams, ReadParams
 from raftkv.server.proxy import keys_in
 from raftkv.store.slots import key_slot
-from raftkv.versions import V9
+from raftkv.versions import EXTENSIONS
 
 INDEX_TIMEOUT_S: Final = 2.0
 """How long a follower waits to learn a completed write's log index before it responds without the index."""
@@ -74,7 +74,7 @@ def _may_have_hooks(connection: LocalConnection) -> bool:
     machine = connection.node.machine
     if connection.node.shards.enabled:
         return machine.keyspace.write_gate is not None
-    return machine.cluster_version >= V9
+    return machine.cluster_version in EXTENSIONS
 
 
 async def _read(connection: LocalConnection, plan: Plan[Any], consistency: str | None, headers: dict[str, str]) -> Any:

@@ -33,7 +33,7 @@ from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Database
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 from raftkv.util.setting_types import MemoryLimit
-from raftkv.versions import LATEST, V4, V8, V10
+from raftkv.versions import GROWTH_CEILING, JOB_LIMITS, LATEST, TIERING
 
 BYTES_PER_STEP: Final = 512 * 1024
 """After ``maxmemory`` is lowered, each log entry evicts this many bytes more than were added, until usage is within the
@@ -169,12 +169,12 @@ class MemoryBudget:
     @property
     def cluster_may_tier(self) -> bool:
         """Whether the cluster version allows tiering. Until it does, the policy ``tier`` means ``noeviction``."""
-        return self._machine.cluster_version >= V8
+        return self._machine.cluster_version in TIERING
 
     @property
     def tiers(self) -> bool:
         """Whether this node moves values to disk when it uses more than :attr:`tier_limit`."""
-        return self.tier_limit > 0 and self._machine.cluster_version >= V8
+        return self.tier_limit > 0 and self._machine.cluster_version in TIERING
 
     @property
     def pinned(self) -> int:
@@ -432,7 +432,7 @@ class MemoryBudget:
         self._margin = self._unmeasured_bytes = 0
         groups, victims = self._plan_evictions() if self.complete else ([], None)
         groups += self._renew_ceiling(version)
-        if version >= V10:
+        if version in JOB_LIMITS:
             groups += self._renew_job_limits()
         if groups or self.tiers or self._machine.memory.full or not self.complete:
             self._margin = 0
@@ -477,7 +477,7 @@ class MemoryBudget:
         """
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom
-        if not self.limit or version < V4:
+        if not self.limit or version not in GROWTH_CEILING:
             return [] if headroom is None else [ceiling_group(memory.revision, None)]
         evictable = NONE if not self.evicts else EXPIRING if policy.startswith("volatile") else ANY
         slack = self.slack

@@ -23,7 +23,7 @@ from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import Preface, Proposer, Ticker
 from raftkv.util.setting_types import MIB
-from raftkv.versions import V3, V10
+from raftkv.versions import MAXMEMORY
 
 MEMORY_MARK: Final = b"M"
 """The type prefix of a memory report."""
@@ -138,7 +138,7 @@ class MemoryManager(Component):
         if not budget.complete:
             self._busy = True
             self._loop.call_soon(self._continue, None, None)
-        elif self._leads and (budget.is_due or (budget.can_resume_jobs and self._proposer.version >= V10)):
+        elif self._leads and (budget.is_due or budget.can_resume_jobs):
             self._busy = True
             self._ticker.tick(self._continue)  # an empty log entry, to which the evictions are added
 
@@ -154,7 +154,7 @@ class MemoryManager(Component):
         that this node measures is out of date.
         """
         core = self._raft.replica.core
-        return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version >= V3
+        return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version in MAXMEMORY
 
     def preface(self, entry_bytes: int) -> Preface | None:
         now_ms = self._now_ms
@@ -172,8 +172,7 @@ class MemoryManager(Component):
         report = _Report(budget.own_limit, self._memory.revision, reads, bool(budget.tier_limit), budget.is_overfilled)
         data = MEMORY_MARK + encode_msgpack(report)
         for peer in list(self._raft.links.info):
-            if self._raft.supports(peer, V3):
-                self._raft.send_application(peer, data)
+            self._raft.send_application(peer, data)
 
     def on_message(self, peer: str, data: bytes) -> None:
         """Handle a peer's report of its memory limit and recently read keys. Raises ProtocolError if the report is

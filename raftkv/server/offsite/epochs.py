@@ -13,7 +13,7 @@ from raftkv.machine.lineage import Epoch, Fork, Lineage
 from raftkv.server.client_state import PendingGroup
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.disk import last_up_to_term, stamp_after
-from raftkv.versions import V11
+from raftkv.versions import TIMELINES
 
 RETRY_S: Final = 1.0
 
@@ -33,7 +33,7 @@ class Epochs:
         machine, core, term = self._node.machine, self._raft.replica.core, self._raft.status().term
         if core.log.term_at(core.applied) != term:
             return None
-        if machine.cluster_version < V11:
+        if machine.cluster_version not in TIMELINES:
             return Lineage()
         lineage = machine.lineage.current
         if self._own is not None and self._own.term == term and lineage.epochs[-1:] == (self._own,):

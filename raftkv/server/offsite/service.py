@@ -38,7 +38,7 @@ from raftkv.server.offsite.restore_test import RestoreTester
 from raftkv.server.offsite.survey import Surveyor
 from raftkv.server.runtime import Component
 from raftkv.server.shards import Done, Method
-from raftkv.versions import V10, V11
+from raftkv.versions import INCARNATIONS, TIMELINES
 
 POLL_S: Final = 1.0
 UPGRADE_S: Final = 10.0
@@ -142,8 +142,12 @@ class OffsiteCopies(Component):
         """Return whether this node leads, but has to wait before it writes."""
         node = self._node
         if not self._raft.is_leader or not self._raft.replica.membership.incarnation or node.shards.data_refusal():
-            if self._raft.is_leader and node.machine.cluster_version < V10 and now > node.started + UPGRADE_S:
-                self._report(f"it {_UPGRADE.format(V10)}")
+            if (
+                self._raft.is_leader
+                and node.machine.cluster_version not in INCARNATIONS
+                and now > node.started + UPGRADE_S
+            ):
+                self._report(f"it {_UPGRADE.format(INCARNATIONS.start)}")
             self._leads_since = inf
             self._shards.clear()
             self._encryption.reset()
@@ -211,7 +215,7 @@ class OffsiteCopies(Component):
     def _found_fork(self, destination: Destination, error: ForkError) -> RaftKVError:
         """Note that a new timeline is needed, and return the error to report until then."""
         if not destination.lineage.epochs:
-            return RaftKVError(f"{error.message}. A new timeline {_UPGRADE.format(V11)}")
+            return RaftKVError(f"{error.message}. A new timeline {_UPGRADE.format(TIMELINES.start)}")
         self._conflict = error
         return RaftKVError(
             f"{error.message}; {'shard 0' if destination.group.shard else 'the leader'} is to begin a new timeline"
@@ -237,7 +241,7 @@ class OffsiteCopies(Component):
         if head.timeline != lineage.timeline:
             self._epochs.fork(lineage, Fork(0, head.fork_ms), "shard 0 has begun it", head.timeline)
             if not lineage.epochs:
-                self._report(f"the timeline of shard 0 {_UPGRADE.format(V11)}")
+                self._report(f"the timeline of shard 0 {_UPGRADE.format(TIMELINES.start)}")
         return head.timeline == lineage.timeline
 
     def _are_shards_checked(self, lineage: Lineage, now: float) -> bool:

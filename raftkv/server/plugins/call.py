@@ -43,7 +43,7 @@ from raftkv.server.reads import Readers
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes import Forwarder
 from raftkv.util.clock import Clock
-from raftkv.versions import V10
+from raftkv.versions import ALL_OR_NOTHING_TRANSACTIONS
 
 
 class ClientPause(Protocol):
@@ -157,7 +157,7 @@ class Attempt:
         index = self._watched_from
         watches = () if index is None else tuple(WatchedKey(client.db, key, index) for key in [*invocation.keys_read])
         commands = [*writes]
-        if len(writes) > 1 and node.machine.cluster_version >= V10:
+        if len(writes) > 1 and node.machine.cluster_version in ALL_OR_NOTHING_TRANSACTIONS:
             commands.append([ALL_OR_NOTHING])
         if session is not None:
             commands.append([RESULT, reply])

@@ -22,7 +22,7 @@ from raftkv.server.plugins.compiler import Compiled, Compiler
 from raftkv.server.plugins.sandbox import Sandbox
 from raftkv.server.plugins.values import PluginError
 from raftkv.server.runtime import Component
-from raftkv.versions import V9
+from raftkv.versions import EXTENSIONS
 
 QUEUE_S: Final = 2.0
 """How long a call waits for its keys, and then for a thread."""
@@ -81,7 +81,7 @@ class PluginService(Component):
             compiled = await self._validate(module)
             group = load_group(name, module, compiled.functions, replace=replace)._replace(run=session)
         except CommandError as refusal:
-            if session is None or self._node.machine.cluster_version < V9:
+            if session is None or self._node.machine.cluster_version not in EXTENSIONS:
                 raise
             group = result_group(refusal, session)
         try:
@@ -116,8 +116,8 @@ class PluginService(Component):
                 "a plugin call is a transaction that needs consensus, and this database is eventual; use a linearizable database"
             )
         plugin = (await self.current()).get(request.plugin)
-        if node.machine.cluster_version < V9:
-            raise CommandError(f"plugins need cluster version {V9}; upgrade all members")
+        if node.machine.cluster_version not in EXTENSIONS:
+            raise CommandError(f"plugins need cluster version {EXTENSIONS.start}; upgrade all members")
         try:
             compiled = await self._compiled_for(request, plugin)
         except CommandError as error:  # an earlier attempt of a session request may have succeeded elsewhere

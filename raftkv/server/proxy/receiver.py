@@ -48,7 +48,7 @@ from raftkv.server.proxy.context import (
 from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.proxy.session_pipeline import SessionPipeline
 from raftkv.server.shards import ShardIdentity
-from raftkv.versions import V10
+from raftkv.versions import CROSS_SHARD
 
 _DECLINED: Final = RaftKVError("the shard does not admit one of the commands")
 _NEVER_STORED: Final = frozenset({BusyError.code, NodeStoppedError.code, NoLeaderError.code, SessionError.code})
@@ -178,7 +178,7 @@ class UpstreamReceiver(RelayedConnection):
 
     # ------------------------------------------------------------ sessions
     def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
-        if self._announced.upkeep is not None and self.node.machine.cluster_version >= V10:
+        if self._announced.upkeep is not None and self.node.machine.cluster_version in CROSS_SHARD:
             self._do_upkeep(self._announced.upkeep)
         elif self._request is None:
             super()._run(commands, raw, first)
@@ -252,7 +252,7 @@ class UpstreamReceiver(RelayedConnection):
 
     # ------------------------------------------------------------ commands
     def send(self, kind: int, request: PendingRequest) -> None:
-        if self._announced.scripts and self.node.machine.cluster_version >= V10 and not self.client.eventual:
+        if self._announced.scripts and self.node.machine.cluster_version in CROSS_SHARD and not self.client.eventual:
             _mark_scripts(request, restricted=self.client.rights is not None)
         super().send(kind, request)
 

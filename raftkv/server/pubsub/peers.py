@@ -24,7 +24,6 @@ from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import SubscriptionType
 from raftkv.server.pubsub.table import KINDS, SubscriptionTable
 from raftkv.server.telemetry import containment
-from raftkv.versions import V3
 
 CHANNELS_MARK: Final = b"P"
 """The type prefix of pub/sub messages between peers, like :data:`raftkv.server.writes.CALL_MARK` for calls."""
@@ -67,8 +66,8 @@ _decode = msgspec.msgpack.Decoder(list[Item]).decode
 class Links(Protocol):
     """The transport to peer nodes."""
 
-    def supports(self, peer: str, version: int) -> bool:
-        """Return whether the peer is reachable and supports the cluster version."""
+    def can_send(self, peer: str, mark: bytes) -> bool:
+        """Return whether the peer is reachable and handles the messages that begin with ``mark``."""
         ...
 
     def send_application(self, peer: str, data: bytes) -> bool: ...
@@ -120,7 +119,7 @@ class PeerSubscriptions:
         """Send this node's changed subscriber counts to the peers. ``on_acked`` is called, possibly at once, when all
         reachable peers have acknowledged the update or the wait has timed out.
         """
-        peers = [peer for peer in self._peers() if self._links.supports(peer, V3)]
+        peers = [peer for peer in self._peers() if self._links.can_send(peer, CHANNELS_MARK)]
         number = 0
         if on_acked is not None and peers:
             self._number = number = self._number + 1
@@ -150,7 +149,7 @@ class PeerSubscriptions:
             self._names.pop(peer, None)
             for number in list(self._waiting):
                 self._acknowledge(number, peer)
-        elif self._links.supports(peer, V3):
+        elif self._links.can_send(peer, CHANNELS_MARK):
             self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True, wants_full_state=True))
 
     def on_message(self, peer: str, data: bytes) -> None:

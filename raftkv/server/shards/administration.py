@@ -43,7 +43,7 @@ from raftkv.server.shards.sizes import SLOT_BYTES_MAX, measure, too_large
 from raftkv.server.shards.tasks import gather
 from raftkv.store.extensions import check_may_shard
 from raftkv.store.slots import SLOTS
-from raftkv.versions import V7
+from raftkv.versions import SHARDING
 
 MEASURE_S: Final = 20.0
 ATTEMPTS: Final = 3
@@ -283,9 +283,9 @@ def _require_idle(directory: Directory) -> None:
 
 def check_version(name: str, version: int) -> None:
     """Raise CommandError if a group's cluster version is too low for sharding."""
-    if version < V7:
+    if version not in SHARDING:
         raise CommandError(
-            f"sharding needs cluster version {V7}, and {name} is at version {version}. Upgrade and start all its "
+            f"sharding needs cluster version {SHARDING.start}, and {name} is at version {version}. Upgrade and start all its "
             "members, and raise their max_cluster_version if it is set"
         )
 

@@ -23,7 +23,7 @@ from raftkv.server.shards.messages import ORDER, ShardReport
 from raftkv.server.shards.replica import MemberView, Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.view import ClusterView
-from raftkv.versions import V10
+from raftkv.versions import INCARNATIONS
 
 RETRY_S: Final = 0.25
 IDLE_S: Final = 1.0
@@ -114,7 +114,7 @@ class Coordinator:
         return directory
 
     def _with_incarnations(self, directory: Directory) -> Directory:
-        for shard in directory.live_shards if self._replica.machine.cluster_version >= V10 else ():
+        for shard in directory.live_shards if self._replica.machine.cluster_version in INCARNATIONS else ():
             report = self._view.reports.get(shard.number)
             if shard.state != "joining" and not shard.incarnation and report is not None and report.incarnation:
                 directory = with_shard(directory, replace(shard, incarnation=report.incarnation))

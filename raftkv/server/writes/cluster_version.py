@@ -24,7 +24,7 @@ from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingRequest
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes.screening import screen
-from raftkv.versions import LATEST, V1, V3, V4
+from raftkv.versions import FORWARDING_SESSIONS, LATEST, V1, V3, since
 
 UNKNOWN: Final = 0
 """The placeholder for the version of a member that has not connected since this process started."""
@@ -184,12 +184,12 @@ class ClusterVersion:
         supports version 4 rejects the commands that its release knows, and an older leader checks none.
         """
         reached = self._machine.cluster_version
-        if reached == LATEST or (reached < V4 and self._raft.supports(leader, LATEST)):
+        if reached == LATEST or (reached not in FORWARDING_SESSIONS and self._raft.supports(leader, since(LATEST))):
             return held
-        if reached >= V4:
+        if reached in FORWARDING_SESSIONS:
             return _screened(held, self.current, self.refusal)
         known = [version for version in self._members() if version.limit != UNKNOWN]
-        if self._raft.supports(leader, V4):
+        if self._raft.supports(leader, FORWARDING_SESSIONS):
             version = max(reached, self._raft.links.info[leader].version)
         else:
             version = max(reached, min(version.limit for version in known))

@@ -20,7 +20,7 @@ from raftkv.protocol.sizes import exceeds
 from raftkv.server.client_state import PendingGroup, PendingRequest, by_group, complete_group, encode_groups
 from raftkv.server.writes.forward_protocol import MESSAGE_BYTES, BatchId, Message, Rejection, Response, Send, wire_error
 from raftkv.server.writes.proposer import Proposer
-from raftkv.versions import V4
+from raftkv.versions import FORWARDING_SESSIONS
 
 PROTOS: Final = frozenset({2, 3})
 """The RESP versions that a sender may use."""
@@ -59,7 +59,7 @@ class ForwardReceiver:
                 NoLeaderError("the leader changed while the command was being forwarded; nothing was done"),
             )
             return
-        if message.batch is not None and self._machine.cluster_version < V4:
+        if message.batch is not None and self._machine.cluster_version not in FORWARDING_SESSIONS:
             self._refuse(peer, message, NoLeaderError("the leader is still replaying its log; nothing was done"))
             return
         try:

@@ -44,7 +44,7 @@ from raftkv.server.writes.forward_session import ForwardSession, no_leader_in_ti
 from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, joins_previous, too_large
 from raftkv.server.writes.screening import screen_cold_values
 from raftkv.util.clock import Clock
-from raftkv.versions import V4
+from raftkv.versions import FORWARDING_SESSIONS
 
 HELD_MAX: Final = 100_000
 """Maximum requests waiting for a leader at one node. Further requests fail as busy."""
@@ -252,7 +252,7 @@ class Forwarder(Component):
         now = self._clock.monotonic()
         deadline = now + self.request_s + GRACE_S
         # The version appears to fall while this node replays its log from an older snapshot.
-        has_session = self._machine.cluster_version >= V4 or bool(self._session.pending)
+        has_session = self._machine.cluster_version in FORWARDING_SESSIONS or bool(self._session.pending)
         if not has_session:  # only in a session can this node make up for a response that is too large to send
             self._held = deque((part, until) for request, until in self._held for part in request.split())
         while self._held and self._session.has_room:

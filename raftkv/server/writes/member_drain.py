@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 from raftkv.consensus.node import RaftNode
 from raftkv.machine.machine import StateMachine
 from raftkv.util.clock import Clock
-from raftkv.versions import V3
+from raftkv.versions import MEMBER_CALLS
 
 DRAIN_HOLD_S: Final = 5.0
 """After this long, a drained member asks a quorum whether it is still a member, and if so accepts writes again."""
@@ -51,7 +51,9 @@ class MemberDrain:
 
         Poll until this method returns True.
         """
-        if not (self._machine.eventual and self._raft.supports(member, V3)):  # nothing to drain, or no way to ask
+        if not (
+            self._machine.eventual and self._raft.supports(member, MEMBER_CALLS)
+        ):  # nothing to drain, or no way to ask
             return True
         drained_at = self._drained_at.get(member, -math.inf)
         if drained_at is None:

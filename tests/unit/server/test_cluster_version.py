@@ -46,8 +46,8 @@ class Cluster(World):
         )
         self.versions = self.proposer.versions = ClusterVersion(self, self.machine, self)
 
-    def supports(self, peer, version):
-        return self.links.info[peer].version >= version
+    def supports(self, peer, capability):
+        return self.links.info[peer].version in capability
 
     def read_barrier(self, done):
         self.barriers.append(done)

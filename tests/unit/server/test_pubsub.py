@@ -79,7 +79,7 @@ class Node:
             self.pubsub.publish_from_entry(b"PUBLISH", b"c", message)
         self.pubsub.deliver_entry()
 
-    def supports(self, peer, _version):
+    def can_send(self, peer, _mark):
         return {self.name, peer} not in self.net.cut
 
     def send_application(self, peer, data):
