@@ -23,6 +23,7 @@ MAY_IMPORT: Final = {
     "raftkv.errors": "",
     "raftkv.versions": "",
     "raftkv.revision": "",
+    "raftkv.rules": "",
     "raftkv.health": "",
     "raftkv.serialization": "",
     "raftkv.grpc": "",
@@ -47,6 +48,7 @@ MAY_IMPORT: Final = {
     "raftkv.hooks": "errors protocol documents scripting store commands access",
     "raftkv.schemas": "errors fast protocol documents store commands hooks",
     "raftkv.machine": "errors fast protocol documents indexes store commands access history branches hooks schemas",
+    "raftkv.legacy": "errors util fast protocol vectors geo documents indexes scripting store commands access history branches hooks schemas machine",
     "raftkv.eventual": "errors fast protocol store commands machine",
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",
@@ -161,6 +163,7 @@ PURE: Final = (
     "raftkv.hooks",
     "raftkv.schemas",
     "raftkv.machine",
+    "raftkv.legacy",
 )
 IMPURE_MODULES: Final = frozenset(
     {"time", "datetime", "secrets", "uuid", "os", "socket", "subprocess", "threading", "select", "selectors"}
@@ -234,6 +237,7 @@ def layers(source: Source) -> Iterator[str]:
             "",
             "__version__",
             "versions",
+            "rules",
             "serialization",
             "health",
         }:

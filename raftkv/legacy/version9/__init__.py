@@ -1,0 +1,1 @@
+"""The rules that cluster version 10 replaced."""
