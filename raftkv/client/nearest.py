@@ -103,7 +103,7 @@ class Nearest:
             node = choice.nodes.get(address)
             if node is None or (seen := node.measurement) is None:
                 continue
-            if now < node.suspended_until or nodes.is_avoided(address):
+            if now < node.suspended_until or address in nodes.suspects:
                 continue
             takes_writes = address == nodes.leader
             # Every node of an eventual database calls itself leader, and only the one that takes this client's writes

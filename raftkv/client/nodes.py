@@ -6,8 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftkv.errors import RaftKVError
-from raftkv.protocol.slots import SLOTS
+from raftkv.routing.members import Suspects
 
 NODES_MAX: Final = 64
 """Maximum number of discovered addresses, in addition to the seed addresses."""
@@ -29,17 +28,6 @@ def can_serve(status: Any) -> bool:
     return not status.get(b"halted") and bool(status.get(b"role") == b"leader" or status.get(b"leader"))
 
 
-def redirect_target(reply: RaftKVError, sender: str) -> tuple[int, str] | None:
-    """Return the slot and the address in a MOVED error from the node at ``sender``, or None for any other error."""
-    words = reply.message.split()
-    if reply.code != "MOVED" or len(words) != 2 or not words[0].isdigit():
-        return None
-    host, _, port = words[1].rpartition(":")
-    host = host or sender.rpartition(":")[0]  # an empty host means the host that replied
-    address = f"[{host}]:{port}" if ":" in host and host[0] != "[" else f"{host}:{port}"
-    return (int(words[0]) % SLOTS, address) if port.isdigit() else None
-
-
 class Nodes:
     """The known nodes, as host:port addresses. Shared by all operations of a client, and thread-safe."""
 
@@ -49,7 +37,7 @@ class Nodes:
         self._given = tuple(given)
         self._monotonic = monotonic
         self.known = list(dict.fromkeys(given))
-        self._avoid: dict[str, float] = {}  # address -> time until which it is tried last
+        self.suspects = Suspects(monotonic, AVOID_S)
         self._checked = monotonic()
         self._next_index = 0
         self._lock = threading.Lock()
@@ -69,13 +57,13 @@ class Nodes:
         With ``spread``, always use round-robin order. Nodes that recently failed come last.
         """
         leader = self.leader
-        if leader is not None and not spread and not (leader in self._avoid and self.is_avoided(leader)):
+        if leader is not None and not spread and leader not in self.suspects:
             return leader
         with self._lock:
             count = len(self.known)
             order = [self.known[(self._next_index + step) % count] for step in range(count)]
             self._next_index = (self._next_index + 1) % count
-            return next((item for item in order if not self.is_avoided(item)), order[0])
+            return self.suspects.put_last(order)[0]
 
     def learn(self, address: str, status: Any) -> str:
         """Update the view from a node's RAFT.STATUS. Return why that node has halted, or an empty string."""
@@ -97,23 +85,18 @@ class Nodes:
             leader = address if is_leader else status.get(b"leader", b"").decode()
             if leader:  # a node without a leader may have a stale member list
                 self._set_members(members)
-            if leader and not self.is_avoided(leader):
+            if leader and leader not in self.suspects:
                 self._set_leader(leader)
-            elif self.leader == address or self.is_avoided(leader):
+            elif self.leader == address or leader in self.suspects:
                 self.leader = None  # it stepped down, or its followers have not noticed yet that it is gone
         return ""
 
     def failed(self, address: str) -> None:
         """Record that a node failed, so that it is tried last for a while."""
         with self._lock:
-            now = self._monotonic()
-            self._avoid = {item: until for item, until in self._avoid.items() if until > now} | {address: now + AVOID_S}
+            self.suspects.add(address)
             if self.leader == address:
                 self.leader = None
-
-    def is_avoided(self, address: str) -> bool:
-        """Return whether a node has failed recently."""
-        return self._avoid.get(address, 0.0) > self._monotonic()
 
     def set_leader(self, leader: str) -> None:
         """Record the leader that a redirect named."""

@@ -48,7 +48,7 @@ from raftkv.client.errors import (
 )
 from raftkv.client.liveness import Liveness
 from raftkv.client.nearest import Nearest
-from raftkv.client.nodes import STATUS, Nodes, can_serve, redirect_target
+from raftkv.client.nodes import STATUS, Nodes, can_serve
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
 from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order
@@ -66,6 +66,9 @@ from raftkv.errors import (
 from raftkv.protocol.command_encoder import encode_commands
 from raftkv.protocol.decoder import ResponseError
 from raftkv.protocol.slots import key_slot
+from raftkv.routing.delivery import Failure, Next
+from raftkv.routing.retries import Retries
+from raftkv.routing.slots import Redirect, parse_redirect
 
 __all__ = ["DEADLINE_S", "Options", "Policy", "Request", "RequestKind", "RetryBudget"]
 
@@ -76,6 +79,7 @@ EXCHANGE_BYTES_MAX: Final = 4 * 1024 * 1024
 DEADLINE_S: Final = 10.0
 BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
+_PAUSES_S: Final = (*(BACKOFF_S_MIN * 2**failures for failures in range(6)), BACKOFF_S_MAX)
 
 _REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
 """Error codes meaning that the command definitely did not happen, but may succeed later or on another node."""
@@ -150,15 +154,14 @@ class Options(TlsOptions):
         return min(until, now + (self.socket_connect_timeout or math.inf))
 
 
-class RetryBudget:
+class RetryBudget(Retries):
     """The retry budget of one operation: its deadline and its failure counts."""
 
-    __slots__ = ("_hops", "_policy", "_without_tls", "earlier_error", "failures", "last_error", "until")
+    __slots__ = ("_hops", "_policy", "_without_tls", "earlier_error", "last_error")
 
     def __init__(self, policy: Policy) -> None:
-        self._policy = policy
-        self.until = policy.monotonic() + policy.options.deadline_s
-        self.failures = self._hops = 0
+        Retries.__init__(self, _PAUSES_S, policy.monotonic, policy.monotonic() + policy.options.deadline_s)
+        self._policy, self._hops = policy, 0
         self._without_tls = _NO_ADDRESSES
         self.last_error: RaftKVError | None = None
         self.earlier_error: RaftKVError | None = None
@@ -182,14 +185,9 @@ class RetryBudget:
             self._without_tls |= {address}
         return isinstance(error, TlsError) and self._without_tls.issuperset(nodes.known)
 
-    def left_s(self) -> float:
-        return self.until - self._policy.monotonic()
-
     def backoff_s(self) -> float:
         """Return the next delay: exponential backoff with jitter, capped by the deadline."""
-        delay_s = min(BACKOFF_S_MAX, BACKOFF_S_MIN * (1 << min(self.failures, 16)))
-        self.failures += 1
-        return max(0.0, min(delay_s * self._policy.rng.uniform(0.5, 1.0), self.left_s()))
+        return max(0.0, min(super().backoff_s() * self._policy.rng.uniform(0.5, 1.0), self.left_s()))
 
 
 class Policy:
@@ -292,8 +290,8 @@ class Policy:
         assert self.nearest is not None
         if not isinstance(error, ResponseError):
             is_to_blame = not isinstance(error, BusyError)  # the client's own pool is exhausted
-        elif (target := redirect_target(error, address)) is not None:  # to the leader, or after a slot has moved
-            is_to_blame = self.topology.shard_at(target[1]) is shard
+        elif (target := _redirect_in(error, address)) is not None:  # to the leader, or after a slot has moved
+            is_to_blame = self.topology.shard_at(target.address) is shard
         elif error.code == "TRYAGAIN":  # it lags behind the token, or the reason is the same on all nodes
             is_to_blame = self.options.reads == "token" and not is_stored_refusal(error)
         else:
@@ -332,7 +330,7 @@ class Policy:
                 if request.done or request.session is None:
                     return [request for request in waiting if not request.done]
         began, nodes = self.monotonic(), shard.nodes
-        left_s = budget.until - began
+        left_s = budget.deadline - began
         if left_s <= 0:
             self._give_up(chunk, budget)
             return later
@@ -459,12 +457,12 @@ class Policy:
             # A coordinator's TRYAGAIN may come from any shard, and so says nothing about the session.
             is_from_session = not is_queueing and (code == "MOVED" or not request.whole_keyspace)
             if self.topology.sharded and is_from_session and is_stored_refusal(reply):
-                request.leave_session()
+                request.start_anew_after(Failure.STORED_REFUSAL)
         elif code == "CROSSSLOT" and not request.whole_keyspace and request.crosses_slots:
             budget.last_error = reply  # the cluster has become sharded, and any session has stored this refusal
             shard.setbacks += 1
             shard.nodes.check_soon()
-            request.leave_session()
+            request.start_anew_after(Failure.STORED_REFUSAL)
             request.whole_keyspace = True
         elif request.in_doubt and _FULL in str(reply):
             budget.last_error = reply
@@ -484,24 +482,23 @@ class Policy:
 
     def _redirected(self, shard: Shard, request: Request, reply: ResponseError, address: str) -> None:
         shard.setbacks += 1
-        target = redirect_target(reply, address)
+        target = _redirect_in(reply, address)
         if target is None:
             if reply.code != "TRYAGAIN":
                 shard.nodes.forget_leader(address)
         elif self.topology.sharded:
             if len(request.slots) <= 1:
-                request.known_slots = {target[0]}
-            self.topology.redirected(shard, *target)
-        elif target[1] == address:  # only a shard redirects to itself
+                request.known_slots = {target.slot}
+            self.topology.redirected(shard, target.slot, target.address)
+        elif target.address == address:  # only a shard redirects to itself
             shard.nodes.check_soon()
         else:  # if that node belongs to another shard, its handshake says so
-            shard.nodes.set_leader(target[1])
+            shard.nodes.set_leader(target.address)
 
     def _handle_lost_reply(self, request: Request, error: RaftKVError | None) -> None:
         """Handle a missing reply, or a reply that says the outcome is unknown."""
-        if request.kind is not RequestKind.READ:
-            request.in_doubt = True
-        if request.kind is RequestKind.OTHER or (request.kind is RequestKind.WRITE and request.session is None):
+        failure = Failure.UNAVAILABLE if request.kind is RequestKind.READ else Failure.UNANSWERED
+        if request.after(failure, is_repeatable=request.session is not None) is Next.GIVE_UP:
             request.finish(UnknownOutcomeError(f"the command may have taken effect: {error}"))
 
     def _give_up(self, chunk: Sequence[Request], budget: RetryBudget) -> None:
@@ -551,12 +548,12 @@ class Policy:
     ) -> None:
         """Move the deadline past the time for which an attempt was blocked on a working node."""
         if self.liveness.passed_since(address, began):
-            budget.until = self.monotonic() + self.options.deadline_s
+            budget.deadline = self.monotonic() + self.options.deadline_s
             budget.renew()
         elif not isinstance(outcome.error, NoAnswerError) and not any(
             isinstance(reply, ResponseError) and not _is_redirect(reply) for reply in outcome.replies
         ):
-            budget.until += min(block_s, self.monotonic() - began)
+            budget.deadline += min(block_s, self.monotonic() - began)
 
     def liveness_probe(self, address: str) -> Exchange | None:
         """Return the exchange that checks a node on which a command is blocked, or None if no probe is due."""
@@ -732,10 +729,8 @@ def _take(shard: Shard, request: Request) -> bool:
 def _expired(shard: Shard, request: Request, reply: ResponseError) -> None:
     if shard.session is request.session:
         shard.session = None
-    if request.in_doubt:
+    if not request.start_anew_after(Failure.SESSION_EXPIRED):
         request.finish(SessionExpiredError(reply.message))
-    else:
-        request.leave_session()
 
 
 def _may_be_overtaken(reply: ResponseError) -> bool:
@@ -745,3 +740,8 @@ def _may_be_overtaken(reply: ResponseError) -> bool:
 
 def _is_redirect(reply: object) -> bool:
     return isinstance(reply, ResponseError) and reply.code == "MOVED"
+
+
+def _redirect_in(reply: ResponseError, sender: str) -> Redirect | None:
+    redirect = parse_redirect(reply.message, sender) if _is_redirect(reply) else None
+    return redirect if redirect is not None and redirect.shard is None else None

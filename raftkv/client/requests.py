@@ -15,6 +15,7 @@ from raftkv.client.key_slots import slots_of
 from raftkv.client.nodes import STATUS
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
+from raftkv.routing.delivery import Delivery, Failure, Next
 
 OUTSTANDING_MAX: Final = 1024
 """Maximum distance from a session's oldest unanswered sequence number to its newest. Beyond it, a new session opens."""
@@ -63,7 +64,7 @@ class Session:
 
 
 @dataclass(slots=True, eq=False)
-class Request:
+class Request(Delivery):
     """One command or one transaction, with its retry state and eventually its reply."""
 
     commands: Sequence[Sequence[bytes]]
@@ -75,8 +76,6 @@ class Request:
     reply: Any = None
     """The server's reply; an exception instance if it failed."""
     done: bool = False
-    in_doubt: bool = False
-    """Whether an attempt may have taken effect without returning a reply."""
     session: Session | None = None
     sequence: int = 0
     block_until: float | None = None
@@ -142,6 +141,12 @@ class Request:
         """Fail a request that cannot be sent. If an earlier attempt is in doubt, the outcome stays unknown."""
         doubt = UnknownOutcomeError(f"the command may have taken effect, and its reply cannot be retrieved: {error}")
         self.finish(doubt if self.in_doubt else error)
+
+    def start_anew_after(self, failure: Failure) -> bool:
+        """Record a failure, and leave the session if that is safe. Return whether it is."""
+        if is_safe := self.after(failure) is Next.START_ANEW:
+            self.leave_session()
+        return is_safe
 
     def leave_session(self) -> None:
         """Make the next attempt a new request. No earlier attempt may have run, or be able to."""

@@ -1,11 +1,6 @@
 """Sends each request of one operation to its shard, without I/O.
 
-A session belongs to one shard, so three rules keep a write exactly-once while its slot moves:
-
-1. A request in doubt is retried at the shard of its session, whatever the map says (:meth:`Router._destination`).
-2. The server looks up the session before it checks who owns the slot, so that retry finds any stored reply.
-3. A shard that refuses the slot stores the refusal as the reply. Only that proves that no earlier attempt has run or
-   ever will, and lets the request start anew in another session (:func:`raftkv.client.requests.is_stored_refusal`).
+The rules of :mod:`raftkv.routing.delivery` keep a write exactly-once while its slot moves.
 
 A request with keys in several slots is a transaction across shards, which the node that receives it coordinates. The
 shard of the session logs the decision, so the same rules apply as long as that shard has any of the keys.
@@ -29,6 +24,7 @@ from raftkv.client.requests import Request, RequestKind
 from raftkv.client.topology import READ_MAP, Shard, Topology
 from raftkv.client.version9_spanning import MERGED, Part, merger_of
 from raftkv.errors import BusyError, PartialError, RaftKVError
+from raftkv.routing.delivery import Failure
 
 Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outcome, list[Request]]]
 """Makes one exchange with a shard, and returns the requests that are not done. Fails them after the deadline."""
@@ -113,11 +109,9 @@ class Router:
 
     def _destination(self, request: Request) -> Shard:
         shard, session = self.owner(request), request.session
-        if session is not None and session.shard != shard.number:
-            if request.in_doubt:
-                return self._topology.shards[session.shard]
-            request.leave_session()
-        return shard
+        if session is None or session.shard == shard.number or request.start_anew_after(Failure.DECLINED):
+            return shard
+        return self._topology.shards[session.shard]
 
     def _by_shard(self, waiting: Sequence[Request]) -> dict[Shard, list[Request]]:
         """Group the requests that can be sent now. One waits while an earlier one of its slot goes to another shard."""

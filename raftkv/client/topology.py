@@ -6,13 +6,14 @@ The slot map is only a hint. A shard refuses the slots that it does not own, and
 from __future__ import annotations
 
 import threading
+from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from raftkv.client.nodes import Nodes
 from raftkv.client.requests import Session
-from raftkv.protocol.slots import SLOTS
+from raftkv.routing.slots import owner_table
 
 READ_MAP: Final = [b"RAFT.SLOTS"]
 """The command whose reply :meth:`Topology.load` parses."""
@@ -56,7 +57,7 @@ class Topology:
         self._cluster = b""
         """The id of the sharded cluster, once a node has named it."""
         self._incarnations: dict[int, bytes] = {}
-        self._owners: list[int] = []
+        self._owners = array("H")
         self._shard_at: dict[str, int] = {}
         self._stale = False
         self._informant: Shard | None = None
@@ -135,9 +136,7 @@ class Topology:
 
     def load(self, address: str, reply: dict[bytes, Any]) -> None:
         """Adopt the map that the node at ``address`` has sent."""
-        owners = [0] * SLOTS
-        for first, last, number in reply[b"slots"]:
-            owners[first : last + 1] = [number] * (last + 1 - first)
+        owners = owner_table(reply[b"slots"])
         numbers = set(owners)
         with self._lock:
             self._incarnations = dict(reply.get(b"incarnations", ())) | self._incarnations

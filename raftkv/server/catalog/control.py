@@ -134,15 +134,13 @@ class CatalogControl:
 
     async def _call(self, shard: int, method: Method[Q, R], request: Q, timeout_s: float = CALL_S) -> R:
         """Call a shard, and wait for an election if it has no leader."""
-        clock = self._replica.clock
-        deadline = clock.monotonic() + min(ELECTION_S, timeout_s)
+        attempts = self._replica.attempts(RETRY_S, self._replica.clock.monotonic() + min(ELECTION_S, timeout_s))
         while True:
             try:
                 return await self._rpc.request(shard, method, request, timeout_s)
             except RaftKVError as error:
-                if error.code != NoLeaderError.code or clock.monotonic() >= deadline:
+                if error.code != NoLeaderError.code or not await attempts.again():
                     raise
-            await self._replica.sleep(RETRY_S)
 
     # ------------------------------------------------------------ on shard 0
     def step(self) -> None:

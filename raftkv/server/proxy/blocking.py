@@ -53,25 +53,20 @@ class BlockedCommand:
         router, db = self._router, self._sender.context.db
         try:
             argv, shard, is_resent = await self._pin_last_ids(), router.owner(db, self._slot), False
-            asked = shard
-
-            def has_turn() -> bool:
-                return reply is not None and shard == asked
-
+            attempts = router.attempts()
             while True:
-                async for _ in router.attempts(has_turn):
-                    began, asked = self._loop.time(), shard
-                    reply = await self._wait_at(shard, argv, is_resent=is_resent)
-                    if reply is not None:
-                        if (redirect := router.redirect_in(reply)) is None:
-                            return reply
-                        if redirect.shard == shard and self._is_overdue:  # its key stays locked
-                            raise BusyError(STILL_MOVING)
-                        shard = redirect.shard
-                    is_resent = True
-                    if self._loop.time() - began > UNBLOCK_S:
-                        break  # it was blocked there, so this is another move or failure
-                else:
+                began, asked = self._loop.time(), shard
+                reply, is_resent = await self._wait_at(shard, argv, is_resent=is_resent), True
+                if reply is not None:
+                    if (slot := router.moved_slot(reply)) is None:
+                        return reply
+                    shard = router.owners[slot]
+                attempts.has_turn = reply is not None and shard == asked
+                if attempts.has_turn and self._is_overdue:  # its key stays locked
+                    raise BusyError(STILL_MOVING)
+                if self._loop.time() - began > UNBLOCK_S:  # it was blocked there, so this is another move or failure
+                    attempts = router.attempts()
+                elif not await attempts.again():
                     raise BusyError(STILL_MOVING)
         except RaftKVError as error:
             return encode(error, 2)
@@ -94,7 +89,7 @@ class BlockedCommand:
         if error is not None:
             raise error
         # The session also keeps the nil of an attempt that the shard withdrew.
-        is_stale = exchange.is_in_doubt and reply in NILS and not self._is_over
+        is_stale = exchange.in_doubt and reply in NILS and not self._is_over
         return None if is_stale or reply == WITHDRAWN else reply
 
     async def _resend(self, exchange: Exchange) -> bool:

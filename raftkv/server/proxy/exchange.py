@@ -2,8 +2,7 @@
 
 If a member closes the connection, stops answering or loses its leader, the exchange is sent to another member. Writes
 are one request of a session, so they run exactly once: a retry gets the stored replies. The rules of
-:mod:`raftkv.client.router` apply. In particular, a request in doubt stays with its shard, and only a stored MOVED lets
-its commands start anew.
+:mod:`raftkv.routing.delivery` apply.
 
 A write has no session, and is never sent twice, if it is
 
@@ -23,6 +22,7 @@ from typing import Final, TypeAlias
 from raftkv.errors import BusyError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import split_replies
 from raftkv.machine.sessions import SessionError
+from raftkv.routing.delivery import Delivery, Failure, Next
 from raftkv.server.proxy.context import FAILED, Sender, decode_failure, session_head
 from raftkv.server.proxy.pool import Pool
 from raftkv.server.proxy.sessions import Session, Sessions
@@ -40,7 +40,7 @@ _MEMBER_FAILURES: Final = frozenset({NoLeaderError.code, NodeStoppedError.code, 
 """The codes of the errors that another member may not have."""
 
 
-class Exchange:
+class Exchange(Delivery):
     """Some commands for one shard, from their first attempt until their outcome."""
 
     __slots__ = (
@@ -55,7 +55,6 @@ class Exchange:
         "_session",
         "_sessions",
         "_writes",
-        "is_in_doubt",
         "is_patient",
         "on_sent",
         "outcome",
@@ -81,8 +80,7 @@ class Exchange:
         self._session: Session | None = None
         self._began = pool.node.now
         self._failures = 0
-        self.is_in_doubt = False
-        """Whether an attempt that failed may have run, or may still run."""
+        self.in_doubt = False
         self.is_patient = False
         """Whether the commands may wait indefinitely, as a blocking command does."""
         self.on_sent: Callable[[], None] | None = None
@@ -121,7 +119,7 @@ class Exchange:
             self._send(await self._pool.lease(self._destination), partial(_wake, ended))
             await ended
         except RaftKVError as error:
-            if self.is_in_doubt:
+            if self.in_doubt:
                 self._retry_or_end(error)
             else:
                 self._end(b"", error)
@@ -146,7 +144,7 @@ class Exchange:
             return
         if not cause and not replies.startswith(FAILED):
             self._pool.release(upstream)
-            if self.is_in_doubt and self._session is not None and self._is_refused_for_now(replies):
+            if self.in_doubt and self._session is not None and self._is_refused_for_now(replies):
                 self._end(b"", self._lost("its keys stayed locked"))
             else:
                 self._end(replies, None)
@@ -172,26 +170,34 @@ class Exchange:
         if not is_repeatable:
             self._end(replies if cause else b"", error)
             return
-        self.is_in_doubt |= not error.definite
-        if error.code == SessionError.code:
-            if self.is_in_doubt:
+        failure = self._classify(error)
+        match self.after(failure):
+            case Next.RESEND:
+                self._retry_or_end(error)
+            case Next.START_ANEW if failure is Failure.DECLINED:
+                self._release_session(0)
+                self._needs_session = False
+            case Next.START_ANEW:
+                self._discard_session()
+                self._retry_or_end(error)
+            case Next.GIVE_UP:
                 self._end(b"", self._lost("its session has expired"))
-                return
-            self._discard_session()
-        elif self._session is not None and not (self.is_in_doubt or error.code in _MEMBER_FAILURES):  # declined
-            self._release_session(0)
-            self._needs_session = False
-            return
-        self._retry_or_end(error)
+
+    def _classify(self, error: RaftKVError) -> Failure:
+        if error.code == SessionError.code:
+            return Failure.SESSION_EXPIRED
+        if not error.definite:
+            return Failure.UNANSWERED
+        return Failure.UNAVAILABLE if self._session is None or error.code in _MEMBER_FAILURES else Failure.DECLINED
 
     def _retry_or_end(self, error: RaftKVError) -> None:
         node = self._pool.node
         patience_s = node.settings.request_timeout_ms / 1000
-        if self.is_patient and self.is_in_doubt and self._sessions is not None:
+        if self.is_patient and self.in_doubt and self._sessions is not None:
             patience_s = max(patience_s, self._sessions.ttl_s)  # giving up could lose an element
         self._failures += 1
         if self._failures > 1 and node.now >= self._began + patience_s:
-            self._end(b"", self._lost(f"its last error was {error.code}") if self.is_in_doubt else error)
+            self._end(b"", self._lost(f"its last error was {error.code}") if self.in_doubt else error)
 
     def _lost(self, cause: str) -> RaftKVError:
         return lost(self._destination.shard, cause, writes=self._writes)

@@ -30,7 +30,7 @@ FAILED_STEPS: Final = 5
 @dataclass(slots=True)
 class _RemoteProxy:
     silent_steps: int = 0
-    pops: set[Callable[[], None]] = field(default_factory=set)
+    pops: dict[Callable[[], None], None] = field(default_factory=dict)
     """The function that withdraws each of its blocked pops."""
 
 
@@ -50,11 +50,11 @@ class Heartbeats:
         """Call ``withdraw`` at intervals while a proxy, which has just sent a command, is silent."""
         proxy = self._proxies.setdefault(run_id, _RemoteProxy())
         proxy.silent_steps = 0
-        proxy.pops.add(withdraw)
+        proxy.pops[withdraw] = None
 
     def unwatch(self, run_id: str, withdraw: Callable[[], None]) -> None:
         if (proxy := self._proxies.get(run_id)) is not None:
-            proxy.pops.discard(withdraw)
+            proxy.pops.pop(withdraw, None)
             if not proxy.pops:
                 del self._proxies[run_id]
 
@@ -75,7 +75,7 @@ class Heartbeats:
                     failed.add(target)
         self._worked_at = {target: step for target, step in self._worked_at.items() if target in wanted}
         if self._steps % HEARTBEAT_STEPS == 0:
-            for target in wanted - self._unanswered:
+            for target in sorted(wanted - self._unanswered):
                 self._unanswered.add(target)
                 self._node.shards.call_node(target, HEARTBEAT, self._node.run_id, partial(self._answered, target))
         return failed

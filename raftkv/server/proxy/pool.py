@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.routing.members import Suspects
+from raftkv.routing.retries import Attempts
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.proxy.context import REQUEST_KEY
 from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.proxy.pipe import connect_in_process
-from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.upstream import Destination, Upstream
 
 IDLE_S: Final = 30.0
@@ -33,17 +35,20 @@ RETRY_S: Final = 0.1
 GRACE_S: Final = 1.0
 """What a member may take beyond its own timeouts, after which it counts as frozen or cut off."""
 
+Serve: TypeAlias = Callable[[dict[str, Any]], asyncio.Protocol]
+"""Returns the far end of a connection to this node's own shard."""
+
 
 class Pool:
     """Opens, lends and expires a node's upstream connections."""
 
-    def __init__(self, node: ConnectionHost) -> None:
-        self.node = node
+    def __init__(self, node: ConnectionHost, serve: Serve) -> None:
+        self.node, self._serve = node, serve
         self.heartbeats = Heartbeats(node)
-        self._open: set[Upstream] = set()
+        self._open: dict[Upstream, None] = {}  # ordered, so that a simulation can be replayed
         self._opening = 0
         self._idle: defaultdict[Destination, list[Upstream]] = defaultdict(list)
-        self._suspected_until: dict[str, float] = {}
+        self._suspects = Suspects(lambda: node.now, SUSPECT_S)
         self._dials: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(DIALS_MAX))
         self._reached_at: defaultdict[int, float] = defaultdict(float)
         """When a connection to each shard was last opened."""
@@ -72,7 +77,7 @@ class Pool:
 
     def avoid(self, node_id: str) -> None:
         """Prefer the other members of a node's shard for a while."""
-        self._suspect(node_id)
+        self._suspects.add(node_id)
         for idle in self._idle.values():
             for upstream in idle:
                 if upstream.writer is not None and upstream.node_id == node_id:
@@ -88,7 +93,7 @@ class Pool:
         node, shard, now = self.node, destination.shard, self.node.clock.monotonic
         began, timeout_s = now(), node.settings.request_timeout_ms / 1000
         cause, patience_s = "none of its members answers", CONNECT_S
-        while True:
+        async for _ in Attempts((RETRY_S,), now, asyncio.sleep, began + timeout_s):
             async with self._dials[shard]:
                 if upstream := self.take(destination):
                     return upstream
@@ -100,18 +105,16 @@ class Pool:
                             return await self._open_to(destination, target, patience_s)
                         except RaftKVError as error:
                             cause = error.message
-            if now() >= began + timeout_s:
-                raise NoLeaderError(f"the proxy cannot reach shard {shard}: {cause}; the command did not run")
             node.shards.refresh(shard)
-            await asyncio.sleep(RETRY_S)
             patience_s = min(2 * patience_s, timeout_s + CONNECT_S)
+        raise NoLeaderError(f"the proxy cannot reach shard {shard}: {cause}; the command did not run")
 
     async def _open_to(self, destination: Destination, target: TunnelTarget | None, patience_s: float) -> Upstream:
         node = self.node
         request = {"user": destination.user, "address": "?:0", REQUEST_KEY: True}
         upstream = Upstream(destination, node.settings.node_id if target is None else target.node_id, self._forget)
         if target is None:
-            connect_in_process(upstream, UpstreamReceiver(node, self.heartbeats, request))
+            connect_in_process(upstream, self._serve(request))
         else:
             request |= {"shard": node.shards.identity(destination.shard), "run_id": node.run_id}
             upstream.target, upstream.writer = target, await self._dial(target, request, patience_s)
@@ -120,7 +123,7 @@ class Pool:
         if upstream.transport.is_closing():
             raise BusyError(f"{upstream.node_id} closed the connection")
         upstream.since, upstream.bytes_max = node.now, node.settings.client_output_buffer_limit
-        self._open.add(upstream)
+        self._open[upstream] = None
         self._reached_at[destination.shard] = node.clock.monotonic()
         return upstream
 
@@ -130,7 +133,7 @@ class Pool:
             async with asyncio.timeout(patience_s):
                 reader, writer = await self.node.tunnels.open(target, request)
         except (TimeoutError, RaftKVError) as error:
-            self._suspect(target.node_id)
+            self._suspects.add(target.node_id)
             raise BusyError(getattr(error, "message", f"{target.node_id} did not answer")) from None
         finally:
             self._opening -= 1
@@ -149,14 +152,10 @@ class Pool:
 
     def _targets(self, shard: int) -> list[TunnelTarget]:
         """Return the members of a shard, the most promising first."""
-        now, suspected = self.node.now, self._suspected_until
-        return sorted(self.node.shards.targets(shard), key=lambda target: suspected.get(target.node_id, 0) > now)
-
-    def _suspect(self, node_id: str) -> None:
-        self._suspected_until[node_id] = self.node.now + SUSPECT_S
+        return self._suspects.put_last(self.node.shards.targets(shard), lambda target: target.node_id)
 
     def _forget(self, upstream: Upstream) -> None:
-        self._open.discard(upstream)
+        self._open.pop(upstream, None)
 
     # ------------------------------------------------------------ expiry
     def sweep(self) -> None:
@@ -175,7 +174,7 @@ class Pool:
                 continue
             is_waiting = upstream.is_patient or upstream.on_stream is not None
             if upstream.node_id in down if is_waiting else upstream.is_busy:
-                self._suspect(upstream.node_id)
+                self._suspects.add(upstream.node_id)
                 upstream.abort(f"{upstream.node_id} does not answer")
         for destination, idle in list(self._idle.items()):
             self._expire(destination, idle)
@@ -185,7 +184,7 @@ class Pool:
         now = self.node.now
         slow = [item for item in self._open if item.is_busy and item.target is not None and item.since < now]
         failed = self.heartbeats.step({item.target: item.destination.shard for item in slow if item.target})
-        for node_id in {target.node_id for target in failed}:
+        for node_id in sorted({target.node_id for target in failed}):
             self.avoid(node_id)
         for upstream in slow if failed else ():
             if upstream.is_repeatable and upstream.target in failed:

@@ -9,73 +9,41 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, Final, TypeVar
 
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, module_error
 from raftkv.fast import advance_replies, split_replies
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.routing.retries import Attempts
+from raftkv.routing.slots import owner_table, parse_redirect
 from raftkv.server.client_state import ResolvedCommand, resolve
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.proxy.context import UPKEEP, Sender, may_be_in_session
 from raftkv.server.proxy.exchange import Exchange
-from raftkv.server.proxy.pool import Pool
+from raftkv.server.proxy.pool import Pool, Serve
 from raftkv.server.proxy.scripts import SharedScripts
 from raftkv.server.proxy.sessions import Sessions
 from raftkv.server.proxy.upstream import Upstream
 from raftkv.store.keyspace import DATABASES
-from raftkv.store.slots import SLOTS, key_slot
+from raftkv.store.slots import key_slot
 
 MOVED: Final = b"-MOVED "
 EVENTUAL_SHARD: Final = 0
 """The shard that holds all of every eventual database."""
-IMMEDIATE_ATTEMPTS: Final = 3
-BACKOFF_S: Final = 0.005
-BACKOFF_S_MAX: Final = 0.1
+PAUSES_S: Final = (0.0, 0.0, *(0.005 * failures for failures in range(3, 21)))
 STILL_MOVING: Final = "slots are moving between shards, or stay locked; the command did not run, so send it again"
 _T = TypeVar("_T")
-
-
-class Redirect(NamedTuple):
-    """A MOVED reply."""
-
-    slot: int
-    shard: int
-
-
-class _Attempts:
-    """Implements :meth:`Router.attempts`. An asynchronous generator would cost a task to close it after each success."""
-
-    __slots__ = ("_deadline", "_has_turn", "_node", "_number")
-
-    def __init__(self, node: ConnectionHost, has_turn: Callable[[], bool]) -> None:
-        self._node, self._has_turn = node, has_turn
-        self._number, self._deadline = -1, 0.0
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> int:
-        self._number = number = self._number + 1
-        if number:
-            now = self._node.clock.monotonic()
-            if number == 1:
-                self._deadline = now + self._node.settings.request_timeout_ms / 1000
-            if now >= self._deadline:
-                raise StopAsyncIteration
-            if number >= IMMEDIATE_ATTEMPTS and not self._has_turn():
-                await asyncio.sleep(min(BACKOFF_S * number, BACKOFF_S_MAX))
-        return number
 
 
 class Router:
     """A node's view of the slots' owners, and its means of reaching them."""
 
-    def __init__(self, node: ConnectionHost) -> None:
+    def __init__(self, node: ConnectionHost, serve: Serve) -> None:
         self.node = node
-        self.pool = Pool(node)
+        self.pool = Pool(node, serve)
         self.scripts = SharedScripts(node)
         self.sessions = Sessions(node, self._do_upkeep, self.spawn)
         self.owners = array("H")
@@ -103,10 +71,9 @@ class Router:
     # ------------------------------------------------------------ the map
     def reload(self) -> None:
         """Copy the node's slot map."""
-        owners = array("H", [self.home]) * SLOTS
-        for item in self.node.shards.ranges():
-            owners[item.first : item.last + 1] = array("H", [item.shard]) * (item.last + 1 - item.first)
-        self.owners = owners
+        self.owners = owner_table(
+            ((item.first, item.last, item.shard) for item in self.node.shards.ranges()), self.home
+        )
 
     @property
     def home(self) -> int:
@@ -138,24 +105,20 @@ class Router:
             return EVENTUAL_SHARD
         return self.home if slot is None else self.owners[slot]
 
-    def redirect_in(self, reply: bytes) -> Redirect | None:
-        """If the reply is MOVED, learn from it and return it."""
-        if not reply.startswith(MOVED):
+    def moved_slot(self, reply: bytes) -> int | None:
+        """If the reply is MOVED, correct :attr:`owners` and return the slot."""
+        redirect = parse_redirect(reply.removeprefix(MOVED).decode()) if reply.startswith(MOVED) else None
+        if redirect is None or redirect.shard is None:
             return None
-        _, slot, _, shard = reply.split()
-        redirect = Redirect(int(slot), int(shard))
         if self.owners[redirect.slot] != redirect.shard:
             self.owners[redirect.slot] = redirect.shard
             self.node.shards.refresh(redirect.shard)
-        return redirect
+        return redirect.slot
 
-    def attempts(self, has_turn: Callable[[], bool] = bool) -> AsyncIterator[int]:
-        """Count attempts, with growing pauses, until request_timeout_ms has passed since the first one failed.
-
-        ``has_turn`` returns whether a shard has just redirected to itself. It has then waited for a lock, and holds
-        back new locks only for a moment, so there is no pause.
-        """
-        return _Attempts(self.node, has_turn)
+    def attempts(self) -> Attempts:
+        """Count attempts, with growing pauses, until request_timeout_ms has passed since the first one failed."""
+        timeout_s = self.node.settings.request_timeout_ms / 1000
+        return Attempts(PAUSES_S, self.node.clock.monotonic, asyncio.sleep, timeout_s=timeout_s)
 
     # ------------------------------------------------------------ one shard
     async def exchange(self, upstream: Upstream, sender: Sender, commands: list[Argv]) -> tuple[bytes, str]:
@@ -213,19 +176,25 @@ class Router:
         self, sender: Sender, commands: list[Argv], replies: list[bytes], *, writes: bool, patient: bool = False
     ) -> list[bytes]:
         """Run the commands whose reply is MOVED where it says, and return the final replies."""
-        asked: dict[int, int] = {}
         if not (shards := self._redirected(replies)):
             return replies
-
-        def has_turn() -> bool:
-            return shards.items() <= asked.items()
-
-        async for _ in self.attempts(has_turn):
+        async for _ in (attempts := self.attempts()):
             await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
             asked, shards = shards, self._redirected(replies)
             if not shards:
                 return replies
+            attempts.has_turn = shards.items() <= asked.items()
         return [encode(BusyError(STILL_MOVING), 2) if reply.startswith(MOVED) else reply for reply in replies]
+
+    async def at_owner(self, db: int, slot: int | None, send: Callable[[int], Awaitable[bytes | None]]) -> bytes:
+        """Call ``send`` with the owner of a slot until its reply is neither None nor MOVED. Raises RaftKVError."""
+        shard = self.owner(db, slot)
+        async for _ in self.attempts():
+            if (reply := await send(shard)) is not None:
+                if (moved := self.moved_slot(reply)) is None:
+                    return reply
+                shard = self.owners[moved]
+        raise BusyError(STILL_MOVING)
 
     async def call(self, sender: Sender, argv: Argv, slot: int | None, *, writes: bool) -> Any:
         """Run one command on the owner of a slot, and return its decoded reply. Raises an error reply."""
@@ -234,9 +203,8 @@ class Router:
 
     def _redirected(self, replies: list[bytes]) -> dict[int, int]:
         """Map the index of each MOVED reply to a shard, which is the same for all commands of a slot."""
-        redirects = {at: found for at, reply in enumerate(replies) if (found := self.redirect_in(reply))}
-        latest = dict(redirects.values())
-        return {at: latest[redirect.slot] for at, redirect in redirects.items()}
+        slots = [*map(self.moved_slot, replies)]
+        return {at: self.owners[slot] for at, slot in enumerate(slots) if slot is not None}
 
     async def _round(
         self,

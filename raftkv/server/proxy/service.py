@@ -30,7 +30,7 @@ class Proxy(Component):
 
     def __init__(self, node: ConnectionHost) -> None:
         self._node = node
-        self.router = Router(node)
+        self.router = Router(node, self.serve)
         self._clients = Clients(self.router)
         self._tracking = ProxyTracking(self.router)
         self._seen: object = None

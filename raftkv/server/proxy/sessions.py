@@ -53,7 +53,7 @@ class Sessions:
         self._call = call
         self._spawn = spawn
         self._idle: defaultdict[int, list[Session]] = defaultdict(list)
-        self._leased: set[Session] = set()
+        self._leased: dict[Session, None] = {}
         self._unsupported_until: dict[int, float] = {}
 
     @property
@@ -88,18 +88,18 @@ class Sessions:
     def _lend(self, session: Session, sender: Sender) -> Session:
         session.sender = sender
         session.sequence += 1
-        self._leased.add(session)
+        self._leased[session] = None
         return session
 
     def release(self, session: Session, reply_bytes: int) -> None:
         """End the lease of a session whose request was answered."""
-        self._leased.remove(session)
+        del self._leased[session]
         session.used_at, session.reply_bytes = self._node.now, reply_bytes
         self._idle[session.shard].append(session)
 
     def discard(self, session: Session) -> None:
         """End the lease of a session that may have expired, or whose request is still in doubt."""
-        self._leased.remove(session)
+        del self._leased[session]
         self._send_upkeep([session], close=True)
 
     def step(self) -> None:

@@ -201,7 +201,7 @@ class _Feed:
                 self._settled.set()
             elif item.code == "NOPERM":  # an ACL change has restricted this connection, so PONG may never come
                 self.close()
-            elif self._router.redirect_in(encode(item, 2)) is None:
+            elif self._router.moved_slot(encode(item, 2)) is None:
                 self._error = item
 
     def _handle(self, push: list[Any]) -> None:

@@ -8,19 +8,20 @@ the slot moves, EXEC returns nil, as it does when a watched key has changed.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import writes_all_shards
-from raftkv.errors import BusyError, CommandError, RaftKVError
+from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
 from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.exchange import lost
-from raftkv.server.proxy.router import STILL_MOVING, Router, each_reply, first_slot, keys_in
+from raftkv.server.proxy.router import MOVED, Router, each_reply, first_slot, keys_in
 from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.upstream import Destination, Upstream
 from raftkv.store.slots import key_slot
@@ -100,34 +101,29 @@ class Transactions:
         if client.watches:
             reply = await self._watch_more(sender, argv)
         else:
-            reply = await self._watch_first(sender, argv, router.owner(client.db, slot))
+            reply = await router.at_owner(client.db, slot, partial(self._watch_first, sender, argv))
         if reply.startswith(b"-"):
             return Raw(reply)
         client.watches.update(dict.fromkeys(((client.db, key) for key in argv[1:]), 0))
         return OK
 
-    async def _watch_first(self, sender: Sender, argv: Argv, shard: int) -> bytes:
-        router = self._router
-        async for _ in router.attempts():
-            upstream = await router.pool.lease(Destination(shard, sender.user))
-            try:
-                reply, cause = await router.exchange(upstream, sender, [argv])
-            except BaseException:
-                upstream.abort()
-                raise
-            self._upstream = upstream
-            if not cause:
-                if (redirect := router.redirect_in(reply)) is None:
-                    return reply
-                shard = redirect.shard
+    async def _watch_first(self, sender: Sender, argv: Argv, shard: int) -> bytes | None:
+        upstream = await self._router.pool.lease(Destination(shard, sender.user))
+        try:
+            reply, cause = await self._router.exchange(upstream, sender, [argv])
+        except BaseException:
+            upstream.abort()
+            raise
+        self._upstream = upstream
+        if cause or reply.startswith(MOVED):
             self.release()
-        raise BusyError(STILL_MOVING)
+        return None if cause else reply
 
     async def _watch_more(self, sender: Sender, argv: Argv) -> bytes:
         upstream = self._upstream
         if upstream is not None and not upstream.transport.is_closing() and upstream.destination.user == sender.user:
             reply, cause = await self._router.exchange(upstream, sender.but(watching=True), [argv])
-            if not cause and self._router.redirect_in(reply) is None:
+            if not cause and self._router.moved_slot(reply) is None:
                 return reply
         self.release()
         return encode(OK, 2)
@@ -166,14 +162,10 @@ class _Prepared:
         return Raw(reply)
 
     async def _run_unwatched(self, sender: Sender, commands: list[Argv]) -> bytes:
-        router, db = self._router, sender.context.db
-        shard = router.owner(db, self._slot)
-        async for _ in router.attempts():
-            reply = _outcome(await router.ask(shard, sender.but(multi=True), commands, writes=self._writes))
-            if (redirect := router.redirect_in(reply)) is None:
-                return reply
-            shard = redirect.shard
-        raise BusyError(STILL_MOVING)
+        async def send(shard: int) -> bytes:
+            return _outcome(await self._router.ask(shard, sender.but(multi=True), commands, writes=self._writes))
+
+        return await self._router.at_owner(sender.context.db, self._slot, send)
 
     async def _run_watched(self, sender: Sender, commands: list[Argv]) -> bytes:
         router, upstream, aborted = self._router, self._upstream, encode(NIL_ARRAY, sender.context.proto)
@@ -189,7 +181,7 @@ class _Prepared:
         if cause:
             raise lost(upstream.destination.shard, cause, writes=self._writes)
         reply = _outcome(each_reply(data, len(commands), None))
-        return aborted if router.redirect_in(reply) else reply
+        return reply if router.moved_slot(reply) is None else aborted
 
     def _adopt_database(self) -> None:
         numbers = range(self._router.node.machine.database_count)

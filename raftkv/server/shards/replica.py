@@ -16,6 +16,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.orders import Order, order_group
 from raftkv.machine.shards.state import ShardState
 from raftkv.replicator import Applied, ReadReady, Report
+from raftkv.routing.retries import Attempts
 from raftkv.server.shards.tasks import CallLater, Done, Operation, sleep
 from raftkv.server.writes import version_barrier
 from raftkv.util.clock import Clock
@@ -125,3 +126,6 @@ class Replica:
 
     def sleep(self, delay_s: float) -> Operation[None]:
         return sleep(self.call_later, delay_s)
+
+    def attempts(self, pause_s: float, deadline: float) -> Attempts:
+        return Attempts((pause_s,), self.clock.monotonic, self.sleep, deadline)

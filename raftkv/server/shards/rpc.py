@@ -14,6 +14,8 @@ import msgspec
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, ForwardedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.routing.delivery import Delivery, Failure, Next
+from raftkv.routing.members import Suspects
 from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.identity import IdentityCheck, ShardIdentity
 from raftkv.server.shards.messages import Method, Q, R
@@ -73,7 +75,7 @@ class Rpc:
         self._handlers: dict[str, tuple[Method[Any, Any], Handler[Any]]] = {}
         self._serving = 0
         self.identity = IdentityCheck(replica)
-        self.unreachable: set[str] = set()
+        self.unreachable = Suspects(replica.clock.monotonic)
         """The nodes that did not answer their last request. They are tried last."""
         self.sent = self.failed = 0
         """The number of requests sent to other nodes, and of those that got no response."""
@@ -105,11 +107,9 @@ class Rpc:
         clock, body = self._replica.clock, msgspec.Raw(encode_msgpack(request))
         data = encode_msgpack(_Request(method.name, None if recipient is None else recipient[:2], body, recipient))
         deadline = clock.monotonic() + timeout_s
-        untried = [*targets]
-        if self.unreachable:
-            untried.sort(key=lambda target: target.node_id in self.unreachable)
+        untried = self.unreachable.put_last(targets, lambda target: target.node_id)
         problems: dict[str, str] = {}
-        in_doubt = False
+        delivery = Delivery()
         while untried and (left_s := deadline - clock.monotonic()) > 0:
             target = untried.pop(0)
             if target.node_id in problems:
@@ -117,10 +117,11 @@ class Rpc:
             try:
                 response = await self._exchange(target, data, left_s)
             except RaftKVError as error:
-                problems[target.node_id], in_doubt = error.message, in_doubt or not error.definite
+                problems[target.node_id] = error.message
                 if recipient is not None:
                     self.unreachable.add(target.node_id)
-                if in_doubt and not method.repeatable:
+                failure = Failure.UNAVAILABLE if error.definite else Failure.UNANSWERED
+                if delivery.after(failure, is_repeatable=method.repeatable) is Next.GIVE_UP:
                     break
                 continue
             if recipient is not None and recipient.number != self._replica.state.number and response.leader:
@@ -134,7 +135,7 @@ class Rpc:
             if response.leader_address:
                 untried.insert(0, TunnelTarget(target.cluster_id, response.leader, response.leader_address))
         message = f"{name} has no reachable leader ({'; '.join(problems.values()) or 'no member is known'})"
-        raise UnknownOutcomeError(message) if in_doubt else NoLeaderError(message)
+        raise UnknownOutcomeError(message) if delivery.in_doubt else NoLeaderError(message)
 
     async def _exchange(self, target: TunnelTarget, data: bytes, timeout_s: float) -> _Response:
         status = self._replica.status()

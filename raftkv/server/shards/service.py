@@ -36,8 +36,6 @@ from raftkv.server.shards.view import ShardView
 from raftkv.server.telemetry import Logger, contain
 from raftkv.util.clock import Clock
 
-REDIRECT_TRUST_S: Final = 0.5
-"""How long a redirect overrides the slot map. By then, the shard that it named has been asked for its slots."""
 REPLACED_FILE: Final = "replaced-shard"
 """The file in the data directory that keeps :attr:`IdentityCheck.replaced` across restarts."""
 _NOT_ADDED: Final = (
@@ -45,73 +43,12 @@ _NOT_ADDED: Final = (
 )
 
 
-class ShardService(Component):
+class Shards:
     """This node's view of the shards, and its means to call them. On an unsharded cluster, shard 0 owns every slot."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        raft: RaftNode,
-        machine: StateMachine,
-        time: Clock,
-        submit: Callable[[PendingRequest], None],
-        free_bytes: Callable[[], int | None],
-        memory: Callable[[], Memory],
-        log: Logger,
-    ) -> None:
-        """``time`` is the clock with which the leader stamps entries."""
-        self._settings = settings
-        self._raft = raft
-        self._machine = machine
-        self._log = log
-        self._loop = asyncio.get_running_loop()
-        self._redirects: dict[int, int] = {}
-        self._announcing: Task | None = None
-        self._described: tuple[object, GroupStatus] | None = None
-        """A membership and the status under it, which every call needs. It lasts until the next step at most."""
-        self.changed: Event[[]] = Event("listener")
-        """Emitted soon after a change of this shard's state, or of any shard's slots, members or leader."""
-        self.control = control = ShardControl(
-            Replica(
-                machine=machine,
-                clock=time,
-                call_later=self._call_later,
-                submit=lambda group, done: submit(PendingGroup(group, [], 2, done)),
-                read_barrier=raft.read_barrier,
-                status=self._status,
-                send=lambda target, *rest: self.transport.send(self._routed(target), *rest),
-                log=log,
-                run_id=secrets.token_bytes(16),
-                free_bytes=free_bytes,
-                memory=memory,
-                transfer_leadership=raft.transfer_leadership,
-                run_blocking=self._run_blocking,
-            )
-        )
-        self.transport: TunnelTransport = TunnelTransport(raft.links.tunnels, control.rpc.serve)
-        self._view = control.view
-        with suppress(FileNotFoundError, msgspec.DecodeError):
-            saved = (settings.data_dir / REPLACED_FILE).read_bytes()
-            control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | LostMove | None)
-        control.rpc.identity.on_replaced = self._save_replaced
-
-    def _save_replaced(self) -> None:
-        content = encode_json(self.control.rpc.identity.replaced)
-        try:
-            write_file(str(self._settings.data_dir), REPLACED_FILE, content, OsFiles())
-        except OSError as error:
-            self._log.warning(
-                "cannot record whether this shard has lost its data; a restart will forget it", reason=error.strerror
-            )
-
-    def _run_blocking(self, work: Callable[[], object], done: Done) -> None:
-        def finished(future: asyncio.Future[object]) -> None:
-            if (error := future.exception()) is None:
-                done(future.result(), None)
-            else:
-                done(None, RaftKVError(f"cannot read values from the tier: {error}"))
-
-        self._loop.run_in_executor(None, work).add_done_callback(finished)
+    def __init__(self, control: ShardControl, settings: Settings, loop: asyncio.AbstractEventLoop) -> None:
+        self.control, self._settings, self._loop = control, settings, loop
+        self._view, self._machine, self._log = control.view, control.replica.machine, control.replica.log
 
     # ------------------------------------------------------------ the view
     @property
@@ -126,8 +63,7 @@ class ShardService(Component):
 
     def owner(self, slot: int) -> int:
         """Return the shard to send a slot's requests to. That is the source of a move until the move is closed."""
-        owner = self._view.owner(slot)
-        return owner if owner == self.number else self._redirects.get(slot, owner)
+        return self._view.owner(slot)
 
     def ranges(self) -> list[SlotRange]:
         """Return the owners of all slots, in order. The caller must not modify the list."""
@@ -145,20 +81,10 @@ class ShardService(Component):
         """Return where to open tunnels to a shard's members, the leader first."""
         return [self._routed(target) for target in self._view.targets(shard)]
 
-    def learn(self, slot: int, shard: int) -> None:
-        """Record that a redirect has named ``shard`` as the owner of ``slot``."""
-        if shard not in (self.number, self.owner(slot)) and self._view.shard(shard) is not None:
-            self._redirects[slot] = shard
-            self._call_later(REDIRECT_TRUST_S, lambda: self._redirects.pop(slot, None))
-            self.refresh(shard)
-
     def refresh(self, shard: int | None = None) -> None:
         """Ask a shard, or all of them, for its leader and slots, for example after a connection to it has failed."""
         for number in [item.number for item in self.shards()] if shard is None else [shard]:
             self.control.gossip.refresh(number)
-
-    def statistics(self) -> ShardStatistics:
-        return read_statistics(self._machine.shards, self.control, is_leader=self._raft.is_leader)
 
     # ------------------------------------------------------------ identity
     def identity(self, shard: int) -> ShardIdentity:
@@ -194,11 +120,11 @@ class ShardService(Component):
 
     def call(self, shard: int, method: Method[Q, Any], request: Q, done: Done, timeout_s: float = TIMEOUT_S) -> None:
         """Call a shard, which may be this node's own. ``done`` gets the response or an error."""
-        Task(self._call_later, self.control.rpc.request(shard, method, request, timeout_s), done)
+        Task(self.control.replica.call_later, self.control.rpc.request(shard, method, request, timeout_s), done)
 
     def call_node(self, target: TunnelTarget, method: Method[Q, Any], request: Q, done: Done) -> None:
         """Call one node. ``done`` gets the response or an error."""
-        Task(self._call_later, self.control.rpc.request_group([target], method, request), done)
+        Task(self.control.replica.call_later, self.control.rpc.request_group([target], method, request), done)
 
     def transact(self, transaction: Transaction) -> asyncio.Future[bytes]:
         """Run a transaction with keys in any slots, and return its encoded reply. Cancelling does not stop it."""
@@ -231,7 +157,7 @@ class ShardService(Component):
             else:
                 future.set_exception(error)
 
-        task = Task(self._call_later, steps, done)
+        task = Task(self.control.replica.call_later, steps, done)
         if is_cancellable:
             future.add_done_callback(lambda _future: task.cancel())
         return future
@@ -249,6 +175,78 @@ class ShardService(Component):
 
         if self.enabled:
             self.control.administer(PinLeader(self.number, node_id), done)
+
+    def _routed(self, target: TunnelTarget) -> TunnelTarget:
+        route = self._settings.peer_routes.get(target.node_id)
+        return target if route is None else target._replace(address=route)
+
+
+class ShardService(Shards, Component):
+    """Connects the control of shards to the node's replica, tunnels and event loop."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        raft: RaftNode,
+        machine: StateMachine,
+        time: Clock,
+        submit: Callable[[PendingRequest], None],
+        free_bytes: Callable[[], int | None],
+        memory: Callable[[], Memory],
+        log: Logger,
+    ) -> None:
+        """``time`` is the clock with which the leader stamps entries."""
+        self._raft = raft
+        self._loop = asyncio.get_running_loop()
+        self._announcing: Task | None = None
+        self._described: tuple[object, GroupStatus] | None = None
+        """A membership and the status under it, which every call needs. It lasts until the next step at most."""
+        self.changed: Event[[]] = Event("listener")
+        """Emitted soon after a change of this shard's state, or of any shard's slots, members or leader."""
+        control = ShardControl(
+            Replica(
+                machine=machine,
+                clock=time,
+                call_later=self._call_later,
+                submit=lambda group, done: submit(PendingGroup(group, [], 2, done)),
+                read_barrier=raft.read_barrier,
+                status=self._status,
+                send=lambda target, *rest: self.transport.send(self._routed(target), *rest),
+                log=log,
+                run_id=secrets.token_bytes(16),
+                free_bytes=free_bytes,
+                memory=memory,
+                transfer_leadership=raft.transfer_leadership,
+                run_blocking=self._run_blocking,
+            )
+        )
+        super().__init__(control, settings, self._loop)
+        self.transport: TunnelTransport = TunnelTransport(raft.links.tunnels, control.rpc.serve)
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            saved = (settings.data_dir / REPLACED_FILE).read_bytes()
+            control.rpc.identity.replaced = msgspec.json.decode(saved, type=ShardIdentity | LostMove | None)
+        control.rpc.identity.on_replaced = self._save_replaced
+
+    def _save_replaced(self) -> None:
+        content = encode_json(self.control.rpc.identity.replaced)
+        try:
+            write_file(str(self._settings.data_dir), REPLACED_FILE, content, OsFiles())
+        except OSError as error:
+            self._log.warning(
+                "cannot record whether this shard has lost its data; a restart will forget it", reason=error.strerror
+            )
+
+    def _run_blocking(self, work: Callable[[], object], done: Done) -> None:
+        def finished(future: asyncio.Future[object]) -> None:
+            if (error := future.exception()) is None:
+                done(future.result(), None)
+            else:
+                done(None, RaftKVError(f"cannot read values from the tier: {error}"))
+
+        self._loop.run_in_executor(None, work).add_done_callback(finished)
+
+    def statistics(self) -> ShardStatistics:
+        return read_statistics(self._machine.shards, self.control, is_leader=self._raft.is_leader)
 
     # ------------------------------------------------------------ lifecycle
     def attach(self, events: GroupEvents) -> None:
@@ -290,10 +288,6 @@ class ShardService(Component):
             self._loop.call_later(delay_s, _run, function)
         else:
             self._loop.call_soon(_run, function)
-
-    def _routed(self, target: TunnelTarget) -> TunnelTarget:
-        route = self._settings.peer_routes.get(target.node_id)
-        return target if route is None else target._replace(address=route)
 
     def _status(self) -> GroupStatus:
         raft = self._raft

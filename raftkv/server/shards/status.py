@@ -14,6 +14,7 @@ from raftkv.health import UNAVAILABLE, Health
 from raftkv.machine.shards.directory import Directory
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.state import Move
+from raftkv.routing.members import Suspects
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.messages import Description, ShardReport
 from raftkv.server.shards.replica import Replica
@@ -25,7 +26,7 @@ Json: TypeAlias = dict[str, Any]
 
 
 async def cluster_status(
-    replica: Replica, view: ClusterView, gossip: Gossip, unreachable: set[str], own_health: Callable[[], Health]
+    replica: Replica, view: ClusterView, gossip: Gossip, unreachable: Suspects, own_health: Callable[[], Health]
 ) -> Json:
     """``unreachable`` is the set in which calls record the nodes that did not answer."""
     if replica.state.number is None:
@@ -78,7 +79,7 @@ def _status(
 
 
 def _shard(
-    shard: ShardView, ranges: list[SlotRange], answer: Description | RaftKVError | None, unreachable: set[str]
+    shard: ShardView, ranges: list[SlotRange], answer: Description | RaftKVError | None, unreachable: Suspects
 ) -> Json:
     description = answer if isinstance(answer, Description) else None
     if isinstance(answer, RaftKVError):

@@ -16,6 +16,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.machine.shards.directory import Directory, Shard, ShardPhase
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.routing.members import Suspects
 from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Cursor, DirectoryChange, Poll, ShardReport, ShardStatus, Update
@@ -179,7 +180,7 @@ class ClusterView:
             members = tuple(replace(m, reachable=True) if m.node_id == leader else m for m in shard.members)
             self.learn_status(ShardStatus(number, term, leader, members, self.cluster_version(number)))
 
-    def learn_silence(self, number: int, unreachable: set[str]) -> None:
+    def learn_silence(self, number: int, unreachable: Suspects) -> None:
         """Record that no leader of another shard answers."""
         known, shard = self._statuses.get(number), self.shard(number)
         if shard is not None:

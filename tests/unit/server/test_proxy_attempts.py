@@ -22,13 +22,14 @@ def test_the_deadline_starts_after_the_first_attempt_and_only_late_ones_pause(mo
 
     async def starts():
         found = []
-        async for number in Router.attempts(SimpleNamespace(node=node), lambda: has_turn):
+        attempts = Router.attempts(SimpleNamespace(node=node))
+        attempts.has_turn = has_turn
+        async for number in attempts:
             assert number == len(found)
             found.append(clock.now)
             clock.now += 1 if number else 100
         return found
 
     monkeypatch.setattr(router, "asyncio", SimpleNamespace(sleep=sleep))
-    monkeypatch.setattr(router, "BACKOFF_S", 2)
-    monkeypatch.setattr(router, "BACKOFF_S_MAX", 7)
+    monkeypatch.setattr(router, "PAUSES_S", [min(round(400 * pause_s), 7) for pause_s in router.PAUSES_S])
     assert asyncio.run(starts()) == expected

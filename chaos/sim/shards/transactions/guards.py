@@ -141,7 +141,7 @@ def _confirm_without_reply(self: TransactionState, context: Context, order: orde
         return _confirm(self, context, order)
 
 
-async def _refuse_unasked(_self: TransactionCoordinator, attempt: Any, refusal: RaftKVError, _hints: object) -> bytes:
+async def _refuse_unasked(_self: TransactionCoordinator, attempt: Any, refusal: RaftKVError) -> bytes:
     return encode(refusal if refusal.message else NIL_ARRAY, attempt.transaction.proto)
 
 

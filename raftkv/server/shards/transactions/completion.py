@@ -40,6 +40,7 @@ class Completion:
         self, shard: int, order: orders.TransactionOrder, deadline: float, call_s: float = CALL_S
     ) -> Outcome:
         """Send an order until it is answered. Raises the last error once the deadline has passed."""
+        attempts = self._replica.attempts(RETRY_S, deadline)
         while True:
             try:
                 return (await self._rpc.request(shard, SUBMIT, Submission(order), call_s)).outcome
@@ -47,9 +48,8 @@ class Completion:
                 listed = self._view.directory.shard(shard)
                 if listed is not None and listed.state == "retired":  # its slots could not leave with an open decision
                     return Outcome("forgotten")
-                if self._replica.clock.monotonic() >= deadline:
+                if not await attempts.again():
                     raise
-            await self._replica.sleep(RETRY_S)
 
     async def commit(self, decider: int, decision: Decision, deadline: float, call_s: float = CALL_S) -> bytes:
         """Commit the other parts, and return the client's reply. Raises UnknownOutcomeError."""

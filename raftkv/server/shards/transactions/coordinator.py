@@ -26,6 +26,7 @@ from raftkv.machine.shards.transactions import claim_of_part
 from raftkv.machine.transactions import DISCARDED
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY
+from raftkv.routing.retries import Retries
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc, is_unsupported
@@ -51,7 +52,7 @@ from raftkv.versions import V11
 BYTES_PER_S: Final = 4 * 1024 * 1024
 WORD_BYTES: Final = 100
 """The slowest progress that the timeouts allow for, and what each word of a command counts besides its bytes."""
-BACKOFF_S: Final = 0.002
+PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
 HINTS_MAX: Final = 1024
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
 _BUSY: Final = (
@@ -93,6 +94,8 @@ class _Attempt:
     deadline: float
     extra_s: float
     """What the timeouts allow for its size."""
+    hints: dict[int, int]
+    """The owners that redirects have named to any attempt at the transaction, by slot."""
     decider: int = 0
     locked: list[int] = field(default_factory=list)
     """The shards that may hold locks, for as long as the attempt may be aborted."""
@@ -132,17 +135,16 @@ class TransactionCoordinator:
         """Return the encoded reply. Raises RaftKVError, which is definite unless the transaction may have committed."""
         size = sum(WORD_BYTES * len(argv) + sum(map(len, argv)) for argv in transaction.commands)
         clock, extra_s = self._replica.clock, size / BYTES_PER_S
-        deadline, hints, number = clock.monotonic() + transaction.timeout_s + 2 * extra_s, dict[int, int](), 0
+        retries = Retries(PAUSES_S, clock.monotonic, clock.monotonic() + transaction.timeout_s + 2 * extra_s)
+        hints: dict[int, int] = {}
         is_lookup = transaction.once is not None and not transaction.commands
         refusal: RaftKVError | None = _ChangedError("") if is_lookup else None
         while True:
-            attempt = self._begin(transaction, deadline, extra_s)
+            attempt = self._begin(transaction, retries.deadline, extra_s, hints)
             try:
-                return await (
-                    self._attempt(attempt, hints) if refusal is None else self._refuse(attempt, refusal, hints)
-                )
+                return await (self._attempt(attempt) if refusal is None else self._refuse(attempt, refusal))
             except _RetryError as error:
-                if clock.monotonic() >= deadline:
+                if retries.left_s() <= 0:
                     raise BusyError(error.message) from None
             except RaftKVError as error:
                 if not error.definite or error.code in _TRANSIENT or refusal is not None:
@@ -154,17 +156,18 @@ class TransactionCoordinator:
             finally:
                 self._end(attempt)
             self.counters.retries += 1
-            await self._replica.sleep(min(BACKOFF_S * number, RETRY_S))
-            number += 1
+            await self._replica.sleep(retries.backoff_s())
 
     # ------------------------------------------------------------ attempts
-    def _begin(self, transaction: Transaction, deadline: float, extra_s: float) -> _Attempt:
+    def _begin(self, transaction: Transaction, deadline: float, extra_s: float, hints: dict[int, int]) -> _Attempt:
         origin = self._origin
         origin.last += 1
         origin.open[origin.last] = None
         self._learn_time(self._replica.machine.stamp_ms)
         started_ms = int(1000 * self._replica.clock.monotonic()) + self._offset_ms
-        return _Attempt(transaction, origin, TransactionId(origin.name, origin.last, started_ms), deadline, extra_s)
+        return _Attempt(
+            transaction, origin, TransactionId(origin.name, origin.last, started_ms), deadline, extra_s, hints
+        )
 
     def _learn_time(self, time_ms: int) -> None:
         if time_ms:
@@ -203,11 +206,11 @@ class TransactionCoordinator:
             return self._owner(hints, transaction.once.slot)
         return None if transaction.session is None else self._replica.state.number or 0
 
-    async def _attempt(self, attempt: _Attempt, hints: dict[int, int]) -> bytes:
+    async def _attempt(self, attempt: _Attempt) -> bytes:
         transaction = attempt.transaction
-        plan = self._plan(transaction, hints)
+        plan = self._plan(transaction, attempt.hints)
         parts = _with_watches(plan.parts, transaction)
-        fixed = self._decider(transaction, hints)
+        fixed = self._decider(transaction, attempt.hints)
         attempt.decider = decider = max(parts) if fixed is None else fixed
         if decider not in parts and transaction.session is not None:
             raise SlotError(min(claim_of_part(self._replica.machine.keyspace, parts[max(parts)]).slots, default=0))
@@ -220,7 +223,7 @@ class TransactionCoordinator:
         prepares_all = bool(plan.queries) or (plan.locks_everything and len(parts) > 1)
         for shard in sorted(parts):
             if prepares_all or shard != decider or shard != max(parts):
-                answer = await self._prepare(attempt, shard, parts[shard], hints, plan.queries.get(shard, b""))
+                answer = await self._prepare(attempt, shard, parts[shard], plan.queries.get(shard, b""))
                 values[shard], at_ms = answer.values, max(at_ms, answer.outcome.time_ms)
                 revision = max(revision, answer.revision)
         if plan.queries:
@@ -228,9 +231,7 @@ class TransactionCoordinator:
                 await self._replica.barrier()
             plan.complete({shard: values[shard] for shard in plan.queries}, at_ms)
             parts = _with_watches(plan.parts, transaction)
-            steps = (
-                self._prepare(attempt, shard, parts[shard], hints, at_ms=at_ms) for shard in parts if shard != decider
-            )
+            steps = (self._prepare(attempt, shard, parts[shard], at_ms=at_ms) for shard in parts if shard != decider)
             for result in await gather(self._replica.call_later, steps):
                 if isinstance(result, RaftKVError):
                     raise result
@@ -238,18 +239,16 @@ class TransactionCoordinator:
             at_ms = 0
         others = tuple(shard for shard in sorted(parts) if shard != decider)
         own = parts.get(decider) or Part(transaction.database)
-        return await self._decide(attempt, own, others, plan.layout(), at_ms, hints)
+        return await self._decide(attempt, own, others, plan.layout(), at_ms)
 
-    async def _refuse(self, attempt: _Attempt, refusal: RaftKVError, hints: dict[int, int]) -> bytes:
+    async def _refuse(self, attempt: _Attempt, refusal: RaftKVError) -> bytes:
         """End a request that did not run. An earlier attempt may have, which only the decider can rule out."""
         transaction = attempt.transaction
-        attempt.decider = self._decider(transaction, hints) or 0
-        return await self._decide(attempt, Part(0), (), constant_layout(_reply_for(transaction, refusal)), 0, hints)
+        attempt.decider = self._decider(transaction, attempt.hints) or 0
+        return await self._decide(attempt, Part(0), (), constant_layout(_reply_for(transaction, refusal)), 0)
 
     # ------------------------------------------------------------ phase one
-    async def _prepare(
-        self, attempt: _Attempt, shard: int, part: Part, hints: dict[int, int], query: bytes = b"", at_ms: int = 0
-    ) -> Answer:
+    async def _prepare(self, attempt: _Attempt, shard: int, part: Part, query: bytes = b"", at_ms: int = 0) -> Answer:
         transaction = attempt.transaction
         order = orders.Prepare(
             attempt.id,
@@ -272,7 +271,7 @@ class TransactionCoordinator:
         if answer.outcome.state in {"locked", "full"} and not at_ms:
             attempt.locked.remove(shard)  # it holds nothing, and Abort would cost a log entry for each wait
         if answer.outcome.state != "prepared":
-            raise self._setback(attempt, shard, answer.outcome, hints)
+            raise self._setback(attempt, shard, answer.outcome)
         return answer
 
     async def _submit(self, attempt: _Attempt, shard: int, submission: Submission, locked: list[int]) -> Answer:
@@ -305,11 +304,11 @@ class TransactionCoordinator:
             else:
                 return
 
-    def _setback(self, attempt: _Attempt, shard: int, outcome: Outcome, hints: dict[int, int]) -> RaftKVError:
+    def _setback(self, attempt: _Attempt, shard: int, outcome: Outcome) -> RaftKVError:
         if outcome.state == "changed":
             return _ChangedError("")
         if outcome.state == "moved":
-            self._redirect(shard, outcome, hints)
+            self._redirect(shard, outcome, attempt.hints)
             if any(
                 item.shard == shard and key_slot(item.key.key) == outcome.slot for item in attempt.transaction.watches
             ):
@@ -324,9 +323,7 @@ class TransactionCoordinator:
         self._gossip.refresh(outcome.shard)
 
     # ------------------------------------------------------------ the decision, and phase two
-    async def _decide(
-        self, attempt: _Attempt, part: Part, others: tuple[int, ...], layout: bytes, at_ms: int, hints: dict[int, int]
-    ) -> bytes:
+    async def _decide(self, attempt: _Attempt, part: Part, others: tuple[int, ...], layout: bytes, at_ms: int) -> bytes:
         transaction, decider = attempt.transaction, attempt.decider
         session, once = transaction.session, transaction.once
         order = orders.Decide(
@@ -366,7 +363,7 @@ class TransactionCoordinator:
             return _for_client(transaction, await self._repeat(attempt, outcome), outcome.index, is_cached=True)
         if outcome.state == "aborted" and is_answered and once is not None and not (others or part.commands):
             return assemble(layout, {})  # the idempotency key is unknown, and an error is not cached
-        raise self._setback(attempt, decider, outcome, hints)
+        raise self._setback(attempt, decider, outcome)
 
     async def _resolve(self, attempt: _Attempt) -> Outcome:
         """Find the outcome of a ``Decide`` that was not answered."""
@@ -415,8 +412,8 @@ class TransactionCoordinator:
         for key in dict.fromkeys(keys):
             missing[key_slot(key)].append(key)
         replica, hints, watches = self._replica, dict[int, int](), list[Watch]()
-        deadline, problem = replica.clock.monotonic() + timeout_s, _BUSY
-        while True:
+        problem = _BUSY
+        async for _ in replica.attempts(RETRY_S, replica.clock.monotonic() + timeout_s):
             asked: defaultdict[int, list[Registration]] = defaultdict(list)
             for slot, found in missing.items():
                 asked[self._owner(hints, slot)].append(Registration(database, found, caller))
@@ -434,9 +431,7 @@ class TransactionCoordinator:
                         self._redirect(shard, outcome, hints)
             if not missing:
                 return watches
-            if replica.clock.monotonic() >= deadline:
-                raise BusyError(problem)
-            await replica.sleep(RETRY_S)
+        raise BusyError(problem)
 
     async def _register(self, asked: dict[int, list[Registration]]) -> list[list[Outcome] | RaftKVError]:
         """Send each shard its registrations, and return its outcomes or its error."""
