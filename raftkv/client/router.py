@@ -19,11 +19,11 @@ from raftkv.client.command_table import WRITE_ALL_SHARDS
 from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
 from raftkv.client.errors import CrossSlotError, ResponseError
 from raftkv.client.key_slots import keys_of
+from raftkv.client.legacy.version9_spanning import MERGED, gather
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import Request, RequestKind
 from raftkv.client.topology import READ_MAP, Shard, Topology
-from raftkv.client.version9_spanning import MERGED, Part, merger_of
-from raftkv.errors import BusyError, PartialError, RaftKVError
+from raftkv.errors import BusyError, RaftKVError
 from raftkv.routing.delivery import Failure
 
 Attempt: TypeAlias = Callable[[Shard, Sequence[Request]], Generator[Effect, Outcome, list[Request]]]
@@ -197,41 +197,7 @@ class Router:
                 yield from self._run([request])
 
     def _gather(self, request: Request) -> Generator[Effect, Outcome, object]:
-        """Send parts of ``request`` to the shards until its merger has enough, and return the reply or the error."""
-        topology, merger = self._topology, merger_of(request.commands[0], self._rng)
-        shards = merger.next_shards(topology)
-        while shards:
-            parts = {shard: Part([merger.command()], request.kind) for shard in shards}
-            if request.session is not None and request.in_doubt:  # it was sent before the cluster was known as sharded
-                parts[topology.first].take_over(request)
-            try:
-                yield from together([self._complete(shard, part) for shard, part in parts.items()])
-            finally:
-                for part in parts.values():
-                    part.release_sequence()
-            errors = [part.reply for part in parts.values() if isinstance(part.reply, RaftKVError)]
-            for shard, part in parts.items():
-                if part.done and not isinstance(part.reply, RaftKVError):
-                    merger.add(shard, part)
-            if errors and request.kind is RequestKind.WRITE and merger.answered:
-                return PartialError(f"the command has run on some shards, but not on all: {errors[0]}")
-            if errors:
-                return next((error for error in errors if not error.definite), errors[0])
-            if merger.is_complete:
-                break
-            topology.doubt(merger.informant(topology), urgent=True)
-            yield Wait(self._backoff_s())
-            yield from self.refresh()
-            shards = merger.next_shards(topology)
-        return merger.result()
-
-    def _complete(self, shard: Shard, part: Part) -> Flow:
-        """Send ``part`` until it is done, or its shard turns out to be retired."""
-        while not part.done:
-            yield from self._send(shard, [part])
-            yield from self.refresh()
-            if shard.retired and not part.in_doubt:
-                return
+        return gather(request, self._topology, self._rng, self._send, self.refresh, self._backoff_s)
 
 
 def keep_key_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:

@@ -11,9 +11,9 @@ from raftkv.client import BusyError, ConnectionLostError, CrossSlotError, Partia
 from raftkv.client.base import single_request
 from raftkv.client.effects import Exchanges, Outcome
 from raftkv.client.key_slots import keys_of, slots_of
+from raftkv.client.legacy.version9_spanning import Part, merger_of
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import RequestKind, Session
-from raftkv.client.version9_spanning import Part, merger_of
 from raftkv.commands.registry import lookup
 from raftkv.protocol.change_merge import _started_before_a_move
 from raftkv.protocol.slots import key_slot

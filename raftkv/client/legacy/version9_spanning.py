@@ -9,15 +9,16 @@ and the commands that return keys take every slot from exactly one part. Sets of
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from random import Random
 from typing import Any, Final
 
-from raftkv.client.requests import Request, pack
+from raftkv.client.effects import Effect, Flow, Outcome, Wait, together
+from raftkv.client.requests import Request, RequestKind, pack
 from raftkv.client.topology import Shard, Topology
-from raftkv.errors import PartialError
+from raftkv.errors import PartialError, RaftKVError
 from raftkv.protocol.slots import SLOTS, key_slot
 from raftkv.protocol.tokens import format_token, parse_token
 
@@ -223,6 +224,52 @@ class _ScanStep(Merger):
             rows = [row for row in part.reply[1] if key_slot(_key_of(row)) < end]
             self._replies.append([b"%d" % (cursor if cursor and cursor % SLOTS < end else end % SLOTS), rows])
             self._missing = 0
+
+
+def gather(
+    request: Request,
+    topology: Topology,
+    rng: Random,
+    send: Callable[[Shard, Sequence[Request]], Flow],
+    refresh: Callable[[], Generator[Effect, Outcome, object]],
+    backoff_s: Callable[[], float],
+) -> Generator[Effect, Outcome, object]:
+    """Send parts of ``request`` to the shards until its merger has enough, and return the reply or the error."""
+
+    def complete(shard: Shard, part: Part) -> Flow:
+        """Send ``part`` until it is done, or its shard turns out to be retired."""
+        while not part.done:
+            yield from send(shard, [part])
+            yield from refresh()
+            if shard.retired and not part.in_doubt:
+                return
+
+    merger = merger_of(request.commands[0], rng)
+    shards = merger.next_shards(topology)
+    while shards:
+        parts = {shard: Part([merger.command()], request.kind) for shard in shards}
+        if request.session is not None and request.in_doubt:  # it was sent before the cluster was known as sharded
+            parts[topology.first].take_over(request)
+        try:
+            yield from together([complete(shard, part) for shard, part in parts.items()])
+        finally:
+            for part in parts.values():
+                part.release_sequence()
+        errors = [part.reply for part in parts.values() if isinstance(part.reply, RaftKVError)]
+        for shard, part in parts.items():
+            if part.done and not isinstance(part.reply, RaftKVError):
+                merger.add(shard, part)
+        if errors and request.kind is RequestKind.WRITE and merger.answered:
+            return PartialError(f"the command has run on some shards, but not on all: {errors[0]}")
+        if errors:
+            return next((error for error in errors if not error.definite), errors[0])
+        if merger.is_complete:
+            break
+        topology.doubt(merger.informant(topology), urgent=True)
+        yield Wait(backoff_s())
+        yield from refresh()
+        shards = merger.next_shards(topology)
+    return merger.result()
 
 
 def merger_of(argv: Sequence[bytes], rng: Random) -> Merger:
