@@ -57,7 +57,9 @@ TRANSFER_RETRY_TIMEOUTS: Final = 5
 Each attempt blocks writes for at most one election timeout.
 """
 
-Refusal = Literal["", "removed", "foreign disk", "foreign incarnation", "superseded incarnation", "repairing"]
+Refusal = Literal[
+    "", "removed", "disputed removal", "foreign disk", "foreign incarnation", "superseded incarnation", "repairing"
+]
 """The reason why a peer is not admitted; empty if it is."""
 
 IN_PLACE_OF: Final = " in place of "
@@ -407,8 +409,8 @@ class Membership:
         configuration than the local node. In that case, a log entry that the local node lacks may have registered the
         peer's disk id. Indexes are comparable only within one incarnation, so that is checked first.
         """
-        if disk and disk in self._applied.removed and not self._may_have_undone_removal(peer, disk, ancestry):
-            return "removed"
+        if disk and disk in self._applied.removed and (refusal := self._refuse_removed(peer, disk, ancestry)):
+            return refusal
         if self._is_foreign(ancestry):
             return FOREIGN_INCARNATION
         if self.superseded and shorten([self.disk])[0] in ancestry.disks:
@@ -426,18 +428,17 @@ class Membership:
             return "repairing"
         return "foreign disk" if known.disk else ""
 
-    def _may_have_undone_removal(self, peer: str, disk: str, ancestry: Ancestry) -> bool:
-        """Return whether the cluster may have continued from copies of its disks from before ``peer`` was removed.
+    def _refuse_removed(self, peer: str, disk: str, ancestry: Ancestry) -> Refusal:
+        """Return the refusal for a removed disk. Only "removed" halts the peer.
 
-        Only then does a log of a later term still list the peer. A refusal would halt it. Instead it sees its removal
-        in this node's handshake, and yields if the later voters can win. Their leader then refuses it.
+        If its log has a later term, the cluster may have continued from copies of its disks from before the removal,
+        so only a leader halts it. It is admitted if it can see its removal in this node's handshake, and then yields if
+        the later voters can win.
         """
-        return (
-            ancestry.last_term > self._core.log.last_term
-            and not self._core.is_leader
-            and self.latest.get(peer) is None
-            and disk in self._committed.removed[-REMOVED_SENT:]
-        )
+        if self._core.is_leader or ancestry.last_term <= self._core.log.last_term:
+            return "removed"
+        sees_removal = self.latest.get(peer) is None and disk in self._committed.removed[-REMOVED_SENT:]
+        return "" if sees_removal else "disputed removal"
 
     def _is_later_than(self, peer: Ancestry) -> bool:
         """Return whether this log has a later term, so that what only the peer holds is uncommitted or was rolled back."""

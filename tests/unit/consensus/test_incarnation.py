@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 
 import pytest
 
@@ -121,6 +121,19 @@ def member_of(node_id, removed=(), **disks):
     members = tuple(Member(name, "", disk) for name, disk in disks.items())
     membership.start(Configuration(members, 2, removed), fake.log, 0)
     return membership
+
+
+@pytest.mark.parametrize("terms_ahead", [0, 1])
+@pytest.mark.parametrize(
+    "known", [{"removed": (OLD,), "n1": JOINED}, {"removed": (OLD, *"z" * REMOVED_SENT)}], ids=["replaced", "long ago"]
+)
+def test_a_follower_halts_no_removed_member_whose_log_has_a_later_term(known, terms_ahead):
+    copy, returned = member_of("n1", n1=OLD, n3=NEW), member_of("n3", n3=NEW, **known)
+    ancestry = replace(copy.ancestry, last_term=returned.ancestry.last_term + terms_ahead)
+    refusal = returned.on_handshake("n1", OLD, "", 2, (), ancestry)
+    assert refusal
+    copy.on_refused("n3", refusal)
+    assert copy.removed == (not terms_ahead)
 
 
 def test_the_handshake_carries_the_index_of_the_committed_configuration():
