@@ -67,7 +67,7 @@ collect: $(TOOLS)
 TEST_BASE = BASE="$(or $(BASE),raftkv-base:12)"
 
 test-docker: $(TOOLS) docker-dependencies ## test the image and docker/compose.yaml if Docker is available; BASE=IMAGE sets the base image
-	@if ! docker version >/dev/null 2>&1; then \
+	@if [ -z "$$CI" ] && ! docker version >/dev/null 2>&1; then \
 	  echo 'NO DOCKER ENGINE ANSWERS: the image and docker/compose.yaml are NOT TESTED' >&2; \
 	else \
 	  $(TEST_BASE) $(BIN)/python -m pytest tests/docker/compose.py; \

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
+from tests import skips
 from tests.allocations import allocation_hooks, pytest_pyfunc_call  # noqa: F401 -- pytest finds them here
 from tests.ports import WORKER, WORKERS
 from tests.unit.examples import SOAKING
@@ -67,6 +68,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(skips)
     gc.set_threshold(YOUNG_OBJECTS)
     if config.getoption("patient") and hasattr(config, "workerinput") and WORKER == WORKERS - 1:
         os.nice(NICENESS)

@@ -1,10 +1,14 @@
 #!/usr/bin/env bash
 # Installs what the image needs into Docker's build cache: the base image, a compiler and raftkv's dependencies. The
-# Docker tests then build only raftkv itself. Does nothing without a Docker engine.
+# Docker tests then build only raftkv itself. Without a Docker engine it does nothing, which is an error in CI.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-docker version >/dev/null 2>&1 || exit 0
+if ! docker version >/dev/null 2>&1; then
+  [ -n "${CI:-}" ] || exit 0
+  echo "no Docker engine answers, and CI must test the image" >&2
+  exit 1
+fi
 if [ -z "${BASE:-}" ]; then
   docker/base-image.sh
   export BASE=raftkv-base:12

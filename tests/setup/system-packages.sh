@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Installs the programs that the integration tests need, if missing: redis-cli and redis-benchmark, which must work
 # unchanged against raftkv; redis-server, the reference for replies; a C compiler for chaos/power; a browser to open
-# the report of a chaos run; curl for the HTTP API; and protoc, to check the gRPC stubs.
+# the report of a chaos run; curl for the HTTP API; protoc, to check the gRPC stubs; and Node.js, the reference for the
+# patterns of JSON Schema.
 #
 #   tests/setup/system-packages.sh                 install the test dependencies
 #   tests/setup/system-packages.sh --bench         also install the servers and build tools for `make bench`
@@ -9,7 +10,7 @@
 #   tests/setup/system-packages.sh --grpc          also install Go and the generator of the gRPC stubs
 set -euo pipefail
 
-wanted="redis-server:redis-server redis-cli:redis-tools redis-benchmark:redis-tools gcc:gcc curl:curl protoc:protobuf-compiler"
+wanted="redis-server:redis-server redis-cli:redis-tools redis-benchmark:redis-tools gcc:gcc curl:curl protoc:protobuf-compiler node:nodejs"
 sources=""
 if [ "${1:-}" = --bench ]; then
   wanted="$wanted etcd:etcd-server go:golang-go"
@@ -20,7 +21,7 @@ if [ "${1:-}" = --grpc ]; then wanted="$wanted go:golang-go grpc_python_plugin:p
 missing=""
 if [ "${1:-}" = --frameworks ]; then
   # Debian 12's package "cargo" is too old for the crates.
-  wanted="$wanted prometheus-redis-exporter:prometheus-redis-exporter cargo:cargo-web go:golang-go node:nodejs"
+  wanted="$wanted prometheus-redis-exporter:prometheus-redis-exporter cargo:cargo-web go:golang-go"
   [ -d /usr/share/gocode/src/gopkg.in/redis.v5 ] || missing="$missing golang-gopkg-redis.v5-dev"
   [ -d /usr/share/nodejs/redis ] || missing="$missing node-redis"
   [ -e /usr/include/hiredis/hiredis.h ] || missing="$missing libhiredis-dev"

@@ -190,9 +190,8 @@ def test_no_route_reaches_a_key_that_the_user_lacks(site):
             assert "can't access" in reply or "from script" in reply, (argv, reply)
 
 
+@pytest.mark.parametrize("site", ["follower"], indirect=True)  # a sharded cluster has no plugins
 def test_a_plugin_runs_no_command_that_the_user_lacks(site):
-    if site.is_sharded:
-        pytest.skip("a sharded cluster has no plugins")
     calls = [*calls_with_keys()]
     steps = [[((write if command.write else read)("")[0], argv)] for command, argv in calls]
     for half in (0, 1):  # the arguments of all calls do not fit one module's data

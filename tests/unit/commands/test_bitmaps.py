@@ -102,7 +102,7 @@ def test_in_place_writes_do_not_alter_earlier_replies(ctx: Context) -> None:
     assert {run(ctx, "GET", "k"): 1} == {b"`fterw": 1}
 
 
-@pytest.mark.skipif(FORM == "python", reason="copies the string")
+@pytest.mark.skipif(FORM == "python", reason="the Python implementation copies the string")
 def test_writes_to_a_large_string_do_not_copy_it(ctx: Context) -> None:
     run(ctx, "SETBIT", "k", 2**32 - 1, 1)
     started = time.thread_time()
