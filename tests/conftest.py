@@ -47,6 +47,12 @@ class ByCost(LoadScopeScheduling):
             return CONSOLE
         return nodeid.split("::", maxsplit=1)[0] if nodeid.startswith(SHARED_FIXTURE_PATHS) else nodeid
 
+    def mark_test_complete(self, node: Any, item_index: int, duration: float = 0) -> None:
+        """Also forget finished units, because xdist scans all of a worker's units after each test."""
+        super().mark_test_complete(node, item_index, duration)
+        units = self.assigned_work[node]
+        self.assigned_work[node] = {scope: tests for scope, tests in units.items() if not all(tests.values())}
+
     def _assign_work_unit(self, node: Any) -> None:
         if self.config.getoption("patient") and node.gateway.id == f"gw{self.numnodes - 1}":
             simulated = next((scope for kind in SIMULATED for scope in self.workqueue if scope.startswith(kind)), None)
