@@ -43,17 +43,16 @@ _FULL_DIGEST_INTERVAL: Final = 16
 
 class _Pipeline(NamedTuple):
     """Stands in for the client connection that sent a pipeline and wants its replies already encoded as RESP.
-    Implements :class:`raftkv.machine.results.Requester`, and with ``rows`` the pipelines of several clients.
+    Implements :class:`raftkv.machine.results.Requester`, and if ``is_shared`` the pipelines of several clients.
     """
 
-    raw: Any
-    count: int  # type: ignore[assignment]  # hides tuple.count, which is not needed
+    rows: list[Any]
+    sizes: list[int]
     database: int
     proto: int
+    is_shared: bool = False
     parsed: list[Argv] | None = None
-    rows: list[bytes] | None = None
-    sizes: Sequence[int] = ()
-    encoded: bool = True
+    group: Group | None = None
     max_reply_bytes: int = 1 << 30
 
 
@@ -63,7 +62,7 @@ def _is_pipeline(group: Group) -> bool:
 
 def _requester(group: Group, proto: int, rng: Random) -> _Pipeline:
     """Return the sender of a group. Half of the pipelines are cut into the rows of a shared batch."""
-    pipeline = _Pipeline(group.data, group.commands, group.database, proto)
+    pipeline = _Pipeline([group.data], [group.commands], group.database, proto)
     if not _is_pipeline(group) or not group.commands or rng.random() < 0.5:
         return pipeline
     commands, rows, sizes = commands_in(group), [], []
@@ -71,15 +70,14 @@ def _requester(group: Group, proto: int, rng: Random) -> _Pipeline:
         sizes.append(min(rng.choice((1, 1, 2, 6)), len(commands)))
         rows.append(encode_commands(commands[: sizes[-1]]))
         del commands[: sizes[-1]]
-    return pipeline._replace(rows=rows, sizes=sizes)
+    return pipeline._replace(rows=rows, sizes=sizes, is_shared=True)
 
 
 def _joined(requester: _Pipeline, result: Any) -> bytes:
     """Return the encoded replies of a pipeline, after checking that each row has only its own."""
-    if requester.rows is None:
-        return bytes(result.replies)
     rows = [getattr(row, "replies", row) for row in result]
-    check_equal("a row has another row's replies", split_replies(b"".join(rows), list(requester.sizes)), rows)
+    if requester.is_shared:
+        check_equal("a row has another row's replies", split_replies(b"".join(rows), requester.sizes), rows)
     return b"".join(rows)
 
 

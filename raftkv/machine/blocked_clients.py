@@ -466,7 +466,7 @@ class BlockedClients:
         for argv in undo:
             if guard is not None:
                 guard.thaw(key_slot(argv[1]))
-            (reply,) = self._runner.run_atomically(context, (argv,))
+            reply = self._runner.call(context, argv)
             if not reply or isinstance(reply, CommandError):
                 is_undone = False
                 break  # the key now holds something else
@@ -519,7 +519,7 @@ class BlockedClients:
         outer = authors.current
         if authors.of_request is not None:
             authors.current = authors.of_blocked(blocked.origin, blocked.client)
-        (reply,) = self._runner.run_atomically(context, (argv,))
+        reply = self._runner.call(context, argv)
         authors.current = outer
         return reply
 

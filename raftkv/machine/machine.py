@@ -107,7 +107,8 @@ _SAME_IN_RESP3: Final = frozenset({str, int, bytes})
 GroupResult: TypeAlias = object
 """The result of applying one group, by kind.
 
-PLAIN: a list of replies. TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the session ID. WATCH, TICK: the
+PLAIN: see :meth:`StateMachine._apply_plain`.
+TXN: one reply. RUN: (RESP2, RESP3) bytes or an error. OPEN: the session ID. WATCH, TICK: the
 log index. WAITING: the log index, or the number of clients affected. ALARM: the number of alarms raised or cleared.
 MODES: the number of eventual databases, or an error. ORDER: the component's reply. FORWARDED: the results of the nested
 groups, or the reason why they were skipped. A group of any kind that did not run has an AbortedError or a
@@ -369,71 +370,32 @@ class StateMachine:
     def _run_groups(
         self, context: Context, found: list[Group], owners: Sequence[Sequence[Requester]] | None, needs_replies: bool
     ) -> list[GroupResult]:
+        """Apply groups in order. ``owners`` has the requests that wait for each, if this node has them."""
         runner, databases = self.runner, self.keyspace.databases
         results: list[GroupResult] = []
-        authored = None if runner.authors.of_request is None else owners
+        has_authors = bool(owners) and runner.authors.of_request is not None
         while (at := len(results)) < len(found):
             self._group = group = found[at]
-            if group.database >= len(databases):  # every path below relies on this check
-                self._ordinal += 1
-                results.append(MissingDatabaseError(group.database))
-                continue
-            if (
-                group.run is not None
-                and group.kind == PLAIN
-                and group.commands == 1
-                and not authored
-                and (done := self._run_new_requests(found, at))
-            ):
-                self._ordinal += len(done)
-                results += done
-                continue
             self._ordinal += 1
-            result: GroupResult = None if runner.stepper is None else runner.stepper.admit_group(self._ordinal, group)
-            # A forwarded batch is never skipped as a whole, because a resent copy of it would then be applied.
-            if group.kind == FORWARDED:
-                result = self.origins.run(context, group, None if owners is None else owners[at], needs_replies)
-            elif result is not None:
-                pass
-            elif group.run is not None and group.numbers:
-                result = self._apply_pipeline(context, group, group.run, is_awaited=owners is not None)
-            elif authored and authored[at]:
-                result = self._run_with_authors(context, group, authored[at])
-            elif group.kind != PLAIN or group.run is not None or (owners is None and needs_replies):
-                result = self._apply_group(context, group, commands_in(group), self._ordinal)
-            elif owners is not None:
-                result = runner.run_requests(context, owners[at])
+            if group.database >= len(databases):  # everything below relies on this check
+                results.append(MissingDatabaseError(group.database))
+            elif group.run is not None and not has_authors and (done := self._run_new_requests(found, at)):
+                self._ordinal += len(done) - 1
+                results += done
             else:
-                context.db_index = group.database
-                runner.run_encoded(context, group.data, group.commands, 0, 0)
-            results.append(result)
+                results.append(self._apply_group(context, group, None if owners is None else owners[at], needs_replies))
+                runner.authors.current = NO_AUTHOR
         return results
-
-    def _run_with_authors(self, context: Context, group: Group, requests: Sequence[Requester]) -> GroupResult:
-        """Apply a group request by request, so that listeners can tell whose change they see."""
-        authors = self.runner.authors
-        assert authors.of_request is not None
-        # A command may overwrite an expired key that has yet to be removed, and that one change then stands for both.
-        author_of: Callable[[Any], int] = (lambda _: NO_AUTHOR) if self.keyspace.overdue() else authors.of_request
-        result: GroupResult
-        if group.kind == PLAIN and group.run is None:
-            result = replies = PerRequestResults()
-            for request in requests:
-                authors.current = author_of(request)
-                replies += self.runner.run_requests(context, (request,))
-        else:
-            authors.current = author_of(requests[0])
-            result = self._apply_group(context, group, commands_in(group), self._ordinal)
-        authors.current = NO_AUTHOR
-        return result
 
     def _run_new_requests(self, found: list[Group], at: int) -> list[tuple[bytes, bytes]]:
         """Run the session requests from ``found[at]`` on that the fast path can handle, and return their results."""
-        runner = self.runner
+        runner, group = self.runner, found[at]
+        if group.kind != PLAIN or group.commands != 1:
+            return []
         if runner.stepper is not None or runner.refusal is not None or runner.full:
             return []
         sessions = self.sessions.by_id, self.stamp_ms, REPLIES_MAX, SCALAR_COMMANDS
-        return self.keyspace.databases[found[at].database].run_sessions(found, at, sessions)
+        return self.keyspace.databases[group.database].run_sessions(found, at, sessions)
 
     def confirm_abort(self, index: int) -> bool:
         """Apply a log record that declares a command of the earlier entry ``index`` aborted.
@@ -457,13 +419,26 @@ class StateMachine:
             if self.cluster_version >= V8:
                 self.blocked.wake(now_ms)
 
-    def _apply_group(self, context: Context, group: Group, commands: list[Argv], ordinal: int) -> GroupResult:
-        kind = group.kind
+    def _apply_group(
+        self, context: Context, group: Group, requests: Sequence[Requester] | None, needs_replies: bool
+    ) -> GroupResult:
+        """Apply one group, according to its kind."""
+        runner, kind, run, ordinal = self.runner, group.kind, group.run, self._ordinal
+        aborted = None if runner.stepper is None else runner.stepper.admit_group(ordinal, group)
+        if kind == FORWARDED:  # never skipped as a whole, because a resent copy of it would then be applied
+            return self.origins.run(context, group, requests, needs_replies)
+        if aborted is not None:
+            return aborted
         context.db_index = group.database
-        if group.run is not None:
-            return self._apply_run(context, group, group.run, commands)
-        if kind == PLAIN:
-            return self.runner.run(context, commands)
+        if kind == PLAIN and run is None:
+            return self._apply_plain(context, group, requests, needs_replies)
+        if run is not None and group.numbers:
+            return self._apply_pipeline(context, group, run, is_awaited=requests is not None)
+        if requests and (author_of := self._author_finder()) is not None:
+            runner.authors.current = author_of(requests[0])
+        commands = commands_in(group)
+        if run is not None:
+            return self._apply_run(context, group, run, commands)
         if kind == TXN:
             return run_transaction(self, context, group, commands)
         if kind == OPEN:
@@ -490,6 +465,31 @@ class StateMachine:
             return self._apply_order(context, commands)
         msg = f"group of kind {kind} in entry {self.index}"
         raise InvariantError(msg)
+
+    def _apply_plain(
+        self, context: Context, group: Group, requests: Sequence[Requester] | None, needs_replies: bool
+    ) -> GroupResult:
+        """Apply independent commands, and return the results of each request. Without ``requests``, return a list of
+        replies if they are needed, and otherwise None.
+        """
+        runner = self.runner
+        if requests is None:
+            if needs_replies:
+                return runner.run(context, commands_in(group))
+            runner.run_encoded(context, group.data, group.commands, 0, 0)
+            return None
+        results, author_of = PerRequestResults(), self._author_finder()
+        for request in requests:
+            if author_of is not None:
+                runner.authors.current = author_of(request)
+            results.append(runner.run_rows(context, request)[0])
+        return results
+
+    def _author_finder(self) -> Callable[[Any], int] | None:
+        """Return the function that names the author of a request, or None if the next group's changes get no author."""
+        of_request = self.runner.authors.of_request
+        # A command may overwrite an expired key that has yet to be removed, and that one change then stands for both.
+        return None if of_request is None or self.keyspace.overdue() else of_request
 
     def _apply_order(self, context: Context, commands: list[Argv]) -> Reply:
         try:
@@ -560,7 +560,7 @@ class StateMachine:
             known = self.sessions.find(run, self.stamp_ms)
         except CommandError as error:
             return error
-        context.db_index, proto = group.database, group.numbers[0]
+        proto = group.numbers[0]
         earlier = b"" if known is None else known[proto - 2]
         rest = Remainder(group, earlier)
         if known is not None and not (earlier and rest.count):

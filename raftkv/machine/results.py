@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
+from raftkv.machine.batch import Group
 from raftkv.protocol.encoder import encode_many, encode_short
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
@@ -25,12 +26,16 @@ class EncodedReplies(NamedTuple):
     errors: Sequence[tuple[Argv, RaftKVError]] = ()
     """The commands that failed, with their errors."""
 
+    def as_row(self, room: int) -> bytes | EncodedReplies:
+        """Return the replies as an item of :data:`RowResults`, for a client whose limit is ``room`` bytes."""
+        return self if self.errors or self.size > room or not self.replies else self.replies
+
 
 new_replies: Final = partial(tuple.__new__, EncodedReplies)
 """Makes :class:`EncodedReplies` from a tuple of all its fields, several times as fast as the constructor."""
-RowReplies: TypeAlias = list[Any]
-"""The replies of each row of a :class:`SharedRequester`: RESP bytes, or :class:`EncodedReplies` if one is an error or
-they are too large.
+RowResults: TypeAlias = list[Any]
+"""One result for each row of a request. That of a pipeline is its RESP replies as bytes, or :class:`EncodedReplies` if
+one is an error or they are too large. That of a group is a :data:`raftkv.machine.machine.GroupResult`.
 """
 
 
@@ -50,54 +55,25 @@ def encode_replies(commands: Sequence[Argv], replies: Sequence[Reply], proto: in
 
 
 class Requester(Protocol):
-    """A pipeline of independent commands that awaits replies (see :class:`raftkv.server.client_state.requests.PendingRequest`)."""
+    """What apply needs of a :class:`raftkv.server.client_state.requests.PendingRequest`, which documents the members."""
 
     @property
-    def parsed(self) -> list[Argv] | None:
-        """The parsed commands, or None if they have not been parsed."""
-
+    def rows(self) -> list[bytes]: ...
     @property
-    def count(self) -> int:
-        """The number of commands."""
-
+    def sizes(self) -> list[int]: ...
     @property
-    def raw(self) -> Any:
-        """The commands in canonical RESP form."""
-
+    def is_shared(self) -> bool: ...
     @property
-    def rows(self) -> list[bytes] | None:
-        """None, unless this is a :class:`SharedRequester`."""
-
+    def parsed(self) -> list[Argv] | None: ...
+    @property
+    def group(self) -> Group | None: ...
     @property
     def database(self) -> int: ...
     @property
-    def encoded(self) -> bool:
-        """Whether the replies are wanted in RESP rather than as Python values."""
-
+    def proto(self) -> int: ...
     @property
-    def proto(self) -> int:
-        """The RESP version."""
-
-    @property
-    def max_reply_bytes(self) -> int:
-        """The maximum total size of the replies, in bytes."""
+    def max_reply_bytes(self) -> int: ...
 
 
-class SharedRequester(Requester, Protocol):
-    """The pipelines of several clients, which get their replies separately. ``max_reply_bytes`` applies to each."""
-
-    @property
-    def rows(self) -> list[bytes]:
-        """``raw`` by client."""
-
-    @property
-    def sizes(self) -> list[int]:
-        """The number of commands in each row."""
-
-
-class PerRequestResults(list[Any]):
-    """The results of commands that ran together, one result per request.
-
-    Each result is :data:`RowReplies` for a :class:`SharedRequester`, an :class:`EncodedReplies`, or a list of values if
-    the request wants Python values rather than RESP.
-    """
+class PerRequestResults(list[RowResults]):
+    """The results of the requests whose pipelines share a group of a log entry."""

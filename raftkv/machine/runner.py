@@ -2,13 +2,17 @@
 
 The handlers in :mod:`raftkv.commands` define what each command does (the *general path*). The most common commands also
 have a *fast path* in :mod:`raftkv.fast`. Any command that the fast path does not handle falls back to this module.
+
+:meth:`Runner.run_rows` runs a request. Each level tries the fast path first, and passes what that declines to the next:
+a row to :meth:`Runner.run_encoded`, and a command to :meth:`Runner.run_one`. A command that is part of a script or a
+transaction enters at :meth:`Runner.call` instead, because nothing may happen between it and the next.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands.registry import TABLE, Argv, Context, lookup, unknown_command_message
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, UnknownOutcomeError
@@ -16,15 +20,7 @@ from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
 from raftkv.machine.growth import GrowthLimit
-from raftkv.machine.results import (
-    EncodedReplies,
-    PerRequestResults,
-    Requester,
-    RowReplies,
-    SharedRequester,
-    encode_replies,
-    new_replies,
-)
+from raftkv.machine.results import EncodedReplies, Requester, RowResults, encode_replies, new_replies
 from raftkv.machine.shards.guard import SlotGuard
 from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
@@ -81,6 +77,11 @@ def _check_known(argv: Argv, version: int) -> None:
     command = TABLE.get(argv[0]) or TABLE.get(argv[0].upper())
     if command is not None and command.is_unknown_in(version):
         raise CommandError(unknown_command_message(argv))
+
+
+def parse_short(raw: bytes, count: int) -> list[Argv] | None:
+    """Parse a row that the fast path has declined, unless it is long enough to be worth another attempt."""
+    return parse(raw, 0, count, len(raw), len(raw))[0] if count <= GENERAL_PATH_MAX else None
 
 
 class Runner:
@@ -181,11 +182,6 @@ class Runner:
             self.after_command()
         return reply
 
-    def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """Run commands atomically: no blocked client is served between them, or between the commands of a script."""
-        share = StringPool().share
-        return [share(self._call(context, argv)) for argv in commands]
-
     def _call(self, context: Context, argv: Argv) -> Reply:
         """Run one command of a script, a transaction or another atomic step. It is observed and counted."""
         growth = self.growth
@@ -278,8 +274,71 @@ class Runner:
         return decode_scalars(database.run(raw, 0, len(commands), 2, writes=True)[3])
 
     # ------------------------------------------------------------ RESP in, RESP out
+    def run_rows(self, context: Context, request: Requester, *, writes: bool = True) -> tuple[RowResults, int]:
+        """Run a request, and return the result of each row and the number of nil replies.
+
+        The fast path and the handlers alternate as in :meth:`run_encoded`, but row by row. The replies to a group, such
+        as a read-only transaction, stay a list of values.
+        """
+        context.db_index, parsed, is_shared = request.database, request.parsed, request.is_shared
+        if request.group is not None:
+            values = self.run(context, parsed or ())
+            return [values], values.count(None)
+        if parsed and len(parsed) > GENERAL_PATH_MAX and not _SCRIPTS.issuperset(map(_NAME, parsed)):
+            parsed = None
+        rows, sizes, proto, room = request.rows, request.sizes, request.proto, request.max_reply_bytes
+        results: RowResults = []
+        misses, next_attempt, together = 0, 0, 1
+        while (row := len(results)) < len(rows):
+            if is_shared and row >= next_attempt and (not writes or (self._accepts_writes and self.stepper is None)):
+                replies, missed = context.keyspace.databases[context.db_index].run_each(
+                    rows[row:], proto, writes=writes
+                )
+                if replies:
+                    results += replies
+                    misses += missed
+                    together = 1
+                    if type(replies[-1]) is tuple:
+                        misses += self._finish_row(context, request, results)
+                next_attempt, together = len(results) + together, together * _GROWTH
+                continue
+            raw, count = rows[row], sizes[row]
+            if is_shared:
+                parsed = parse_short(raw, count)
+            if count == 1 and parsed:  # this case only saves calls
+                reply = self.run_one(context, parsed[0])
+                if (encoded := encode_short(reply, proto, room)) is not None:
+                    results.append(encoded)
+                    misses += reply is None
+                    continue
+                result = self._encode(parsed[0], reply, proto, room, writes=writes)
+            else:
+                result = self.run_encoded(context, raw, count, proto, room, writes=writes, parsed=parsed)
+            results.append(result.as_row(room))
+            misses += result.misses
+        return results, misses
+
+    def _finish_row(self, context: Context, batch: Requester, results: RowResults) -> int:
+        """Run the rest of the row in which the fast path stopped, and complete its entry, the last in ``results``.
+        Return the number of further nil replies.
+        """
+        head, done, at = results.pop()
+        row, room = len(results), batch.max_reply_bytes - len(head)
+        tail = self.run_encoded(context, batch.rows[row][at:], batch.sizes[row] - done, batch.proto, room)
+        replies = head + tail.replies if tail.replies else b""
+        results.append(EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
+        return tail.misses
+
     def run_encoded(
-        self, context: Context, raw: Buffer, count: int, proto: int, room: int, *, writes: bool = True
+        self,
+        context: Context,
+        raw: Buffer,
+        count: int,
+        proto: int,
+        room: int,
+        *,
+        writes: bool = True,
+        parsed: list[Argv] | None = None,
     ) -> EncodedReplies:
         """Run the ``count`` RESP-encoded commands in ``raw``, and encode the replies in RESP version ``proto`` (0
         discards them).
@@ -287,7 +346,7 @@ class Runner:
         :meth:`Database.run` runs as many commands as it can on the fast path. The next command goes to its ordinary
         handler, and then the fast path is tried again. While the fast path keeps running nothing, the number of
         commands passed to the ordinary handlers at once grows with each attempt. Replies beyond ``room`` bytes are
-        counted but not kept.
+        counted but not kept. Commands that are given as ``parsed`` too all go to their handlers.
 
         Raises InvariantError unless ``raw`` holds exactly ``count`` commands in canonical RESP.
         """
@@ -295,7 +354,7 @@ class Runner:
         together = 1
         parts: list[bytes] = []
         errors: list[tuple[Argv, Reply]] = []
-        use_fast_path = not writes or (self._accepts_writes and self.stepper is None)
+        use_fast_path = not parsed and (not writes or (self._accepts_writes and self.stepper is None))
         while count:
             if use_fast_path and (self._accepts_writes or not writes):  # a command may have filled the memory
                 wanted = proto if size <= room else 0
@@ -309,7 +368,7 @@ class Runner:
                     count -= done
                     if not count:
                         break
-            commands, at = parse(raw, at, min(together, count), len(raw), len(raw))
+            commands, at = (parsed, len(raw)) if parsed else parse(raw, at, min(together, count), len(raw), len(raw))
             if not commands:
                 raise InvariantError(f"{count} commands are missing of those that a log entry declares")
             together *= _GROWTH
@@ -322,9 +381,7 @@ class Runner:
                     size += len(encoded)
                     misses += reply is None
                 else:
-                    encoded, length, missed, failed = self._encoded(
-                        (argv,), (reply,), proto, room - size, writes=writes
-                    )
+                    encoded, length, missed, failed = self._encode(argv, reply, proto, room - size, writes=writes)
                     size += length
                     misses += missed
                     errors += failed
@@ -335,115 +392,18 @@ class Runner:
             return EncodedReplies(b"", size, misses, errors)
         return new_replies((b"".join(parts), size, misses, errors))
 
-    def run_rows(self, context: Context, batch: SharedRequester, *, writes: bool = True) -> tuple[RowReplies, int]:
-        """Run the pipelines of several clients, and return the replies of each and the number of nil replies.
+    def _encode(self, argv: Argv, reply: Reply, proto: int, room: int, *, writes: bool) -> EncodedReplies:
+        """Encode a reply in RESP.
 
-        The fast path and the ordinary handlers alternate as in :meth:`run_encoded`, but row by row.
-        """
-        rows = batch.rows
-        results: RowReplies = []
-        misses, together = 0, 1
-        use_fast_path = not writes or self.stepper is None
-        while len(results) < len(rows):
-            if use_fast_path and (self._accepts_writes or not writes):
-                database = context.keyspace.databases[context.db_index]
-                replies, missed = database.run_each(rows[len(results) :], batch.proto, writes=writes)
-                if replies:
-                    results += replies
-                    misses += missed
-                    together = 1
-                    if type(replies[-1]) is tuple:
-                        misses += self._finish_row(context, batch, results)
-                    if len(results) == len(rows):
-                        break
-            end = min(len(results) + together, len(rows))
-            misses += self._run_general_rows(context, batch, results, end, writes=writes)
-            together *= _GROWTH
-        return results, misses
-
-    def _run_general_rows(
-        self, context: Context, batch: SharedRequester, results: RowReplies, end: int, *, writes: bool
-    ) -> int:
-        """Run the next rows up to ``end``, add their replies to ``results``, and return the number of nil replies."""
-        start, room, misses = len(results), batch.max_reply_bytes, 0
-        if sum(batch.sizes[start:end]) > end - start:
-            for row in range(start, end):
-                result = self.run_row(context, batch, row, writes=writes)
-                results.append(result if result.errors or not result.replies else result.replies)
-                misses += result.misses
-            return misses
-        raw = b"".join(batch.rows[start:end])
-        commands, _ = parse(raw, 0, end - start, len(raw), len(raw))
-        for argv in commands:
-            reply = self.run_one(context, argv)
-            if (encoded := encode_short(reply, batch.proto, room)) is not None:
-                results.append(encoded)
-                misses += reply is None
-            else:
-                result = self._encoded((argv,), (reply,), batch.proto, room, writes=writes)
-                results.append(result if result.errors or not result.replies else result.replies)
-                misses += result.misses
-        return misses
-
-    def run_row(self, context: Context, batch: SharedRequester, row: int, *, writes: bool) -> EncodedReplies:
-        """Run the pipeline of one client."""
-        raw, count = batch.rows[row], batch.sizes[row]
-        if count > GENERAL_PATH_MAX:
-            return self.run_encoded(context, raw, count, batch.proto, batch.max_reply_bytes, writes=writes)
-        commands, _ = parse(raw, 0, count, len(raw), len(raw))
-        return self._encoded(commands, self.run(context, commands), batch.proto, batch.max_reply_bytes, writes=writes)
-
-    def _finish_row(self, context: Context, batch: SharedRequester, results: RowReplies) -> int:
-        """Run the rest of the row in which the fast path stopped, and complete its entry, the last in ``results``.
-        Return the number of further nil replies.
-        """
-        head, done, at = results.pop()
-        row, room = len(results), batch.max_reply_bytes - len(head)
-        tail = self.run_encoded(context, batch.rows[row][at:], batch.sizes[row] - done, batch.proto, room)
-        replies = head + tail.replies if tail.replies else b""
-        results.append(EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
-        return tail.misses
-
-    def run_requests(self, context: Context, requests: Sequence[Any], *, writes: bool = True) -> PerRequestResults:
-        """Run several requests (:class:`Requester`) for the same database, and return a separate result for each."""
-        context.db_index = requests[0].database
-        results = PerRequestResults()
-        for request in requests:
-            if request.rows is None:
-                results.append(self.run_request(context, request, writes=writes))
-            else:
-                results.append(self.run_rows(context, request, writes=writes)[0])
-        return results
-
-    def run_request(self, context: Context, request: Requester, *, writes: bool) -> EncodedReplies | list[Reply]:
-        """Run one client's pipeline and return its replies.
-
-        A short pipeline that is already parsed goes straight to the ordinary command handlers, without trying the fast
-        path.
-        """
-        parsed = request.parsed
-        if not request.encoded:
-            return self.run(context, parsed or [])
-        if parsed is None or (len(parsed) > GENERAL_PATH_MAX and not _SCRIPTS.issuperset(map(_NAME, parsed))):
-            return self.run_encoded(
-                context, request.raw, request.count, request.proto, request.max_reply_bytes, writes=writes
-            )
-        return self._encoded(parsed, self.run(context, parsed), request.proto, request.max_reply_bytes, writes=writes)
-
-    def _encoded(
-        self, commands: Sequence[Argv], replies: Sequence[Reply], proto: int, room: int, *, writes: bool
-    ) -> EncodedReplies:
-        """Encode replies in RESP.
-
-        If encoding the replies to write commands raises an exception, the client gets an UNKNOWN error for each
-        command. The log entry still counts as applied: the commands have already run, and the other replicas do not
-        encode the replies and so see no failure.
+        If encoding the reply to a write raises an exception, the client gets an UNKNOWN error. The log entry still
+        counts as applied: the command has already run, and the other replicas do not encode the reply and so see no
+        failure.
         """
         try:
-            return encode_replies(commands, replies, proto, room)
+            return encode_replies((argv,), (reply,), proto, room)
         except Exception as error:
             if not writes or self.on_reply_error is None:
                 raise
             self.on_reply_error(error)
         lost = UnknownOutcomeError("internal error: the command was executed, but its reply could not be encoded")
-        return encode_replies(commands, [lost] * len(commands), proto, room)
+        return encode_replies((argv,), (lost,), proto, room)

@@ -15,7 +15,7 @@ from tests.simulation.engines import Simulator
 
 SHORT = replace(PROFILES["forwarding"], storm_s=4.0, calm_s=0.5)
 _admit = ForwardingSessions.admit
-_complete_rows = SharedBatch.complete_rows
+_complete = SharedBatch.complete
 
 
 def admits_duplicates(self, origin, sequence, previous):
@@ -29,11 +29,11 @@ def gives_up(self, _peer):
 
 
 def crosses_rows(self, replies):
-    _complete_rows(self, replies[::-1])
+    _complete(self, replies[::-1])
 
 
 BUGS = {
-    "a shared batch crosses its replies": (SharedBatch, "complete_rows", crosses_rows, {"reply", "stale read"}),
+    "a shared batch crosses its replies": (SharedBatch, "complete", crosses_rows, {"reply", "stale read"}),
     "no deduplication": (ForwardingSessions, "admit", admits_duplicates, {"reply", "applied twice", "stale read"}),
     "a new leader overtakes its session": (ForwardSession, "has_unapplied", False, {"reply", "order"}),
     "no resend": (ForwardSession, "link_broke", gives_up, {"failover noticed"}),

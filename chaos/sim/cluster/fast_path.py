@@ -5,12 +5,14 @@ compared.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
-from raftkv.commands.registry import Argv, Context
+from raftkv.commands.registry import Context
 from raftkv.errors import ProtocolError
-from raftkv.machine.batch import PLAIN, Group
+from raftkv.machine.batch import Group, commands_in
 from raftkv.machine.machine import GroupResult, StateMachine
+from raftkv.machine.results import Requester
 from raftkv.protocol.decoder import ReplyParser, ResponseError
 
 REPLY_BYTES_MAX: Final = 1 << 30
@@ -21,10 +23,12 @@ class FastPathMachine(StateMachine):
     where possible. The base class does so for transactions and session requests.
     """
 
-    def _apply_group(self, context: Context, group: Group, commands: list[Argv], ordinal: int) -> GroupResult:
-        if group.kind != PLAIN or group.run is not None:
-            return super()._apply_group(context, group, commands, ordinal)
-        context.db_index = group.database
+    def _apply_plain(
+        self, context: Context, group: Group, requests: Sequence[Requester] | None, needs_replies: bool
+    ) -> GroupResult:
+        if requests is not None or not needs_replies:
+            return super()._apply_plain(context, group, requests, needs_replies)
+        commands = commands_in(group)
         answered = self.runner.run_encoded(context, group.data, group.commands, 3, REPLY_BYTES_MAX)
         errors = (error for _, error in answered.errors)
         try:

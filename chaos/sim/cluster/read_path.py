@@ -4,15 +4,14 @@ simulated node.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final, cast
 
 from chaos.sim.cluster.node import Done, Node
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import encode_group
-from raftkv.protocol.replies import Reply
 from raftkv.replicator import Applied, Replicator
-from raftkv.server.client_state import Accounting, Consistency, PendingRequest
+from raftkv.server.client_state import Accounting, Consistency, atomic_read
 from raftkv.server.reads import Readers
 from raftkv.server.tier import Prefetcher
 from raftkv.server.writes import LeaderTime, tick_group
@@ -21,22 +20,6 @@ FORWARD_S: Final = 0.001
 """The delay for forwarding a request to the leader, and between retries."""
 INDEX_STEP_S: Final = 0.02
 """How long a read waits for an index build, during which the state moves on."""
-
-
-class _Read(PendingRequest):
-    """A single read command from a client."""
-
-    __slots__ = ("_done",)
-
-    def __init__(self, command: list[bytes], done: Done) -> None:
-        super().__init__([command], None, 0)
-        self._done = done
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        self._done(replies[0], None)
-
-    def fail(self, error: RaftKVError) -> None:
-        self._done(None, error)
 
 
 class _NullAccounting:
@@ -83,7 +66,8 @@ class ReadPath:
         """Run a client's read at the given consistency level. Any read barrier that it needs starts at once, without
         waiting to be batched with other reads.
         """
-        self.readers.of(consistency).add(_Read(command, done))
+        request = atomic_read([command], 0, lambda replies, error: done(replies[0] if replies else None, error))
+        self.readers.of(consistency).add(request)
         while self._deferred:
             self._deferred.pop()()
 

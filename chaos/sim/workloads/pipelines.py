@@ -12,7 +12,7 @@ batches (:mod:`raftkv.server.client_state.shared_batch`).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import dropwhile, islice
 from random import Random
 from typing import Final
@@ -24,9 +24,8 @@ from chaos.sim.cluster.sim_cluster import SimCluster
 from raftkv.consensus.outcomes import Cause
 from raftkv.errors import RaftKVError
 from raftkv.fast import ClientSocket, split_replies
-from raftkv.machine.results import EncodedReplies
+from raftkv.machine.results import EncodedReplies, RowResults
 from raftkv.protocol.encoder import encode_commands
-from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import PendingRequest
 
 WINDOW: Final = 6
@@ -42,8 +41,6 @@ _EXCUSED: Final = frozenset(cause.value.text for cause in (Cause.CUT_OFF, Cause.
 
 class _Push(PendingRequest):
     """One RPUSH."""
-
-    encoded = True
 
     def __init__(self, pending: deque[_Push], key: bytes, element: Appended, member: SimMember) -> None:
         super().__init__([[b"RPUSH", key, element.token]], None, 0)
@@ -66,14 +63,12 @@ class _Push(PendingRequest):
     def successors(self) -> Iterable[PendingRequest]:
         return islice(dropwhile(lambda request: request is not self, self._pending), 1, None)
 
-    def complete(self, replies: Sequence[Reply]) -> None:
-        self._end(replies[0])
-
-    def complete_encoded(self, result: EncodedReplies) -> None:
-        self.complete_raw(result.replies)
-
-    def complete_raw(self, replies: bytes) -> None:
-        self._end(int(replies[1:-2]))
+    def complete(self, results: RowResults) -> None:
+        (result,) = results
+        if type(result) is bytes:
+            self._end(int(result[1:-2]))
+        else:
+            self._end(result.errors[0][1] if result.errors else int(result.replies[1:-2]))
 
     def fail(self, error: RaftKVError) -> None:
         self._end(error)

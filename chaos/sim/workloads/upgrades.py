@@ -25,7 +25,6 @@ from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.consensus.transport.links import PeerInfo
 from raftkv.errors import CommandError, NoLeaderError, RaftKVError
 from raftkv.machine.batch import PLAIN, Group, commands_in, encode_group, groups, header
-from raftkv.machine.results import PerRequestResults
 from raftkv.protocol.encoder import encode_command
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, PendingRequest
@@ -96,11 +95,8 @@ class MixedMember(SimMember):
         self.propose(group, lambda _result, _error: None)
 
     def _submit(self, group: Group, done: Applied) -> None:
-        def on_reply(result: Any, error: RaftKVError | None) -> None:
-            done(result[0] if type(result) is PerRequestResults else result, error)
-
         if self.replica.core.is_leader:
-            self._proposer.add(PendingGroup(group, commands_in(group), 2, on_reply))
+            self._proposer.add(PendingGroup(group, commands_in(group), 2, done))
         else:
             done(None, NoLeaderError("this node is not the leader"))
 

@@ -19,11 +19,13 @@ from raftkv.server.client_state.registry import ClientRegistry, describe_client
 from raftkv.server.client_state.requests import (
     PendingGroup,
     PendingRequest,
+    atomic_read,
     by_group,
-    complete_group,
+    complete_entry,
     encode_groups,
     error_of,
     may_hold_errors,
+    unreadable_response,
 )
 from raftkv.server.client_state.resolved import SESSION_RUN, SESSION_RUN_WORDS, ResolvedCommand, resolve
 from raftkv.server.client_state.session_batch import SessionBatch
@@ -52,8 +54,9 @@ __all__ = [
     "SharedBatch",
     "SubscriptionType",
     "TrackingOptions",
+    "atomic_read",
     "by_group",
-    "complete_group",
+    "complete_entry",
     "completed",
     "describe_client",
     "encode_groups",
@@ -65,4 +68,5 @@ __all__ = [
     "resolve",
     "slot_of_reply",
     "slot_of_result",
+    "unreadable_response",
 ]

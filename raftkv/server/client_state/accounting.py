@@ -12,12 +12,13 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast.plain import ClientSocket, ScannedGroup
+from raftkv.machine.batch import TXN, Group
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.analytics import Sampler
 from raftkv.server.client_state.client import CONSOLE_CLIENT_NAME, Client
 from raftkv.server.client_state.monitors import Monitors
-from raftkv.server.client_state.requests import PendingRequest, errors_in_array
+from raftkv.server.client_state.requests import PendingGroup, PendingRequest, errors_in_array
 from raftkv.server.client_state.resolved import SESSION_RUN_WORDS, ResolvedCommand
 from raftkv.server.client_state.shared_batch import SharedBatch
 from raftkv.server.telemetry import CommandStat, Metrics, Slowlog, contain, containment
@@ -31,14 +32,6 @@ latency, so more records would add nothing.
 _REJECTIONS: Final = frozenset({"ASK", "CLUSTERDOWN", "CROSSSLOT", "MOVED", "NOSPACE", "OOM", "TRYAGAIN"})
 """The codes of errors that refuse a command before it runs."""
 _DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES_MAX))
-
-
-class _Coordinated(PendingRequest):
-    __slots__ = ("client",)
-
-    def __init__(self, client: Client, database: int, argv: Argv) -> None:
-        super().__init__([argv], None, database)
-        self.client = client
 
 
 class Accounting:
@@ -113,7 +106,7 @@ class Accounting:
 
     def record_coordinated(self, client: Client, database: int, argv: Argv, started: float) -> None:
         """Record a command that this node has run as a transaction across slots."""
-        self.record_requests((_Coordinated(client, database, argv),), started)
+        self.record_requests((PendingGroup(Group(TXN, database, 1, b""), [argv], 2, client=client),), started)
 
     def _show(self, requests: Sequence[PendingRequest], micros: int) -> None:
         """Pass finished requests to MONITOR clients and to the slow log."""
@@ -129,7 +122,7 @@ class Accounting:
     def _sample(self, request: PendingRequest) -> None:
         """Offer commands to the key sampler, parsing only the pipelines that contain a sampled command."""
         sampler = self.sampler
-        if request.rows is None:
+        if not request.is_shared:
             if request.client is not None and request.client.name == CONSOLE_CLIENT_NAME:
                 return
             if request.parsed is None:

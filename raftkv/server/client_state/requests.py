@@ -1,19 +1,25 @@
 """Pending requests: commands in flight on a node, together with the destination of their replies.
 
+A request is a batch of *rows*, one for each sender, and most have a single row. A row is either a pipeline of
+independent commands or a :class:`raftkv.machine.batch.Group`, such as a transaction or a session request. Each row gets
+one result.
+
 The write and read paths handle only requests. They do not know whether a reply goes to a connection, to a node that
 forwarded the command, or to the server itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
+from itertools import compress
 from typing import Any
 
 from raftkv import fast
 from raftkv.commands.registry import Argv
-from raftkv.errors import AbortedError, ForwardedError, MissingDatabaseError, RaftKVError
-from raftkv.machine.batch import RUN, Group, encode_group, plain_head
-from raftkv.machine.results import EncodedReplies, PerRequestResults, RowReplies
+from raftkv.errors import AbortedError, ForwardedError, MissingDatabaseError, RaftKVError, UnknownOutcomeError
+from raftkv.machine.batch import TXN, Group, encode_group, plain_head
+from raftkv.machine.results import EncodedReplies, PerRequestResults, RowResults, encode_replies
+from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.client_state.client import Client
@@ -22,18 +28,18 @@ from raftkv.server.telemetry import containment
 
 
 class PendingRequest:
-    """Consecutive commands from one sender that are waiting for their replies.
+    """Rows that wait for their results.
 
-    ``raw`` is their canonical RESP encoding, if available. Exactly one of :meth:`complete`, :meth:`complete_encoded`,
-    :meth:`complete_raw`, :meth:`complete_rows` and :meth:`fail` is called, once.
+    ``raw`` is the canonical RESP encoding of the commands, if available. A request ends with one call of
+    :meth:`complete` or :meth:`fail`. A subclass implements the former.
     """
 
     __slots__ = ("count", "database", "parsed", "raw")
 
     group: Group | None = None
     """The :class:`raftkv.machine.batch.Group` (commands that are applied as a unit) of a transaction, a session request
-    or a WATCH. None for independent commands. The kind RUN stands for the groups of a
-    :class:`raftkv.server.client_state.session_batch.SessionBatch`.
+    or a WATCH. None for independent commands. In a shared request it is a placeholder of the kind RUN, and each row is
+    an encoded group of any kind.
     """
     client: Client | None = None
     """The local client that sent the request, for command statistics and client tracking."""
@@ -41,10 +47,10 @@ class PendingRequest:
     """The number of commands by name, if known."""
     first: ResolvedCommand | None = None
     """The first command as the client sent it, if it has been resolved."""
-    rows: list[bytes] | None = None
-    """``raw`` by client, if several clients share this request (:mod:`raftkv.server.client_state.shared_batch`)."""
-    encoded = False
-    """Whether the replies are wanted in RESP (:meth:`complete_encoded`) rather than as values (:meth:`complete`)."""
+    is_shared = False
+    """Whether the rows were gathered from idle clients (:mod:`raftkv.server.client_state.shared_batch`)."""
+    is_remote = False
+    """Whether another node has forwarded the request. Only that node may retry it."""
 
     def __init__(self, commands: list[Argv], raw: bytes | None, database: int) -> None:
         self.parsed: list[Argv] | None = commands
@@ -60,8 +66,18 @@ class PendingRequest:
             self.parsed = parse_commands(self.raw or b"")
         return self.parsed
 
+    @property
+    def rows(self) -> list[bytes]:
+        """``raw`` by row."""
+        return [self.raw or b""]
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of commands in each row."""
+        return [self.count]
+
     def split(self) -> Iterable[PendingRequest]:
-        """Return one request per sender. Completing these takes the place of completing this request."""
+        """Return one request per row. Completing these takes the place of completing this request."""
         return (self,)
 
     def successors(self) -> Iterable[PendingRequest]:
@@ -75,35 +91,53 @@ class PendingRequest:
         """Whether all earlier requests of the same sender have completed."""
         return True
 
-    def complete(self, replies: Sequence[Reply]) -> None:
-        """Deliver the replies as values: one per command, or a single reply if :attr:`group` is set, as for a
-        transaction.
-        """
+    def complete(self, results: RowResults) -> None:
+        """Deliver the result of each row."""
         raise NotImplementedError
 
-    def complete_encoded(self, result: EncodedReplies) -> None:
-        """Deliver the replies in RESP. Called only if ``encoded`` is set."""
-        raise NotImplementedError
+    def fail(self, error: RaftKVError) -> None:
+        """Fail every command with the same error. ``error.definite`` says whether they certainly had no effect."""
+        if self.group is None:
+            self.complete_values([error] * self.count)
+        else:
+            self.complete([error] * len(self.sizes))
+
+    def complete_values(self, replies: Sequence[Reply]) -> None:
+        """Complete pipelines with one value for each command."""
+        at = 0
+        for row in self.split():
+            own, at = replies[at : at + row.count], at + row.count
+            try:
+                result = encode_replies(row.commands, own, row.proto, row.max_reply_bytes)
+            except Exception as error:  # noqa: BLE001 -- the other clients get their replies
+                containment.handle("reply", error)
+                if row.client is not None:
+                    row.client.close()
+            else:
+                row.complete([result])
 
     def complete_raw(self, replies: bytes) -> None:
-        """Deliver replies that the leader has encoded in this sender's protocol version."""
-        raise NotImplementedError
+        """Complete pipelines with the replies that the leader has encoded for them, back to back."""
+        if not self.is_shared:
+            self.complete([self.with_errors(replies)])
+        elif (parts := fast.split_replies(replies, self.sizes)) is None:
+            self.fail(unreadable_response())
+        elif may_hold_errors(replies):
+            self.complete([row.with_errors(part) for row, part in zip(self.split(), parts, strict=True)])
+        else:
+            self.complete(parts)
+
+    def with_errors(self, replies: bytes) -> bytes | EncodedReplies:
+        """Turn the encoded replies of a single row into its result."""
+        return self.find_errors(replies) if may_hold_errors(replies) else replies
 
     def find_errors(self, replies: bytes) -> EncodedReplies:
-        """Pair the errors among replies that the leader has encoded with their commands, so that they can be counted."""
+        """Pair the errors among encoded replies with their commands, so that they can be counted."""
         errors: list[tuple[Argv, RaftKVError]] = []
         for at, reply in enumerate(fast.split_replies(replies, [1] * self.count) or ()):
             if reply.startswith(b"-"):
                 errors.append((self.commands[at], _decode_error(reply)))
         return EncodedReplies(replies, len(replies), 0, errors)
-
-    def complete_rows(self, replies: RowReplies) -> None:
-        """Deliver the replies of each row. Called only if :attr:`rows` is set."""
-        raise NotImplementedError
-
-    def fail(self, error: RaftKVError) -> None:
-        """Fail every command with the same error. ``error.definite`` says whether they certainly had no effect."""
-        raise NotImplementedError
 
     @property
     def proto(self) -> int:
@@ -112,39 +146,54 @@ class PendingRequest:
 
     @property
     def max_reply_bytes(self) -> int:
-        """The maximum size of the encoded replies, in bytes."""
+        """The maximum size of the encoded replies of a row, in bytes."""
         return 0
 
 
 class PendingGroup(PendingRequest):
-    """A request for commands that are applied as a unit (a :class:`raftkv.machine.batch.Group`). The result is passed
-    to a callback.
-    """
+    """A request for one :class:`raftkv.machine.batch.Group`, whose result is passed to a callback."""
 
-    __slots__ = ("_done", "_proto", "client", "group")
+    __slots__ = ("_done", "client", "group", "is_remote", "max_reply_bytes", "owners", "proto")
+
+    proto: int
+    max_reply_bytes: int
+    owners: list[list[PendingRequest]]
+    """The requests of the nested groups. Set only for the kind FORWARDED (:class:`raftkv.machine.origins.Batch`)."""
 
     def __init__(
         self,
         group: Group,
-        commands: list[Argv],
+        commands: list[Argv] | None,
         proto: int,
-        done: Callable[[Any, RaftKVError | None], None],
+        done: Callable[[Any, RaftKVError | None], None] = lambda _result, _error: None,
         client: Client | None = None,
+        *,
+        is_pipeline: bool = False,
     ) -> None:
-        super().__init__(commands, bytes(group.data), group.database)
-        self.group, self.client = group, client
-        self._proto = proto
-        self._done = done
+        """Without ``commands``, they are parsed when needed. With ``is_pipeline``, the row is the independent commands
+        of a PLAIN group, and the caller sets :attr:`max_reply_bytes`.
+        """
+        self.parsed, self.count = commands, group.commands if commands is None else len(commands)
+        self.raw, self.database = bytes(group.data), group.database
+        self.group = None if is_pipeline else group
+        self.client, self.proto, self._done = client, proto, done
+        self.is_remote, self.max_reply_bytes = False, 0
 
-    @property
-    def proto(self) -> int:
-        return self._proto
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        self._done(replies[0], None)
+    def complete(self, results: RowResults) -> None:
+        self._done(results[0], None)
 
     def fail(self, error: RaftKVError) -> None:
         self._done(None, error)
+
+
+def atomic_read(commands: list[Argv], database: int, done: Callable[[Any, RaftKVError | None], None]) -> PendingGroup:
+    """Return a request for the read path whose commands see one state. ``done`` gets the list of their replies."""
+    return PendingGroup(Group(TXN, database, len(commands), encode_commands(commands)), commands, 2, done)
+
+
+def unreadable_response() -> UnknownOutcomeError:
+    """Return the error for a forwarded request whose response does not fit it."""
+    return UnknownOutcomeError("the leader's response cannot be read; the command may have been applied")
 
 
 def may_hold_errors(replies: bytes) -> bool:
@@ -176,7 +225,7 @@ def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
     """Partition requests by the :class:`raftkv.machine.batch.Group` that will carry them in a log entry.
 
     Adjacent requests of independent commands on the same database share a group. Any other request, such as a
-    transaction, has its own. A session batch is listed under the first of its groups, and the others get empty lists.
+    transaction, has its own. A shared one is listed under the first of its groups, and the others get empty lists.
     """
     owners: list[list[PendingRequest]] = []
     run: list[PendingRequest] = []
@@ -184,8 +233,8 @@ def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
         if request.group is not None:
             owners.append([request])
             run = []
-            if request.group.kind == RUN:
-                owners += [[]] * (request.count - 1)
+            if request.is_shared:
+                owners += [[]] * (len(request.sizes) - 1)
         elif run and run[0].database == request.database:
             run.append(request)
         else:
@@ -202,7 +251,7 @@ def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
     for requests in filter(None, owners):
         first = requests[0]
         if first.group is not None:
-            parts.append((first.raw or b"") if first.group.kind == RUN else encode_group(first.group))
+            parts.append((first.raw or b"") if first.is_shared else encode_group(first.group))
         else:
             head = len(parts)
             parts.append(b"")
@@ -216,28 +265,28 @@ def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
     return parts
 
 
-def complete_group(requests: Sequence[PendingRequest], result: Any) -> None:
-    """Deliver to each request its share of ``result``. The requests were applied together, as one
-    :class:`raftkv.machine.batch.Group` of a log entry.
+def complete_entry(
+    owners: Sequence[Sequence[PendingRequest]], results: list[Any], answered: Container[PendingRequest] = ()
+) -> None:
+    """Deliver the ``results`` of applied groups to their requests, except to those that are ``answered`` already.
+    ``owners`` comes from :func:`by_group`.
     """
-    try:
-        if type(result) is PerRequestResults and requests[0].group is None:
-            for request, replies in zip(requests, result, strict=True):
-                if request.rows is not None:
-                    request.complete_rows(replies)
-                elif request.encoded:
-                    request.complete_encoded(replies)
-                else:
-                    request.complete(replies)
-        elif type(result) is AbortedError or type(result) is MissingDatabaseError:
-            for request in requests:
-                request.fail(result)
-        elif requests[0].group is not None:
-            requests[0].complete((result,))
-        else:
-            at = 0
-            for request in requests:
-                request.complete(result[at : at + request.count])
-                at += request.count
-    except Exception as failure:  # noqa: BLE001 -- the other groups of the entry get their replies
-        containment.handle("reply", failure)
+    for at, requests in compress(enumerate(owners), owners):
+        result, end = results[at], 0
+        try:
+            for place, request in enumerate(requests):
+                start, end = end, end + request.count
+                if request in answered:
+                    continue
+                if type(result) is PerRequestResults:
+                    request.complete(result[place])
+                elif request.is_shared and request.group is not None:
+                    request.complete(results[at : at + len(request.sizes)])
+                elif type(result) is AbortedError or type(result) is MissingDatabaseError:
+                    request.fail(result)
+                elif request.group is not None:
+                    request.complete([result])
+                else:  # a copy of the entry was applied, without its requests
+                    request.complete_values(result[start:end])
+        except Exception as failure:  # noqa: BLE001 -- the other groups of the entry get their replies
+            containment.handle("reply", failure)

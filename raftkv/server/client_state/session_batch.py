@@ -7,13 +7,12 @@ gets its session's reply. Anything else, such as forwarding, an error or MONITOR
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from operator import itemgetter
-from typing import Any, Final
+from typing import Final
 
-from raftkv.errors import RaftKVError
 from raftkv.fast.plain import CommandBatch
 from raftkv.machine.batch import PLAIN, RUN, RUN_HEAD_BYTES, new_group, session_head
+from raftkv.machine.results import RowResults
 from raftkv.server.client_state.accounting import Accounting
 from raftkv.server.client_state.requests import PendingRequest, may_hold_errors
 from raftkv.server.client_state.shared_batch import send_replies
@@ -27,7 +26,7 @@ _IN_PROTO: Final = {2: itemgetter(0), 3: itemgetter(1)}
 class SessionBatch(PendingRequest):
     """The session requests of several clients that use the same database and protocol version.
 
-    ``raw`` holds their encoded groups, and :attr:`group` has the kind RUN.
+    Each row is the encoded group of one request.
     """
 
     __slots__ = (
@@ -40,21 +39,26 @@ class SessionBatch(PendingRequest):
         "group",
         "max_reply_bytes",
         "proto",
+        "rows",
+        "sizes",
     )
 
+    is_shared = True
+    rows: list[bytes]
+    sizes: list[int]
     proto: int
     max_reply_bytes: int
 
     def __init__(self, batch: CommandBatch, max_reply_bytes: int, metrics: Metrics, account: Accounting) -> None:
-        (database, self.proto), self._socket_states, self._scanned, sizes, _, self.counts = batch
-        parts: list[bytes] = []
+        (database, self.proto), self._socket_states, self._scanned, self.sizes, _, self.counts = batch
+        self.rows = []
         for source, command, _, _, session in self._scanned:
-            parts += session_head(database, 1, RUN_HEAD_BYTES + len(command), *session, PLAIN), command
+            self.rows.append(session_head(database, 1, RUN_HEAD_BYTES + len(command), *session, PLAIN) + command)
             metrics.bytes_in += len(source)
         self.parsed = None
         self.database = database
-        self.count = count = len(sizes)
-        self.raw = raw = b"".join(parts)
+        self.count = count = len(self.rows)
+        self.raw = raw = b"".join(self.rows)
         self.group = new_group((RUN, database, count, raw, (), None, ()))
         self.max_reply_bytes = max_reply_bytes
         self._metrics = metrics
@@ -66,9 +70,7 @@ class SessionBatch(PendingRequest):
         pairs = zip(self._socket_states, self._scanned, strict=True)
         return [socket_state.owner.leave_batch(request, self._started) for socket_state, request in pairs]
 
-    def complete(self, replies: Sequence[Any]) -> None:
-        """Deliver ``replies[0]``, which lists the results of the requests' groups."""
-        results = replies[0]
+    def complete(self, results: RowResults) -> None:
         if _ONLY_PAIRS.issuperset(map(type, results)):
             encoded = [*map(_IN_PROTO[self.proto], results)]
             size = sum(map(len, encoded))
@@ -81,7 +83,3 @@ class SessionBatch(PendingRequest):
                 return
         for request, result in zip(self.split(), results, strict=True):
             request.complete([result])
-
-    def fail(self, error: RaftKVError) -> None:
-        for request in self.split():
-            request.fail(error)

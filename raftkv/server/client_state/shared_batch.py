@@ -8,20 +8,18 @@ commands. Whatever treats rows differently, such as a refusal, first calls :meth
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from raftkv import fast
 from raftkv.commands.registry import Argv
-from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import READ, WRITE, ClientSocket, CommandBatch, ScannedGroup
-from raftkv.machine.results import EncodedReplies, RowReplies, encode_replies
+from raftkv.machine.results import EncodedReplies, RowResults
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
-from raftkv.protocol.replies import Reply
 from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.refusals import has_refusal
-from raftkv.server.client_state.requests import PendingRequest, may_hold_errors
+from raftkv.server.client_state.requests import PendingRequest
 from raftkv.server.telemetry import Metrics, containment
 
 _ONLY_BYTES: Final = frozenset({bytes})
@@ -56,10 +54,21 @@ class BatchedConnection(Protocol):
 class SharedBatch(PendingRequest):
     """One row from each of several clients that use the same database and protocol version."""
 
-    __slots__ = ("counts", "max_reply_bytes", "metrics", "proto", "rows", "sizes", "socket_states", "writes")
+    __slots__ = (
+        "client",
+        "counts",
+        "is_shared",
+        "max_reply_bytes",
+        "metrics",
+        "proto",
+        "rows",
+        "sizes",
+        "socket_states",
+        "writes",
+    )
 
-    encoded = True
     rows: list[bytes]
+    sizes: list[int]
     proto: int
     max_reply_bytes: int
 
@@ -67,26 +76,39 @@ class SharedBatch(PendingRequest):
         """``max_reply_bytes`` is the limit for each row."""
         (self.database, self.proto), self.socket_states, self.rows, self.sizes, kind, self.counts = batch
         self.writes = kind == WRITE
-        self.parsed = None
+        self.parsed, self.client, self.is_shared = None, None, True
         self.count = sum(self.sizes)
         self.raw = raw = b"".join(self.rows)
         self.max_reply_bytes = max_reply_bytes
         self.metrics = metrics
         metrics.bytes_in += len(raw)
 
-    def split(self) -> Iterator[PendingRequest]:
-        for socket_state, row, size in zip(self.socket_states, self.rows, self.sizes, strict=True):
-            yield _Row(self, socket_state, row, size)
+    def split(self) -> Iterable[PendingRequest]:
+        return map(self._row, range(len(self.rows))) if self.is_shared else (self,)
+
+    def _row(self, at: int) -> SharedBatch:
+        """Return a row as a request of its client alone."""
+        row = self._part([self.socket_states[at]], [self.rows[at]], [self.sizes[at]])
+        row.client, row.is_shared = self.socket_states[at].owner.client, False
+        row.parsed = parse_commands(self.rows[at]) if row.count == 1 else None
+        return row
+
+    def _part(self, socket_states: list[ClientSocket], rows: list[bytes], sizes: list[int]) -> SharedBatch:
+        part = SharedBatch.__new__(SharedBatch)
+        part.database, part.proto, part.writes, part.is_shared = self.database, self.proto, self.writes, True
+        part.max_reply_bytes, part.metrics = self.max_reply_bytes, self.metrics
+        part.socket_states, part.rows, part.sizes = socket_states, rows, sizes
+        part.count, part.raw = sum(sizes), b"".join(rows)
+        part.parsed = part.client = part.counts = None
+        return part
 
     def select(self, indexes: Sequence[int]) -> SharedBatch:
         """Return a batch of some of the rows. Completing it takes the place of completing them in this batch."""
-        part = SharedBatch.__new__(SharedBatch)
-        part.database, part.proto, part.writes, part.parsed = self.database, self.proto, self.writes, None
-        part.max_reply_bytes, part.metrics = self.max_reply_bytes, self.metrics
-        part.socket_states = [*map(self.socket_states.__getitem__, indexes)]
-        part.rows = [*map(self.rows.__getitem__, indexes)]
-        part.sizes = [*map(self.sizes.__getitem__, indexes)]
-        part.count, part.raw = sum(part.sizes), b"".join(part.rows)
+        part = self._part(
+            [*map(self.socket_states.__getitem__, indexes)],
+            [*map(self.rows.__getitem__, indexes)],
+            [*map(self.sizes.__getitem__, indexes)],
+        )
         if self.counts is not None and len(self.counts) == 1:
             part.counts = dict.fromkeys(self.counts, part.count)
         else:
@@ -95,23 +117,21 @@ class SharedBatch(PendingRequest):
 
     def head(self, index: int, commands: list[Argv]) -> SharedBatch:
         """Like :meth:`select`, for ``commands``, with which the row ``index`` begins."""
-        part = self.select([index])
-        part.parsed, part.raw = commands, encode_commands(commands)
-        part.rows, part.sizes, part.count = [part.raw], [len(commands)], len(commands)
+        part = self._part([self.socket_states[index]], [encode_commands(commands)], [len(commands)])
         part.counts = Counter([argv[0].upper() for argv in commands])
         return part
 
-    def complete_rows(self, replies: RowReplies) -> None:
-        """Send the replies of the first ``len(replies)`` rows."""
-        if _ONLY_BYTES.issuperset(map(type, replies)) and (size := sum(map(len, replies))) <= self.max_reply_bytes:
-            send_replies(self.socket_states, replies, size, self.metrics)
+    def complete(self, results: RowResults) -> None:
+        """Send the replies of the first ``len(results)`` rows."""
+        if _ONLY_BYTES.issuperset(map(type, results)) and (size := sum(map(len, results))) <= self.max_reply_bytes:
+            send_replies(self.socket_states, results, size, self.metrics)
             return
         socket_states: list[ClientSocket] = []
         checked: list[bytes] = []
-        for at, reply in enumerate(replies):
+        for at, reply in enumerate(results):
             socket_state = self.socket_states[at]
             if type(reply) is not bytes and has_refusal(reply):
-                _Row(self, socket_state, self.rows[at], self.sizes[at]).complete_encoded(reply)
+                socket_state.owner.take_refused(self._row(at), WRITE if self.writes else READ, reply)
                 continue
             socket_states.append(socket_state)
             if type(reply) is not bytes:
@@ -121,26 +141,6 @@ class SharedBatch(PendingRequest):
             else:
                 checked.append(reply)
         send_replies(socket_states, checked, sum(map(len, checked)), self.metrics)
-
-    def complete_raw(self, replies: bytes) -> None:
-        parts = fast.split_replies(replies, self.sizes)
-        if parts is None:
-            self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may have been applied"))
-        elif may_hold_errors(replies):
-            rows = zip(self.split(), parts, strict=True)
-            self.complete_rows([row.find_errors(part) if may_hold_errors(part) else part for row, part in rows])
-        else:
-            self.complete_rows(parts)
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        at = 0
-        for row in self.split():
-            row.complete(replies[at : at + row.count])
-            at += row.count
-
-    def fail(self, error: RaftKVError) -> None:
-        for row in self.split():
-            row.fail(error)
 
 
 def send_replies(socket_states: list[ClientSocket], replies: list[bytes], size: int, metrics: Metrics) -> None:
@@ -155,50 +155,3 @@ def send_replies(socket_states: list[ClientSocket], replies: list[bytes], size: 
         return
     for index, sent in unfinished:
         socket_states[index].owner.finish_reply(replies[index][sent:])
-
-
-class _Row(PendingRequest):
-    """One client's part of a batch that was split."""
-
-    __slots__ = ("_batch", "_socket_state", "client")
-
-    encoded = True
-
-    def __init__(self, batch: SharedBatch, socket_state: ClientSocket, raw: bytes, count: int) -> None:
-        self.parsed = parse_commands(raw) if count == 1 else None
-        self.count = count
-        self.raw = raw
-        self.database = batch.database
-        self.client = socket_state.owner.client
-        self._batch = batch
-        self._socket_state = socket_state
-
-    @property
-    def proto(self) -> int:
-        return self._batch.proto
-
-    @property
-    def max_reply_bytes(self) -> int:
-        return self._batch.max_reply_bytes
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        try:
-            result = encode_replies(self.commands, replies, self.proto, self.max_reply_bytes)
-        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
-            containment.handle("reply", error)
-            self._socket_state.owner.client.close()
-        else:
-            self.complete_encoded(result)
-
-    def complete_encoded(self, result: EncodedReplies) -> None:
-        if result.errors and has_refusal(result):
-            self._socket_state.owner.take_refused(self, WRITE if self._batch.writes else READ, result)
-            return
-        replies = self._socket_state.owner.check_replies(result)
-        send_replies([self._socket_state], [replies], len(replies), self._batch.metrics)
-
-    def complete_raw(self, replies: bytes) -> None:
-        self.complete_encoded(self.find_errors(replies))
-
-    def fail(self, error: RaftKVError) -> None:
-        self.complete([error] * self.count)

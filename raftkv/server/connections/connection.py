@@ -267,7 +267,7 @@ class Connection(Dispatcher):
     def take_refused(self, row: PendingRequest, kind: int, result: EncodedReplies) -> None:
         """Take over this client's row from its batch, because some of its commands were refused for their slot."""
         self._adopt(kind, request := PendingPipeline(self, row.parsed, row.count, row.raw, None, mute=False))
-        request.complete_encoded(result)
+        request.complete([result])
 
     def _adopt(self, kind: int, request: PendingPipeline) -> None:
         socket_state = self.client.socket_state

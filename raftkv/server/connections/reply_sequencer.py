@@ -12,7 +12,7 @@ therefore never raises: it closes this connection instead (:meth:`ReplyWriter.ab
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from itertools import chain, dropwhile, islice
 from typing import Any, Final, TypeAlias
 
@@ -21,7 +21,7 @@ from raftkv.access.scripts import no_rights_error, script_wrapper, unwrap_script
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import READ, Lane
-from raftkv.machine.results import EncodedReplies, encode_replies
+from raftkv.machine.results import RowResults
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
@@ -30,7 +30,6 @@ from raftkv.server.client_state import (
     PendingRequest,
     ResolvedCommand,
     has_refusal,
-    may_hold_errors,
     slot_of_result,
 )
 from raftkv.server.connections.authorization import lacks_rights
@@ -454,8 +453,6 @@ class PendingPipeline(HeldRequest):
 
     __slots__ = ("_connection", "client", "mute")
 
-    encoded = True
-
     def __init__(
         self,
         connection: ReplySequencer,
@@ -492,23 +489,15 @@ class PendingPipeline(HeldRequest):
     def is_first(self) -> bool:
         return self._connection._requests[0] is self
 
-    def complete_encoded(self, result: EncodedReplies) -> None:
+    def complete(self, results: RowResults) -> None:
+        (result,) = results
+        if type(result) is bytes:
+            self._deliver(result)
+            return
         if result.errors and has_refusal(result):
             self._connection.hold_replies()
             result = result._replace(errors=[item for item in result.errors if slot_of_result(item[1]) is None])
         self._deliver(self._connection.check_replies(result))
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        try:
-            self.complete_encoded(encode_replies(self.commands, replies, self.proto, self.max_reply_bytes))
-        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
-            self._connection.abandon("reply", error)
-
-    def complete_raw(self, replies: bytes) -> None:
-        if may_hold_errors(replies):
-            self.complete_encoded(self.find_errors(replies))
-        else:
-            self._deliver(replies)
 
     def _deliver(self, replies: bytes) -> None:
         self.reply = replies
@@ -516,9 +505,6 @@ class PendingPipeline(HeldRequest):
             self._connection.completed(self)
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self._connection.abandon("reply", error)
-
-    def fail(self, error: RaftKVError) -> None:
-        self.complete([error] * self.count)
 
 
 class PendingResolvedPipeline(PendingPipeline):
@@ -549,12 +535,12 @@ class PendingTrackedRead(PendingResolvedPipeline):
 
     __slots__ = ()
 
-    def complete_encoded(self, result: EncodedReplies) -> None:
+    def complete(self, results: RowResults) -> None:
         try:
             track_reads(self._connection, (self.first,))
         except Exception as error:  # noqa: BLE001 -- the client must not cache a key that is not tracked
             self._connection.abandon("reply", error)
-        super().complete_encoded(result)
+        super().complete(results)
 
 
 def track_reads(connection: ReplySequencer, commands: Iterable[ResolvedCommand], *, local: bool = True) -> None:

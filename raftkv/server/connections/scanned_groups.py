@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 from raftkv.access.permissions import Rights
-from raftkv.errors import RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.batch import PLAIN, TXN, SessionRequest, new_group
 from raftkv.machine.results import EncodedReplies
@@ -78,9 +77,6 @@ class PendingScannedGroup(PendingPipeline):
         if encoded is None and exceeds((value,), room):
             return self._connection.check_replies(EncodedReplies(b"", payload_bytes(value)))
         return b"+OK\r\n%b%b" % (b"+QUEUED\r\n" * self.count, encoded or encode(value, proto))
-
-    def fail(self, error: RaftKVError) -> None:
-        self.complete([error])
 
     @contain("listener")
     def _record(self, value: Reply) -> None:

@@ -9,7 +9,7 @@ from typing import cast
 from raftkv.commands.args import parse_int
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv
-from raftkv.errors import CommandError, RaftKVError
+from raftkv.errors import CommandError
 from raftkv.fast.plain import WRITE
 from raftkv.machine.batch import OPEN, PLAIN, SESSION_ID_BYTES, Group
 from raftkv.machine.batch import SessionRequest as Run
@@ -64,9 +64,6 @@ class PendingSessionRequest(PendingPipeline):
             self._deliver(encode(value, connection.client.proto))
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             connection.abandon("reply", error)
-
-    def fail(self, error: RaftKVError) -> None:
-        self.complete([error])
 
 
 def session_open(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:

@@ -19,7 +19,7 @@ from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
 from raftkv.replicator import Applied
-from raftkv.server.client_state import CHANNEL, SHARD, PendingRequest, ResolvedCommand
+from raftkv.server.client_state import CHANNEL, SHARD, ResolvedCommand, atomic_read
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
@@ -52,25 +52,12 @@ def watch(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     return PENDING
 
 
-class _ReadOnlyTransaction(PendingRequest):
-    """A read-only transaction, whose replies are passed to a callback."""
-
-    __slots__ = ("_done",)
-
-    def __init__(self, commands: list[Argv], database: int, done: Applied) -> None:
-        super().__init__(commands, None, database)
-        self._done = done
-
-    def complete(self, replies: Any) -> None:
-        self._done([*replies], next((reply for reply in replies if isinstance(reply, SlotError)), None))
-
-    def fail(self, error: RaftKVError) -> None:
-        self._done(None, error)
-
-
 def _read_atomically(connection: ReplySequencer, commands: list[Argv], done: Applied) -> None:
     def start(finished: Applied) -> None:
-        connection.send(READ, _ReadOnlyTransaction(commands, connection.client.db, finished))
+        def read(replies: Any, error: RaftKVError | None) -> None:
+            finished(replies, error or next((reply for reply in replies if isinstance(reply, SlotError)), None))
+
+        connection.send(READ, atomic_read(commands, connection.client.db, read))
 
     SlotFollower(connection, start, done, commands).run()
 

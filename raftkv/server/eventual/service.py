@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from persistence.errors import LogFailedError
 from raftkv.commands.registry import Argv, Context, Publish
@@ -37,11 +37,11 @@ from raftkv.fast.plain import Lane
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, commands_in
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.modes import modes_group
-from raftkv.machine.results import PerRequestResults, RowReplies
+from raftkv.machine.results import PerRequestResults, RowResults
 from raftkv.offline.eventual import TERM
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import LOCAL, Accounting, PendingGroup, PendingRequest, SharedBatch, complete_group
+from raftkv.server.client_state import LOCAL, Accounting, PendingGroup, PendingRequest, complete_entry
 from raftkv.server.eventual.eviction import Evictor
 from raftkv.server.eventual.fence import WriteFence
 from raftkv.server.eventual.storage import EventualStorage
@@ -77,16 +77,14 @@ class _DeferredRequest(NamedTuple):
     fail: Callable[[RaftKVError], None]
 
 
-def _batch_key(one: tuple[PendingRequest, bool]) -> tuple[int, bool, PendingRequest | None]:
-    """Return the key by which adjacent requests are batched. A transaction always gets a batch of its own."""
-    request, writes = one
-    return request.database, writes, None if request.group is None else request
+_Queued: TypeAlias = tuple[PendingRequest, bool, Callable[[], None] | None]
+"""A request, whether it may write, and the check that must pass immediately before it runs."""
 
 
-class _ConditionalGroup(PendingGroup):
-    """A write that runs only if ``check`` raises no RaftKVError immediately before it."""
-
-    check: Callable[[], None]
+def _batch_key(one: _Queued) -> tuple[int, bool, PendingRequest | None]:
+    """Return the key by which adjacent requests run together. A shared batch runs alone, as does a group that writes."""
+    request, writes, _ = one
+    return request.database, writes, request if request.is_shared or (writes and request.group is not None) else None
 
 
 class EventualDatabases:
@@ -123,9 +121,7 @@ class EventualDatabases:
         self._loop = asyncio.get_running_loop()
         self._rng = Random()  # noqa: S311 -- for SPOP and the like: each node draws its own and replicates the result
         self._records: list[bytes] = []
-        self._requests: list[tuple[PendingRequest, bool]] = []
-        """Queued requests, each with whether it may write."""
-        self._shared: list[SharedBatch] = []
+        self._requests: list[_Queued] = []
         self._lanes: dict[tuple[int, int], Lane] = {}
         self._pending_replies: deque[tuple[int, Callable[[RaftKVError | None], None]]] = deque()
         """Reply callbacks, each with the log index that must be durable before it runs."""
@@ -187,20 +183,6 @@ class EventualDatabases:
             if self._raft.links.both_ways(name) and not peer.up:
                 self.replicator.link(name, True, now)
 
-    def _defer_until_eventual(
-        self, database: int, again: Callable[[], None], fail: Callable[[RaftKVError], None]
-    ) -> bool:
-        """Defer a request if its database is configured as eventual but the cluster has not committed that mode yet.
-        Return whether the request was deferred.
-
-        ``again`` is called once the mode is committed. ``fail`` is called if that does not happen in time.
-        """
-        if database in self.store.views:
-            return False
-        until = self._clock.monotonic() + self._raft.replica.core.timing.request_s
-        self._deferred.append(_DeferredRequest(until, database, again, fail))
-        return True
-
     def _expire_deferred(self, now: float) -> None:
         """Fail requests that are waiting for their database to become eventually consistent, if they have timed out or
         the database is no longer going to switch.
@@ -258,7 +240,7 @@ class EventualDatabases:
         """Do the periodic work: eviction, garbage collection, replication and snapshots."""
         self._propose_modes(now)
         self._fence.step(now)
-        if self._shared or self._requests:
+        if self._requests:
             self._schedule()
         if self._deferred:
             self._expire_deferred(now)
@@ -332,32 +314,34 @@ class EventualDatabases:
     # ------------------------------------------------------------ clients
     def submit(self, request: PendingRequest) -> None:
         """Queue a request that contains writes."""
-        opens = request.group is not None and request.group.kind == OPEN  # opening a session involves no database
-        if isinstance(request, SharedBatch):
-            self._run_now(request)
-        elif opens or not self._defer_until_eventual(request.database, lambda: self.submit(request), request.fail):
-            self._requests.append((request, True))
-            self._schedule()
+        self._queue(request, writes=True)
 
     def submit_if(
         self, database: int, argv: Argv, check: Callable[[], None], done: Callable[[Any, RaftKVError | None], None]
     ) -> None:
         """Queue a write that runs in one step with ``check``, and fails with the RaftKVError that ``check`` raises."""
-        request = _ConditionalGroup(Group(PLAIN, database, 1, encode_commands([argv]), ()), [argv], 2, done)
-        request.check = check
-        self.submit(request)
+        group = Group(PLAIN, database, 1, encode_commands([argv]))
+        self._queue(PendingGroup(group, [argv], 2, done), check, writes=True)
 
     def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
-        if isinstance(request, SharedBatch):
-            self._run_now(request)
-        elif not self._defer_until_eventual(request.database, lambda: self.add(request), request.fail):
-            self._requests.append((request, False))
-            self._schedule()
+        self._queue(request, writes=False)
 
-    def _run_now(self, batch: SharedBatch) -> None:
-        self._shared.append(batch)
-        self._process_requests()
+    def _queue(self, request: PendingRequest, check: Callable[[], None] | None = None, *, writes: bool) -> None:
+        """Queue a request, or defer it while its database is configured as eventual but the cluster has not committed
+        that mode. A shared batch runs at once, because it has already gathered its clients.
+        """
+        opens = request.group is not None and request.group.kind == OPEN  # opening a session involves no database
+        if not opens and request.database not in self.store.views:
+            until = self._clock.monotonic() + self._raft.replica.core.timing.request_s
+            again = partial(self._queue, request, check, writes=writes)
+            self._deferred.append(_DeferredRequest(until, request.database, again, request.fail))
+            return
+        self._requests.append((request, writes, check))
+        if request.is_shared:
+            self._process_requests()
+        else:
+            self._schedule()
 
     def lane(self, database: int, proto: int) -> Lane | None:
         """Return the key under which clients share batches.
@@ -387,29 +371,24 @@ class EventualDatabases:
                 self._replicate()
         finally:
             self._scheduled = False
-            waiting = not held and (self._shared or self._requests)  # from clients that just got their replies
+            waiting = not held and self._requests  # from clients that just got their replies
             if self._records or waiting or self._evictor.pending:
                 self._schedule()
 
     def _run_all(self) -> None:
         started = self._clock.monotonic()
         self._evictor.before_commands()
-        batches, self._shared = self._shared, []
         refusal = self._fence.refusal()
-        for batch in batches:
-            if refusal is not None and batch.writes:
-                batch.fail(refusal)
-            else:
-                self._run_shared(batch, started)
         arrived, self._requests = self._requests, []
         for (_, writes, alone), found in groupby(arrived, key=_batch_key):
+            requests, _, checks = zip(*found, strict=True)
             if refusal is not None and writes:
-                for request, _ in found:
+                for request in requests:
                     request.fail(refusal)
-            elif alone is None:
-                self._run([request for request, _ in found], started, writes=writes)
+            elif alone is None or alone.group is None:
+                self._run(requests, started, writes=writes)
             else:
-                self._run_group(alone, started)
+                self._run_group(alone, checks[0])
 
     def _raise_format(self) -> None:
         version = self._machine.cluster_version
@@ -455,71 +434,59 @@ class EventualDatabases:
             raise UnknownOutcomeError(INTERRUPTED)
         return result
 
-    def _run_shared(self, batch: SharedBatch, started: float) -> None:
-        try:
-            run = partial(self.runner.run_rows, batch=batch, writes=batch.writes)
-            replies, missed = self._execute(batch.database, run, writes=batch.writes)
-        except RaftKVError as error:
-            batch.fail(error)
-            return
-        send_reply = partial(self._reply_shared, batch, replies, started)
-        if batch.writes:
-            self._reply_when_durable(send_reply)
-        else:
-            self._account.misses += missed
-            self._account.hits += batch.count - missed
-            send_reply(None)
+    def _run(self, requests: Sequence[PendingRequest], started: float, *, writes: bool) -> None:
+        def run(context: Context) -> list[RowResults]:
+            results = []
+            for request in requests:
+                if request.raw is None:
+                    request.raw = encode_commands(request.commands)
+                rows, missed = self.runner.run_rows(context, request, writes=writes)
+                results.append(rows)
+                if request.is_shared and not writes:
+                    self._account.misses += missed
+                    self._account.hits += request.count - missed
+            return results
 
-    def _reply_shared(self, batch: SharedBatch, replies: RowReplies, started: float, error: RaftKVError | None) -> None:
-        if error is None:
-            batch.complete_rows(replies)
-        else:
-            batch.fail(error)
-        self._account.record_requests((batch,), started)
-
-    def _run(self, requests: list[PendingRequest], started: float, *, writes: bool) -> None:
-        for request in requests:
-            if request.raw is None:
-                request.raw = encode_commands(request.commands)
         try:
-            run = partial(self.runner.run_requests, requests=requests, writes=writes)
             results = self._execute(requests[0].database, run, writes=writes)
         except RaftKVError as error:
-            for request in requests:
-                request.fail(error)
+            self._send_replies(requests, [], started, error)
             return
-        send_reply = partial(self._send_replies, requests, results, started)
         if writes:
-            self._reply_when_durable(send_reply)
+            self._reply_when_durable(partial(self._send_replies, requests, results, started))
         else:
-            send_reply(None)
+            self._send_replies(requests, results, started, None)
 
     def _send_replies(
-        self, requests: list[PendingRequest], results: Any, started: float, error: RaftKVError | None
+        self,
+        requests: Sequence[PendingRequest],
+        results: list[RowResults],
+        started: float | None,
+        error: RaftKVError | None,
     ) -> None:
+        """Complete or fail requests. ``started`` is None for a group, whose sender records its statistics."""
         if error is not None:
             for request in requests:
                 request.fail(error)
-        elif isinstance(results, PerRequestResults):
-            complete_group(requests, results)
+            return
+        complete_entry([requests], [PerRequestResults(results)])
+        if started is not None:
             self._account.record_requests(requests, started)
-        else:
-            requests[0].complete(results)
 
-    def _run_group(self, request: PendingRequest, started: float) -> None:
+    def _run_group(self, request: PendingRequest, check: Callable[[], None] | None) -> None:
         """Run a MULTI/EXEC transaction, or a request that a client sent through RAFT.SESSION.
 
         A transaction is atomic on this node, but other nodes may see it partly applied.
         """
         assert request.group is not None
         try:
-            if isinstance(request, _ConditionalGroup):
-                request.check()
+            if check is not None:
+                check()
             reply = self._reply_to(request.group)
         except RaftKVError as error:
             request.fail(error)
             return
-        self._reply_when_durable(partial(self._send_replies, [request], [reply], started))
+        self._reply_when_durable(partial(self._send_replies, [request], [[reply]], None))
 
     def _reply_to(self, group: Group) -> object:
         if group.kind == OPEN:

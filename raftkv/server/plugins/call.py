@@ -11,8 +11,9 @@ again, but its commit then only returns the stored reply.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 from raftkv.commands.registry import Command
@@ -33,8 +34,8 @@ from raftkv.server.client_state import (
     Accounting,
     Client,
     PendingGroup,
-    PendingRequest,
     ResolvedCommand,
+    atomic_read,
     completed,
     error_of,
 )
@@ -96,23 +97,11 @@ def result_group(reply: Reply, session: SessionRequest) -> Group:
     return Group(TXN, 0, 1, encode_command([RESULT, encode(reply, 2)]), run=session)
 
 
-class _PendingRead(PendingRequest):
-    """A read whose reply is encoded at once, because it may share containers with the keyspace."""
-
-    __slots__ = ("_done", "_settings")
-
-    def __init__(self, read: ResolvedCommand, database: int, settings: Settings, done: Applied) -> None:
-        super().__init__([read.argv], None, database)
-        self._settings, self._done = settings, done
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        if exceeds(replies, self._settings.plugin_max_input_bytes):
-            self.fail(input_too_large(self._settings))
-        else:
-            self._done(encode(replies[0], 2), None)
-
-    def fail(self, error: RaftKVError) -> None:
-        self._done(None, error)
+def _encode_read(settings: Settings, done: Applied, replies: list[Reply], error: RaftKVError | None) -> None:
+    """Encode the reply to a read at once, because it may share containers with the keyspace."""
+    if error is None and exceeds(replies, settings.plugin_max_input_bytes):
+        error = input_too_large(settings)
+    done(encode(replies[0], 2) if error is None else None, error)
 
 
 class Attempt:
@@ -133,7 +122,9 @@ class Attempt:
         if self._watched_from is None:
             self._watched_from = await self._watch()
         reader = node.readers.of(LINEARIZABLE)
-        reply: Any = await completed(lambda done: reader.add(_PendingRead(read, client.db, node.settings, done)))
+        reply: Any = await completed(
+            lambda done: reader.add(atomic_read([read.argv], client.db, partial(_encode_read, node.settings, done)))
+        )
         return bytes(reply)
 
     async def _watch(self) -> int:

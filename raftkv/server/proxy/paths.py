@@ -63,7 +63,7 @@ class ShardPaths:
         return self._lanes.get(self.sender.user, self.consistency, database, proto)
 
     def add(self, request: PendingRequest) -> None:
-        if request.encoded:
+        if request.group is None:
             self._start(request, writes=False)
         else:
             self.local[0].add(request)
@@ -78,7 +78,7 @@ class ShardPaths:
 
     def _start(self, request: PendingRequest, *, writes: bool) -> None:
         self.is_used = True
-        if request.rows is None:
+        if not request.is_shared:
             self._queue.append(scatter := Scatter(self._router, self.sender, request, self._next, writes=writes))
             if len(self._queue) == 1:
                 scatter.start()

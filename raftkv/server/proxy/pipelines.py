@@ -92,7 +92,7 @@ class Scatter:
         self._order, self._parts = found
         self._missing = len(self._parts)
         self._answers: list[bytes | None] = [None] * self._missing
-        if self._missing > 1 and request.rows is not None and len(request.rows) > 1:
+        if self._missing > 1 and len(request.rows) > 1:
             self._timer = asyncio.get_running_loop().call_later(STRAGGLER_S, self._continue_rows)
         for index, (shard, data, count) in enumerate(self._parts):
             exchange = router.new_exchange(shard, sender, data, count, writes=self._writes)
@@ -182,7 +182,7 @@ class Scatter:
                 containment.handle("command", error)
                 request.fail(UnknownOutcomeError("internal error: the command may have run; see the server log"))
             else:
-                request.complete_encoded(request.find_errors(data))
+                request.complete([request.find_errors(data)])
             self._done()
 
         self._router.spawn(finish())

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -17,7 +16,7 @@ from raftkv.machine.components import control_group
 from raftkv.machine.sessions import CLOSE, RENEW, SESSIONS, SessionError
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Raw, Reply
-from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand, resolve
+from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand, atomic_read, resolve
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
     ConnectionHost,
@@ -282,16 +281,18 @@ class UpstreamReceiver(RelayedConnection):
             consumed = super()._route_data(resolved, commands, at, raw)
             self._watch_proxy(resolved)
             return consumed
-        self.reader.add(_Survey(resolved.argv, self.client.db, self.defer_reply(resolved, self._with_slots)))
+        self.reader.add(atomic_read([resolved.argv], self.client.db, self.defer_reply(resolved, self._with_slots)))
         return 1
 
     def _watch_proxy(self, resolved: ResolvedCommand) -> None:
         if self._run_id and self.client.blocked_command is not None and resolved.command.write:
             self._heartbeats.watch(self._run_id, self._withdraw)
 
-    def _with_slots(self, reply: Reply) -> Reply:
+    def _with_slots(self, replies: list[Reply]) -> Reply:
         """Add the ranges of slots that this shard owns. No entry is applied between the read and this call."""
-        state = self.node.machine.shards
+        state, (reply,) = self.node.machine.shards, replies
+        if isinstance(reply, RaftKVError):
+            return reply
         return [[[item.first, item.last] for item in state.map.ranges() if item.shard == state.number], reply]
 
 
@@ -313,19 +314,3 @@ def _mark_scripts(request: PendingRequest, *, restricted: bool) -> None:
         request.raw = encode_commands(request.parsed)
         if group is not None:
             request.group = group._replace(data=request.raw)  # type: ignore[misc]  # so has any request with a group
-
-
-class _Survey(PendingRequest):
-    """One read, whose reply is passed to a callback."""
-
-    __slots__ = ("_done",)
-
-    def __init__(self, argv: Argv, database: int, done: Callable[[Any, RaftKVError | None], None]) -> None:
-        super().__init__([argv], None, database)
-        self._done = done
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        self._done(replies[0], None)
-
-    def fail(self, error: RaftKVError) -> None:
-        self._done(None, error)

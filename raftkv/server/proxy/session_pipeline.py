@@ -43,7 +43,7 @@ class SessionPipeline(PendingPipeline):
         connection.node.account.record_requests((self,), self._started)
         if len(encoded) > connection.max_reply_bytes:  # a disconnect would only make the proxy ask again
             encoded = _TOO_LARGE * self.count
-        self.complete_raw(encoded)
+        super().complete([self.with_errors(encoded)])
 
     def fail(self, error: RaftKVError) -> None:
         self._deliver(encode_failure(error))

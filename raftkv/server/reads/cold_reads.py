@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast import ColdValue, parse
 from raftkv.machine.cold_keys import UNLIMITED, ColdKeys
-from raftkv.machine.results import EncodedReplies
+from raftkv.machine.results import EncodedReplies, RowResults
 from raftkv.server.telemetry import containment
 from raftkv.server.tier import ROUNDS_MAX, TURN_BYTES
 from raftkv.store.value_types.registry import value_type_of
@@ -25,7 +25,6 @@ from raftkv.store.value_types.registry import value_type_of
 if TYPE_CHECKING:
     from raftkv.commands.registry import Context
     from raftkv.machine.machine import StateMachine
-    from raftkv.protocol.replies import Reply
     from raftkv.server.client_state import PendingRequest, SharedBatch
     from raftkv.server.reads.gates import Gates
     from raftkv.server.tier import Prefetcher, Records
@@ -121,15 +120,15 @@ class ColdReads:
             wait.followers.append((request, rerun))
         return wait is not None
 
-    def run(self, context: Context, request: PendingRequest, rerun: Rerun) -> EncodedReplies | list[Reply] | None:
-        """Run a request and return its replies, or return None and pass it to ``rerun`` after a fetch."""
+    def run(self, context: Context, request: PendingRequest, rerun: Rerun) -> tuple[RowResults, int] | None:
+        """Run a request as :meth:`Runner.run_rows` does, or return None and pass it to ``rerun`` after a fetch."""
         machine, raw = self._machine, request.raw or b""
         wait = self._resumed
         if wait is None or wait.request is not request or not wait.is_due:
             keys = ColdKeys(machine)
             end, count = keys.add_commands(request.database, raw, SLICE_BYTES if _may_slice(request) else UNLIMITED)
             if not keys.size:
-                return machine.runner.run_request(context, request, writes=False)
+                return machine.runner.run_rows(context, request, writes=False)
             wait = _Wait(request, rerun)
             wait.end, wait.count = end, count
         else:
@@ -140,21 +139,22 @@ class ColdReads:
             commands = memoryview(raw)[wait.start : wait.end]
             room = request.max_reply_bytes - wait.size
             # Beyond the limit on cold values, an error serves the client better than a closed connection.
-            may_be_too_long = request.encoded and keys.size > room and not keys.exceeded_limit()
+            may_be_too_long = request.group is None and keys.size > room and not keys.exceeded_limit()
             if may_be_too_long and (size := self._mget_bytes(context, commands)) > room:
-                return EncodedReplies(b"", wait.size + size)
+                return [EncodedReplies(b"", wait.size + size)], 0
             if self._must_fetch(wait, keys):
                 return None
             keys.install(wait.records)
             if len(commands) == len(raw):
-                return machine.runner.run_request(context, request, writes=False)
+                return machine.runner.run_rows(context, request, writes=False)
             part = machine.runner.run_encoded(context, commands, wait.count, request.proto, room, writes=False)
             wait.parts.append(part)
             wait.size += part.size
             # The reader discards replies that come too early, and the connection those that are too long.
             is_early = context.keyspace.observed_expiry_ms > machine.stamp_ms or context.awaited_index is not None
             if wait.end == len(raw) or part.size > room or is_early:
-                return _joined(wait)
+                joined = _joined(wait)
+                return [joined], joined.misses
             keys = ColdKeys(machine)
             length, wait.count = keys.add_commands(request.database, memoryview(raw)[wait.end :], SLICE_BYTES)
             wait.start, wait.end, wait.rounds, wait.records = wait.end, wait.end + length, 0, {}
@@ -230,7 +230,7 @@ def _may_slice(request: PendingRequest) -> bool:
     """Return whether ``request`` may run in slices. A tracking client would cache a stale value, if the invalidation
     for a key of an early slice overtook the replies.
     """
-    return request.encoded and (request.client is None or request.client.tracking is None)
+    return request.group is None and (request.client is None or request.client.tracking is None)
 
 
 def _joined(wait: _Wait) -> EncodedReplies:

@@ -16,7 +16,8 @@ from raftkv.commands.registry import Context, ReadingNode
 from raftkv.errors import InternalError, RaftKVError
 from raftkv.fast.plain import Lane
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.results import EncodedReplies, RowReplies, encode_replies
+from raftkv.machine.results import RowResults, encode_replies
+from raftkv.machine.runner import parse_short
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.replicator import Applied, Replicator
@@ -153,7 +154,7 @@ class Reader:
         finished: list[PendingRequest] = []
         separate: list[PendingRequest] = []
         for request in requests:
-            if not isinstance(request, SharedBatch):
+            if not (request.is_shared and isinstance(request, SharedBatch)):
                 separate.append(request)
             elif (done := self._run_shared(context, request, is_hot=cold is None)) == len(request.rows):
                 finished.append(request)
@@ -228,9 +229,9 @@ class Reader:
                 if request.raw is None:
                     request.raw = encode_commands(request.commands)
                 if cold is None or rerun is None:
-                    found = machine.runner.run_request(context, request, writes=False)
+                    found = machine.runner.run_rows(context, request, writes=False)
                 elif behind and request in behind:
-                    found = []  # it is postponed below, and must not join its client's queue for cold values before then
+                    found = [], 0  # postponed below; it must not join its client's queue for cold values before then
                 elif cold.follows(request, rerun) or (replies := cold.run(context, request, rerun)) is None:
                     continue
                 else:
@@ -254,12 +255,9 @@ class Reader:
                 continue
             finished.append(request)
             total += request.count
-            if isinstance(found, EncodedReplies):
-                missed += found.misses
-                request.complete_encoded(found)
-            else:
-                missed += found.count(None)
-                request.complete(found)
+            results, misses = found
+            missed += misses
+            request.complete(results)
         self._account.misses += missed
         self._account.hits += total - missed
         return finished
@@ -286,29 +284,30 @@ class Reader:
         if is_hot and len(replies) < len(batch.rows):
             missed += self._add_general_rows(context, batch, replies)
         if replies:
-            batch.complete_rows(replies)
+            batch.complete(replies)
         self._account.misses += missed
         self._account.hits += sum(batch.sizes[: len(replies)]) - missed
         return len(replies)
 
-    def _add_general_rows(self, context: Context, batch: SharedBatch, replies: RowReplies) -> int:
+    def _add_general_rows(self, context: Context, batch: SharedBatch, replies: RowResults) -> int:
         """Continue :meth:`_run_shared` where the fast path has stopped. Return the number of further nil replies."""
         machine, keyspace, context.db_index = self._machine, context.keyspace, batch.database
-        size = missed = 0
+        size, missed, room = 0, 0, batch.max_reply_bytes
         while (row := len(replies)) < len(batch.rows) and size < UNSENT_BYTES_MAX:
             context.user, context.opened_cursors = batch.socket_states[row].owner.client.user, ()
+            raw, count = batch.rows[row], batch.sizes[row]
             try:
-                result = machine.runner.run_row(context, batch, row, writes=False)
+                parsed = parse_short(raw, count)
+                result = machine.runner.run_encoded(context, raw, count, batch.proto, room, writes=False, parsed=parsed)
             except Exception as error:  # noqa: BLE001 -- fails this row only
                 keyspace.observed_expiry_ms, context.awaited_index = 0, None
                 containment.handle("read", error)
-                commands = parse_commands(batch.rows[row])
-                result = encode_replies(commands, [InternalError()] * len(commands), batch.proto, batch.max_reply_bytes)
+                result = encode_replies(parse_commands(raw), [InternalError()] * count, batch.proto, room)
             if keyspace.observed_expiry_ms > machine.stamp_ms or context.awaited_index is not None:
                 keyspace.observed_expiry_ms, context.awaited_index = 0, None
                 _discard_cursors(context)
                 break
-            replies.append(result if result.errors or not result.replies else result.replies)
+            replies.append(result.as_row(room))
             size += result.size
             missed += result.misses
         return missed

@@ -11,11 +11,11 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from raftkv.errors import ForwardedError, ProtocolError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import ForwardedError, ProtocolError, RaftKVError
 from raftkv.machine.batch import OPEN, TXN, WATCH, encode_group, header, plain
 from raftkv.protocol.replies import NIL_ARRAY, Raw
 from raftkv.serialization import encode_msgpack
-from raftkv.server.client_state import PendingRequest
+from raftkv.server.client_state import PendingRequest, unreadable_response
 
 MESSAGE_BYTES: Final = 16 * 1024 * 1024
 """The maximum size of the requests or responses that share a message. A larger one is sent alone."""
@@ -123,7 +123,7 @@ def deliver(request: PendingRequest, response: Response) -> bool:
     elif request.group is None and response.raw is not None:
         request.complete_raw(response.raw)
     elif not _fits(request, response):
-        request.fail(UnknownOutcomeError("the leader's response cannot be read; the command may have been applied"))
+        request.fail(unreadable_response())
         return False
     elif response.parts is not None:
         request.complete([[Raw(part) for part in response.parts]])

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raftkv.commands.registry import Argv
 from raftkv.consensus.core import Core
 from raftkv.errors import InvariantError, NoLeaderError, ProtocolError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import FORWARDABLE, FORWARDED, PLAIN, RUN, TXN, Group, groups, timestamp_of
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
-from raftkv.machine.results import EncodedReplies
 from raftkv.machine.validation import validate_group
-from raftkv.protocol.encoder import encode, encode_many
-from raftkv.protocol.replies import NIL_ARRAY, Reply
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.protocol.sizes import exceeds
-from raftkv.server.client_state import PendingGroup, PendingRequest, by_group, complete_group, encode_groups
+from raftkv.server.client_state import PendingGroup, PendingRequest, by_group, complete_entry, encode_groups
 from raftkv.server.writes.forward_protocol import MESSAGE_BYTES, BatchId, Message, Rejection, Response, Send, wire_error
 from raftkv.server.writes.proposer import Proposer
 from raftkv.versions import FORWARDING_SESSIONS
@@ -68,31 +66,52 @@ class ForwardReceiver:
             self._refuse(peer, message, RaftKVError("the leader cannot read the command; nothing was done"))
             msg = f"forwarding message with {len(message.numbers)} requests: {error.message}"
             raise ProtocolError(msg) from error
-        if message.batch is not None:
-            self._proposer.add(_RemoteBatch(self, peer, message.batch, requests))
-        else:
-            for request in requests:
-                self._proposer.add(request)
+        for request in requests if message.batch is None else [self._as_batch(peer, message.batch, requests)]:
+            request.is_remote = True
+            self._proposer.add(request)
 
-    def _parse_requests(self, peer: str, message: Message) -> list[PendingRequest]:
+    def _parse_requests(self, peer: str, message: Message) -> list[PendingGroup]:
         numbers, protos = message.numbers, message.protos
         timestamp_of(message.entry)
         found = groups(message.entry)
         if not (len(numbers) == len(protos) == len(found) and {*protos} <= PROTOS):
             msg = f"{len(numbers)} numbers, {len(found)} groups, and the RESP versions {protos[:10]}"
             raise InvariantError(msg)
-        requests: list[PendingRequest] = []
+        requests: list[PendingGroup] = []
         for number, proto, group in zip(numbers, protos, found, strict=True):
             commands = validate_group(group, self._machine.components, self._machine.database_count)
-            if group.kind == PLAIN and group.run is None:
-                requests.append(_RemoteRequest(self, peer, number, proto, group, commands))
-            elif message.batch is None or group.kind in FORWARDABLE:
-                done = partial(self._respond_to_group, peer, number, proto, group.kind if group.run is None else RUN)
-                requests.append(_RemoteGroup(group, commands or [], proto, done))
-            else:
+            if message.batch is not None and group.kind not in FORWARDABLE:
                 msg = f"a batch holds a group of kind {group.kind}"
                 raise InvariantError(msg)
+            kind = group.kind if group.run is None else RUN
+            done = partial(self._respond, peer, number, proto, kind)
+            if kind == PLAIN:
+                request = PendingGroup(group, commands, proto, done, is_pipeline=True)
+                request.max_reply_bytes = self.reply_bytes_max
+            else:
+                request = PendingGroup(group, commands or [], proto, done)
+            requests.append(request)
         return requests
+
+    def _as_batch(self, peer: str, batch: BatchId, requests: list[PendingGroup]) -> PendingGroup:
+        """Return the request that proposes one attempt of a batch as a single FORWARDED group."""
+        owners, count = by_group(requests), sum([request.count for request in requests])
+        numbers = batch.origin, batch.sequence, batch.previous
+        group = Group(FORWARDED, 0, count, b"".join(encode_groups(owners)), (), None, numbers)
+        request = PendingGroup(group, [], 2, partial(self._batch_applied, peer, batch, owners))
+        request.owners, request.count = owners, count
+        return request
+
+    def _batch_applied(
+        self, peer: str, batch: BatchId, owners: list[list[PendingRequest]], results: Any, error: RaftKVError | None
+    ) -> None:
+        if results is Skipped.OUT_OF_ORDER:
+            error = NoLeaderError("earlier writes of this node have not reached the leader; nothing was done")
+        if error is None:
+            if results is not Skipped.DUPLICATE:  # the origin gets a duplicate's replies when it applies the first copy
+                complete_entry(owners, results)
+        elif error.definite:  # otherwise the origin learns the outcome from its log, or retries with the next leader
+            self.reject(peer, batch, error)
 
     def _refuse(self, peer: str, message: Message, error: RaftKVError) -> None:
         if message.batch is not None:
@@ -106,12 +125,15 @@ class ForwardReceiver:
         rejection = Rejection(batch.sequence, batch.attempt, wire_error(error))
         self._send(peer, Message([], [], b"", [], rejections=[rejection]))
 
-    def _respond_to_group(
-        self, peer: str, number: int, proto: int, kind: int, result: Any, error: RaftKVError | None
-    ) -> None:
+    def _respond(self, peer: str, number: int, proto: int, kind: int, result: Any, error: RaftKVError | None) -> None:
         error = result if isinstance(result, RaftKVError) else error
         if error is not None:
             response = _failed(number, error)
+        elif kind == PLAIN and type(result) is bytes:
+            response = Response(number, result)
+        elif kind == PLAIN:
+            fits = result.size == len(result.replies) <= self.reply_bytes_max
+            response = Response(number, result.replies) if fits else _failed(number, _too_large(self.reply_bytes_max))
         elif kind == TXN and exceeds((result,), self.reply_bytes_max):
             response = _failed(number, _too_large(self.reply_bytes_max))
         elif kind == RUN:
@@ -139,101 +161,6 @@ class ForwardReceiver:
                 if size > MESSAGE_BYTES or end == len(ready):
                     self._send(peer, Message([], [], b"", ready[start:end]))
                     start, size = end, 0
-
-
-class _RemoteRequest(PendingRequest):
-    """Ordinary commands, outside any transaction, that another node has forwarded for one of its clients."""
-
-    __slots__ = ("_number", "_peer", "_proto", "_receiver")
-
-    encoded = True
-
-    def __init__(
-        self, receiver: ForwardReceiver, peer: str, number: int, proto: int, group: Group, commands: list[Argv] | None
-    ) -> None:
-        self.parsed = commands
-        self.count = group.commands
-        self.raw = bytes(group.data)
-        self.database = group.database
-        self._receiver = receiver
-        self._peer = peer
-        self._number = number
-        self._proto = proto
-
-    @property
-    def proto(self) -> int:
-        return self._proto
-
-    @property
-    def max_reply_bytes(self) -> int:
-        return self._receiver.reply_bytes_max
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        if exceeds(replies, self.max_reply_bytes):
-            self.fail(_too_large(self.max_reply_bytes))
-        else:
-            self.complete_raw(encode_many(replies, self._proto))
-
-    def complete_encoded(self, result: EncodedReplies) -> None:
-        if result.size > self.max_reply_bytes:
-            self.fail(_too_large(self.max_reply_bytes))
-        else:
-            self.complete_raw(result.replies)
-
-    def complete_raw(self, replies: bytes) -> None:
-        self._receiver.reply(self._peer, Response(self._number, replies))
-
-    def fail(self, error: RaftKVError) -> None:
-        self._receiver.reply(self._peer, _failed(self._number, error))
-
-
-class _RemoteGroup(PendingGroup):
-    """A request that another node has forwarded and that is more than a list of ordinary commands. Examples are a
-    MULTI/EXEC transaction, a WATCH and a RAFT.SESSION RUN.
-    """
-
-    __slots__ = ()
-
-
-class _RemoteBatch(PendingRequest):
-    """A batch of writes that another node has forwarded. Each retry of the batch gets a new instance.
-
-    The whole batch is proposed as one FORWARDED record in a log entry. Implements
-    :class:`raftkv.machine.origins.Batch`.
-    """
-
-    __slots__ = ("_batch", "_peer", "_receiver", "group", "owners")
-
-    def __init__(self, receiver: ForwardReceiver, peer: str, batch: BatchId, requests: list[PendingRequest]) -> None:
-        self.owners = by_group(requests)
-        self.parsed = []
-        self.count = sum([request.count for request in requests])
-        self.raw = raw = b"".join(encode_groups(self.owners))
-        self.database = 0
-        self.group = Group(FORWARDED, 0, self.count, raw, (), None, (batch.origin, batch.sequence, batch.previous))
-        self._receiver = receiver
-        self._peer = peer
-        self._batch = batch
-
-    def complete(self, replies: Sequence[Any]) -> None:
-        results = replies[0]
-        if results is Skipped.OUT_OF_ORDER:
-            self.fail(NoLeaderError("earlier writes of this node have not reached the leader; nothing was done"))
-        elif results is not Skipped.DUPLICATE:
-            # A duplicate needs no replies: the origin node gets them when it applies the first copy.
-            for requests, result in zip(self.owners, results, strict=True):
-                complete_group(requests, result)
-
-    def fail(self, error: RaftKVError) -> None:
-        if error.definite:  # otherwise the origin learns the outcome from its log, or retries with the next leader
-            self._receiver.reject(self._peer, self._batch, error)
-
-
-def is_remote(request: PendingRequest) -> bool:
-    """Return whether ``request`` was forwarded here by another node. Only the forwarding node may retry such
-    a request.
-    """
-    return isinstance(request, _RemoteRequest | _RemoteGroup | _RemoteBatch)
 
 
 def _too_large(limit: int) -> UnknownOutcomeError:

@@ -11,17 +11,16 @@ A batch fails with an unknown outcome only at its deadline, or when this node ha
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 from raftkv.errors import ForwardedError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.authors import Authors
+from raftkv.machine.batch import PLAIN, Group
 from raftkv.machine.origins import ForwardingSessions
-from raftkv.machine.results import EncodedReplies, RowReplies
-from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import Accounting, PendingRequest, by_group, complete_group
+from raftkv.server.client_state import Accounting, PendingGroup, PendingRequest, by_group, complete_entry
 from raftkv.server.writes.forward_protocol import BatchId, Rejection, Response, Send, deliver, request_message
 
 PENDING_MAX: Final = 16_384
@@ -52,49 +51,10 @@ class _Batch:
         return by_group(self.requests)
 
 
-class _Placeholder(PendingRequest):
-    """A stand-in for a forwarded request that the leader has already answered. The stand-in ignores replies, so that
-    the client is not answered twice.
-
-    This node may produce the remaining replies of a forwarded batch itself, when the batch is applied from the local
-    log. Stand-ins then take the places of the answered requests.
-    """
-
-    __slots__ = ("encoded", "group", "rows")
-
-    def __init__(self, request: PendingRequest) -> None:
-        self.count, self.group, self.encoded, self.rows = request.count, request.group, request.encoded, request.rows
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        """Do nothing, because the client already has its reply."""
-
-    def complete_encoded(self, result: EncodedReplies) -> None:
-        """Do nothing, because the client already has its reply."""
-
-    def complete_raw(self, replies: bytes) -> None:
-        """Do nothing, because the client already has its reply."""
-
-    def complete_rows(self, replies: RowReplies) -> None:
-        """Do nothing, because the clients already have their replies."""
-
-    def fail(self, error: RaftKVError) -> None:
-        """Do nothing, because the client already has its reply."""
-
-
-class _StandIn(PendingRequest):
-    """A forwarded request as it was sent. It tells this node's apply whose commands they are, and wants no replies."""
-
-    __slots__ = ("client", "group")
-
-    encoded = True
-
-    def __init__(self, request: PendingRequest) -> None:
-        self.parsed, self.count, self.raw, self.database = None, request.count, request.raw, request.database
-        self.client, self.group = request.client, request.group
-
-    @property
-    def proto(self) -> int:
-        return 0
+def _stand_in(request: PendingRequest) -> PendingRequest:
+    """Copy a request as it was sent. The copy tells this node's apply whose commands they are, and wants no replies."""
+    group = request.group or Group(PLAIN, request.database, request.count, request.raw or b"")
+    return PendingGroup(group, None, 0, client=request.client, is_pipeline=request.group is None)
 
 
 class ForwardSession:
@@ -167,7 +127,7 @@ class ForwardSession:
         kept, applied = self._stand_ins, self._origins.last.get(self.origin, 0)
         while kept and ((oldest := next(iter(kept))) <= applied or len(kept) >= PENDING_MAX):
             del kept[oldest]  # a snapshot covered it, or this node is far behind
-        kept[sequence] = by_group(map(_StandIn, requests))
+        kept[sequence] = by_group(map(_stand_in, requests))
 
     def route(self, leader: str, term: int) -> None:
         """Record the currently reachable leader and its term, and send the batches that are waiting to be sent.
@@ -216,7 +176,7 @@ class ForwardSession:
         if batch is None:
             return True
         request = batch.requests[response.number - batch.sequence]
-        if response.error is not None and not response.error[2] and len(request.rows or ()) > 1:
+        if response.error is not None and not response.error[2] and len(request.sizes) > 1:
             # The replies were too large to send. One client must not cost the others theirs, so wait for the local apply.
             return True
         del self._open[response.number]
@@ -254,9 +214,7 @@ class ForwardSession:
         self._call_soon(partial(self._complete_from_log, batch, self._close(batch), results))
 
     def _complete_from_log(self, batch: _Batch, still_open: list[PendingRequest], results: list[object]) -> None:
-        wanted = set(still_open)
-        for requests, result in zip(batch.owners, results, strict=True):
-            complete_group([request if request in wanted else _Placeholder(request) for request in requests], result)
+        complete_entry(batch.owners, results, answered={*batch.requests}.difference(still_open))
         self._finished(batch)
 
     def _finished(self, batch: _Batch) -> None:

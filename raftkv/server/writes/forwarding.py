@@ -39,7 +39,7 @@ from raftkv.server.writes.forward_protocol import (
     encode_message,
     request_message,
 )
-from raftkv.server.writes.forward_receiver import REPLY_BYTES_MAX, ForwardReceiver, is_remote
+from raftkv.server.writes.forward_receiver import REPLY_BYTES_MAX, ForwardReceiver
 from raftkv.server.writes.forward_session import ForwardSession, no_leader_in_time
 from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, joins_previous, too_large
 from raftkv.server.writes.screening import screen_cold_values
@@ -159,7 +159,7 @@ class Forwarder(Component):
         was_scheduled = bool(self._outbox or self._returned)
         # Also take the requests still queued in the proposer, so that they cannot overtake ``requests``.
         for request in (*requests, *self._proposer.take_back()):
-            if is_remote(request):
+            if request.is_remote:
                 request.fail(NoLeaderError("this node is not the leader; nothing was done"))  # its origin node retries
             else:
                 self._returned += _sendable(request)

@@ -11,18 +11,17 @@ import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from itertools import compress
 from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.consensus.pacing import pause_s
 from raftkv.consensus.replication import TIMER_SLACK_S
 from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
-from raftkv.machine.batch import ALARM, DIGEST, RUN, TICK, Group, header
+from raftkv.machine.batch import ALARM, DIGEST, TICK, Group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
-from raftkv.server.client_state import Accounting, PendingGroup, PendingRequest, by_group, complete_group, encode_groups
+from raftkv.server.client_state import Accounting, PendingGroup, PendingRequest, by_group, complete_entry, encode_groups
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes.cluster_version import ClusterVersion
 from raftkv.server.writes.screening import screen, unscreened
@@ -118,9 +117,8 @@ class Proposer:
             request.fail(too_large(size))
             return
         if self._waiting_bytes + size > self._pending_bytes_max:
-            parts = [*request.split()]
-            if parts[0] is not request:  # some of a batch's clients may still fit
-                for part in parts:
+            if request.is_shared:  # some of its clients may still fit
+                for part in request.split():
                     self.add(part)
                 return
             if self._waiting:
@@ -251,41 +249,45 @@ class Proposer:
         return header(self._clock.wall_ms(), LATEST if self.versions is None else max(least, self.versions.stamp()))
 
     def _propose(self, requests: list[PendingRequest], commands: int, preface: Preface | None) -> None:
+        own: list[PendingRequest] = []
         if preface is not None:
             (first, *others), done = preface
-            requests = [_PrefaceRequest(first, done), *map(_PrefaceRequest, others), *requests]
-        owners = by_group(requests)
+            own = [PendingGroup(first, [], 2, lambda *_: done()), *(PendingGroup(group, [], 2) for group in others)]
+        owners = by_group(own + requests)
         entry = b"".join([self.header(), *encode_groups(owners)])
         self._machine.prepare(entry, owners)
         self._in_flight += 1
         self._in_flight_bytes += len(entry)
         self._proposed_at = now = self._account.monotonic()
-        self._replicator.propose(entry, partial(self.applied, owners, entry, now))
+        self._replicator.propose(entry, partial(self.applied, owners, len(own), entry, now))
         self._metrics.observe_batch(commands, len(entry))
 
     def applied(
-        self, owners: list[list[PendingRequest]], entry: bytes, started: float, results: Any, error: RaftKVError | None
+        self,
+        owners: list[list[PendingRequest]],
+        own: int,
+        entry: bytes,
+        started: float,
+        results: Any,
+        error: RaftKVError | None,
     ) -> None:
         """Handle the outcome of a proposed log entry: complete or fail its requests in order, then schedule the next
-        proposal if more requests are queued.
+        proposal if more requests are queued. The first ``own`` requests are the :data:`Preface`.
         """
         self._machine.forget(entry)
         self._in_flight -= 1
         self._in_flight_bytes -= len(entry)
         if error is None:
-            for at, requests in compress(enumerate(owners), owners):
-                group = requests[0].group
-                is_batch = group is not None and group.kind == RUN
-                complete_group(requests, results[at : at + requests[0].count] if is_batch else results[at])
+            complete_entry(owners, results)
             for requests in filter(None, owners):
                 if requests[0].group is None:
                     self._account.record_requests(requests, started)
         else:
             requests = [request for group in owners for request in group]
             if error.definite and error.code == "CLUSTERDOWN":
-                while isinstance(requests[0], _PrefaceRequest):
-                    requests.pop(0).fail(error)
-                self._refused([unscreened(request) for request in requests])
+                for request in requests[:own]:
+                    request.fail(error)
+                self._refused([unscreened(request) for request in requests[own:]])
             else:
                 for request in requests:
                     request.fail(error)
@@ -299,17 +301,6 @@ class Proposer:
         self._waiting.clear()
         self._waiting_bytes = self._waiting_commands = 0
         return waiting
-
-
-class _PrefaceRequest(PendingGroup):
-    """A request that carries control commands, such as an eviction, at the start of a log entry. A :class:`Governor`
-    supplies the commands.
-    """
-
-    __slots__ = ()
-
-    def __init__(self, group: Group, done: Callable[[], None] = lambda: None) -> None:
-        super().__init__(group, [], 2, lambda _result, _error: done())
 
 
 def joins_previous(request: PendingRequest, size: int, machine: StateMachine) -> bool:

@@ -6,12 +6,12 @@ the others run. Other requests are not affected.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv.access.scripts import AS, unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command
-from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import BusyError, RaftKVError
 from raftkv.fast import scan, split_replies
 from raftkv.machine.batch import MODES, ORDER, PLAIN, RUN, TXN, WAITING, Group, commands_in, groups
 from raftkv.machine.blocked_clients import ASK
@@ -19,11 +19,11 @@ from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.required_versions import VersionRequirement, command_requirement, group_requirement
+from raftkv.machine.results import EncodedReplies, RowResults
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS, Decide, Prepare, decode_order
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.parser import parse_commands
-from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import PendingRequest
+from raftkv.server.client_state import PendingRequest, unreadable_response
 from raftkv.store.database.loads import too_much_cold_data
 from raftkv.versions import LATEST
 
@@ -150,7 +150,7 @@ def _without(request: PendingRequest, refused: dict[int, RaftKVError]) -> Pendin
         return request
     if len(refused) < request.count:
         return _Remainder(request, refused)
-    request.complete(list(refused.values()))
+    request.complete_values(list(refused.values()))
     return None
 
 
@@ -211,23 +211,26 @@ class _Remainder(PendingRequest):
     def proto(self) -> int:
         return self.whole.proto
 
+    @property
+    def max_reply_bytes(self) -> int:
+        return self.whole.max_reply_bytes
+
     def successors(self) -> Iterable[PendingRequest]:
         return self.whole.successors()
 
-    def complete(self, replies: Sequence[Reply]) -> None:
-        rest = iter(replies)
-        self.whole.complete(
-            [self._refused[at] if at in self._refused else next(rest) for at in range(self.whole.count)]
-        )
-
-    def complete_raw(self, replies: bytes) -> None:
-        parts = split_replies(replies, [1] * self.count)
-        if parts is None:
-            self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may have been applied"))
-            return
-        for index, error in self._refused.items():
-            parts.insert(index, encode(error, self.proto))
-        self.whole.complete_raw(b"".join(parts))
+    def complete(self, results: RowResults) -> None:
+        whole, (result,) = self.whole, results
+        replies, size, misses, errors = EncodedReplies(result, len(result)) if type(result) is bytes else result
+        if replies or not size:  # otherwise they were too large to keep
+            parts = split_replies(replies, [1] * self.count)
+            if parts is None:
+                self.fail(unreadable_response())
+                return
+            for index, error in self._refused.items():
+                parts.insert(index, encode(error, self.proto))
+            size = len(replies := b"".join(parts))
+        refusals = [(whole.commands[index], error) for index, error in self._refused.items()]
+        whole.complete([EncodedReplies(replies, size, misses, [*errors, *refusals])])
 
     def fail(self, error: RaftKVError) -> None:
         self.whole.fail(error)

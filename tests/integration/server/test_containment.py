@@ -479,7 +479,7 @@ def test_http(leader):
 
 @pytest.mark.parametrize(
     ("where", "target", "definite"),
-    [("http", "server.http_api.service:run", False), ("read", "machine.runner:Runner.run_request", True)],
+    [("http", "server.http_api.service:run", False), ("read", "machine.runner:Runner.run_rows", True)],
 )
 def test_the_data_api(leader, where, target, definite):
     with leader.bug(where, target):

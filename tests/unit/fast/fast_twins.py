@@ -12,7 +12,6 @@ import sys
 import time
 from array import array
 from random import Random
-from types import SimpleNamespace
 from typing import TYPE_CHECKING
 from unittest import mock
 
@@ -31,6 +30,7 @@ from raftkv.protocol.parser import parse_commands
 from raftkv.versions import LATEST
 from tests.differential.grammar import Group
 from tests.differential.groups import GROUPS
+from tests.unit.fake_requests import shared_request
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
@@ -169,10 +169,7 @@ class Twins:
 
     def run_rows(self, rows: list[list[list[bytes]]], proto: int, moment: int) -> None:
         """Run the commands as a shared batch, each row as if from another client."""
-        raw = [encode_commands(row) for row in rows]
-        shared = SimpleNamespace(
-            rows=raw, raw=b"".join(raw), sizes=[*map(len, rows)], proto=proto, max_reply_bytes=ROOM
-        )
+        shared = shared_request(rows, proto, ROOM)
         replies, misses = self.quick.runner.run_rows(self.now(self.quick, moment), shared)
         context = self.now(self.slow, moment)
         expected = [self.slow.runner.run(context, row) for row in rows]

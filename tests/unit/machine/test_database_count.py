@@ -17,7 +17,7 @@ from raftkv.machine.modes import modes_group
 from raftkv.machine.required_versions import group_requirement
 from raftkv.machine.shards.transfer import check_part, install_part, pack_slots
 from raftkv.machine.validation import validate_group
-from raftkv.server.client_state import complete_group
+from raftkv.server.client_state import complete_entry
 from raftkv.store.keyspace import Database
 from raftkv.store.slots import SLOTS
 from raftkv.versions import V9, V10
@@ -109,8 +109,8 @@ def test_a_logged_request_for_a_missing_database_fails_alone(collect_replies):
     assert results[1] == results[-1] == (b":1\r\n", b":1\r\n")  # so the session has not stored the error
     for error in (*results[0], *results[2:-2]):
         assert "database 16 does not exist" in str(error)
-        requests = [Mock(group=None), Mock(group=None)]
-        complete_group(requests, error)
+        requests = [Mock(group=None, count=1), Mock(group=None, count=1)]
+        complete_entry([requests], [error])
         assert [request.fail.call_args.args for request in requests] == [(error,)] * 2
 
 

@@ -64,13 +64,13 @@ def entry_of(stamp_ms, parts):
 class Sender:
     """A fake request that awaits the replies of one group, in RESP3."""
 
-    encoded = True
+    is_shared = False
     proto = 3
-    rows = None
+    group = parsed = None
     max_reply_bytes = 1 << 20
 
     def __init__(self, group, commands):
-        self.raw, self.database, self.count, self.parsed = group.data, group.database, len(commands), None
+        self.rows, self.sizes, self.database = [group.data], [len(commands)], group.database
 
 
 class Replica:
@@ -118,7 +118,7 @@ class Replica:
 def as_resp3(result):
     """Encode a result as a RESP3 client would receive it, for comparison."""
     if type(result) is PerRequestResults:
-        return b"".join(item.replies for item in result)
+        return b"".join(getattr(row, "replies", row) for (row,) in result)
     return encode_many(result, 3) if isinstance(result, list) else encode(result, 3)
 
 

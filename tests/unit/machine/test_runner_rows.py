@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,8 +10,8 @@ from raftkv.commands.registry import Context
 from raftkv.commands.scripts import runtime
 from raftkv.machine.results import EncodedReplies, encode_replies
 from raftkv.machine.runner import Runner
-from raftkv.protocol.encoder import encode_command
 from raftkv.store.keyspace import Keyspace
+from tests.unit.fake_requests import shared_request
 
 RESULTS = [
     *("1", "-2^62", "''", "nil", "true", "{}", "{1, 'a'}", "{1, false}", "{{1}}", "{ok = 'OK'}", "{{ok = 'OK'}}"),
@@ -28,8 +27,7 @@ def script(result: str) -> list[bytes]:
 
 
 def batch_of(commands: list[list[bytes]], proto: int, room: int) -> Any:
-    rows = [encode_command(argv) for argv in commands]
-    return SimpleNamespace(rows=rows, sizes=[1] * len(rows), raw=b"".join(rows), proto=proto, max_reply_bytes=room)
+    return shared_request([[argv] for argv in commands], proto, room)
 
 
 @pytest.mark.parametrize("proto", [2, 3])

@@ -198,8 +198,8 @@ def test_a_follower_refuses_in_place_of_an_older_leader(reply):
     class Forwarded(RecordingRequest):
         __slots__ = ()
 
-        def complete_raw(self, replies):
-            self.got.append(replies)
+        def complete(self, results):
+            self.got.append(results[0].replies)
 
     cluster, request = Cluster(n2=1, n3=4), Forwarded(list(map(to_argv, ("GET a", "SETBIT b 1 1", "GET c"))))
     assert cluster.versions.forwardable("n3", deque([(request, 9.0)])) == deque([(request, 9.0)])

@@ -11,6 +11,8 @@ import pytest
 
 from chaos.tier import MemoryEngine
 from raftkv.errors import InternalError, NoLeaderError
+from raftkv.machine.batch import TXN, Group
+from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.encoder import encode
 from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL
 from raftkv.server.reads import cold_reads
@@ -35,6 +37,8 @@ class Client:
 class Request(RecordingRequest):
     __slots__ = ("client",)
 
+    group = Group(TXN, 0, 0, b"")
+
     def __init__(self, *lines, client=None):
         super().__init__(*(line.encode().split() for line in lines))
         self.client = client
@@ -43,14 +47,15 @@ class Request(RecordingRequest):
 class Pipeline(Request):
     __slots__ = ("max_reply_bytes",)
 
-    encoded = True
+    group = None
 
     def __init__(self, *lines, room=1 << 20):
         super().__init__(*lines)
         self.max_reply_bytes = room
 
-    def complete_encoded(self, result):
-        self.got.append(result)
+    def complete(self, results):
+        (result,) = results
+        self.got.append(EncodedReplies(result, len(result)) if type(result) is bytes else result)
 
 
 class TieredWorld(World):

@@ -17,6 +17,7 @@ from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL, Consiste
 from raftkv.server.client_state.requests import PendingRequest
 from raftkv.server.reads.gates import Gates
 from raftkv.server.reads.reader import Readers
+from tests.unit.fake_requests import values_of
 
 
 class Node:
@@ -171,12 +172,14 @@ def test_no_read_sees_an_earlier_time_than_a_barrier_completed_before(barriers, 
 class RecordingRequest(PendingRequest):
     __slots__ = ("received",)
 
+    max_reply_bytes = 1 << 30
+
     def __init__(self, received, args):
         super().__init__([list(args)], None, 0)
         self.received = received
 
-    def complete(self, replies):
-        self.received += replies
+    def complete(self, results):
+        self.received += values_of(results)
 
     def fail(self, error):
         self.received.append(error)

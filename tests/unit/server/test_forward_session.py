@@ -11,7 +11,6 @@ from raftkv.errors import ApplyFailedError, NodeStoppedError, NoLeaderError, Pos
 from raftkv.machine.batch import ALARM, FORWARDED, TXN, WATCH, Group, WatchedKey, encode_group, groups, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
-from raftkv.machine.results import encode_replies
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.writes import Forwarder, Proposer, forward_receiver, forwarding
@@ -24,7 +23,6 @@ REQUEST_S = 5.0
 class Write(PendingRequest):
     """One pipeline of a connection. The connection is modelled as the list of its pending requests."""
 
-    encoded = True
     max_reply_bytes = 1 << 30
 
     def __init__(self, connection, *commands):
@@ -40,19 +38,13 @@ class Write(PendingRequest):
     def is_first(self):
         return self.connection[0] is self
 
-    def complete_raw(self, replies):
+    def complete(self, results):
         assert self.reply is None, "completed twice"
-        self.reply = replies
+        self.reply = getattr(results[0], "replies", results[0])
         self.connection.remove(self)
 
-    def complete_encoded(self, result):
-        self.complete_raw(result.replies)
-
-    def complete(self, replies):
-        self.complete_encoded(encode_replies(self.commands, replies, 2, self.max_reply_bytes))
-
     def fail(self, error):
-        self.complete_raw(error.code)
+        self.complete([error.code])
 
 
 class Node:
@@ -396,7 +388,7 @@ def test_an_entry_that_fails_and_is_replayed_completes_once(cluster, monkeypatch
         cluster.a.commit()
     b.machine.apply(1, cluster.log[0])
     with monkeypatch.context() as patch:
-        patch.setattr(b.machine.runner, "run_requests", None)
+        patch.setattr(b.machine.runner, "run_rows", None)
         with pytest.raises(ApplyFailedError):
             b.machine.apply(2, cluster.log[1])
     cluster.run_loop()

@@ -157,7 +157,7 @@ def assert_write_completes(follower, leader):
     follower.forwarder.submit(request)
     follower.run_loop()
     follower.deliver_to(leader)
-    leader.proposals.requests[0].complete([OK])
+    leader.proposals.requests[0].complete_values([OK])
     leader.run_loop()
     leader.deliver_to(follower)
     assert request.got == [b"+OK\r\n"]
@@ -179,7 +179,7 @@ def test_a_write_fails_when_its_leader_was_replaced_and_is_silent():
     [error] = request.got
     assert isinstance(error, UnknownOutcomeError)
     leader.forwarder.on_message("f", follower.raft.sent[0][1])
-    leader.proposals.requests[0].complete([OK])
+    leader.proposals.requests[0].complete_values([OK])
     leader.run_loop()
     leader.deliver_to(follower)
     assert request.got == [error], "a late response is ignored"
@@ -194,7 +194,7 @@ def test_a_deposed_leader_that_is_reachable_is_awaited():
     follower.forwarder.step()
     assert request.got == []
     follower.deliver_to(leader)
-    leader.proposals.requests[0].complete([OK])
+    leader.proposals.requests[0].complete_values([OK])
     leader.run_loop()
     leader.deliver_to(follower)
     assert request.got == [b"+OK\r\n"]
@@ -237,7 +237,7 @@ def test_a_deposed_leader_returns_a_forwarded_write_to_its_origin():
     follower.raft.leader_id = "n"
     follower.forwarder.retry()
     follower.deliver_to(new)
-    new.proposals.requests[0].complete([OK])
+    new.proposals.requests[0].complete_values([OK])
     new.proposals.requests[1].complete([(b"+OK\r\n", b"+OK\r\n")])
     new.run_loop()
     new.deliver_to(follower)
@@ -256,7 +256,7 @@ def test_a_response_to_an_earlier_incarnation_is_ignored():
     request = RecordingRequest()
     restarted.forwarder.submit(request)
     restarted.run_loop()
-    leader.proposals.requests[0].complete([OK])
+    leader.proposals.requests[0].complete_values([OK])
     leader.run_loop()
     leader.deliver_to(restarted)
     assert not request.got, "its own request has not even reached the leader"

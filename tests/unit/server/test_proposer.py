@@ -29,6 +29,7 @@ from raftkv.server.writes.proposer import (
     tick_group,
 )
 from raftkv.versions import LATEST
+from tests.unit.fake_requests import values_of
 
 WALL_MS = 1_700_000_000_000
 
@@ -38,13 +39,15 @@ class RecordingRequest(PendingRequest):
 
     __slots__ = ("got", "outcomes")
 
+    max_reply_bytes = 1 << 30
+
     def __init__(self, commands, database=0, *, outcomes=None, raw=None):
         super().__init__([list(command) for command in commands], raw, database)
         self.got = []
         self.outcomes = outcomes if outcomes is not None else []
 
-    def complete(self, replies):
-        self.got.append(list(replies))
+    def complete(self, results):
+        self.got.append(values_of(results))
         self.outcomes.append(self)
 
     def fail(self, error):

@@ -19,12 +19,15 @@ from raftkv.server.reads.gates import Gates
 from raftkv.server.reads.reader import Reader
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes.proposer import tick_group
+from tests.unit.fake_requests import values_of
 
 START_MS = 1_700_000_000_000
 
 
 class RecordingRequest(PendingRequest):
     __slots__ = ("behind", "got")
+
+    max_reply_bytes = 1 << 30
 
     def __init__(self, *commands, database=0):
         super().__init__([list(command) for command in commands], None, database)
@@ -34,8 +37,8 @@ class RecordingRequest(PendingRequest):
     def successors(self):
         return self.behind
 
-    def complete(self, replies):
-        self.got.append(list(replies))
+    def complete(self, results):
+        self.got.append(values_of(results))
 
     def fail(self, error):
         self.got.append(error)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,6 +17,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.store.key_filter import shortest_prefixes
 from raftkv.store.keyspace import Database
 from raftkv.versions import LATEST
+from tests.unit.fake_requests import shared_request
 
 needs_extension = pytest.mark.skipif(fast.FORM != "c", reason="the Python implementation has no fast path")
 WORDS = st.lists(st.sampled_from([b"a", b"b", b"\x00", b"\xff"]), max_size=4).map(b"".join)
@@ -54,8 +53,7 @@ class Filtered:
         self.apply(Group(TXN, 0, len(commands), encode_commands(commands)))
 
     def rows(self, commands):
-        rows = [encode_commands([argv]) for argv in commands]
-        batch = SimpleNamespace(rows=rows, sizes=[1] * len(rows), proto=2, max_reply_bytes=1 << 20)
+        batch = shared_request([[argv] for argv in commands])
         self.machine.runner.run_rows(Context(self.keyspace), batch)
 
     def sessions(self, commands):

@@ -120,8 +120,10 @@ class Host(FakeNode):
     def complete(self, *replies) -> None:
         """Complete the oldest request, and record it as the real read and write paths do."""
         request = self.requests.pop(0)
-        request.complete(replies)
-        if request.group is None:
+        if request.group is not None:
+            request.complete(replies)
+        else:
+            request.complete_values(replies)
             self.account.record_requests([request], self.clock.monotonic())
 
     def unblock(self, reply: bytes) -> None:

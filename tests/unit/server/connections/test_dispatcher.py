@@ -103,7 +103,7 @@ def test_a_command_that_waits_three_times_is_looked_up_once(node, peer):
     node.routing.pause_clients(node.clock.now + 60, writes_only=True)
     with registry_lookups() as callers:
         peer.send("SeT k v")
-        node.requests.pop().complete([b"v"])
+        node.requests.pop().complete_values([b"v"])
         node.access.set_up_to_date(True)
         node.acl_replicator.catch_up.call_args.args[0](None)
         assert not node.requests

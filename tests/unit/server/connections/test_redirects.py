@@ -12,7 +12,7 @@ from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Shard
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.client_state import SessionBatch, SharedBatch, by_group, complete_group, encode_groups
+from raftkv.server.client_state import SessionBatch, SharedBatch, by_group, complete_entry, encode_groups
 from raftkv.server.connections import Redirector
 from raftkv.server.handover import HandoverListener
 from raftkv.server.reads import Readers
@@ -75,11 +75,7 @@ class ShardHost(Host):
         self.machine.prepare(entry, owners)
         results = self.machine.apply(self.machine.index + 1, entry)
         self.machine.forget(entry)
-        if isinstance(owners[0][0], SessionBatch):
-            results = [results] * len(owners)
-        for requests, result in zip(owners, results, strict=True):
-            if requests:
-                complete_group(requests, result)
+        complete_entry(owners, results)
 
     def settle(self):
         while self.soon or self.requests:
