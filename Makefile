@@ -123,7 +123,7 @@ soak-python-unit: setup
 soak-python-processes: setup
 	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 tests/integration
 
-sanitize: $(TOOLS) ## test and fuzz the C extensions under AddressSanitizer and UndefinedBehaviorSanitizer (SCALE=1)
+sanitize: $(TOOLS) ## test and fuzz the C extension under AddressSanitizer and UndefinedBehaviorSanitizer (SCALE=1)
 	@SOAK_SCALE=$(SCALE) $(BIN)/python -m tests.sanitize
 
 frameworks: setup ## test task queues, caches and clients in seven languages across a leader crash; ARGS="-k celery" selects some
@@ -199,7 +199,7 @@ system-packages:
 # An environment of another Python version is replaced, because `venv` would keep its interpreter.
 # The stamp file lets later runs skip the installation until a prerequisite changes.
 INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --upgrade $(LOCK:%=--constraint %)
-$(INSTALLED): pyproject.toml $(LOCK) $(shell find raftkv persistence -name '*.[ch]')
+$(INSTALLED): pyproject.toml release/extension.py $(LOCK) $(shell find raftkv persistence -name '*.[ch]')
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("raftkv needs Python 3.11 or newer: PYTHON=...")'
 	@echo "installing into $(VENV)"
 	@if [ -e $(BIN)/python ] && [ "$$($(BIN)/python -V)" != "$$($(PYTHON) -V)" ]; then $(PYTHON) -m venv --clear $(VENV); fi
@@ -209,7 +209,7 @@ $(INSTALLED): pyproject.toml $(LOCK) $(shell find raftkv persistence -name '*.[c
 	@$(BIN)/python -m compileall -q raftkv persistence chaos
 	@touch $@
 
-# Installing the extra through raftkv itself would compile the C extensions again.
+# Installing the extra through raftkv itself would compile the C extension again.
 $(TOOLS): $(INSTALLED)
 	@echo "installing the development tools into $(VENV)"
 	@$(BIN)/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \

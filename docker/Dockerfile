@@ -35,13 +35,11 @@ RUN python3 -m venv /tools && /tools/bin/pip install -q --upgrade pip setuptools
 
 FROM dependencies AS build
 ARG PIP_CONSTRAINT=/src/locked.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
-# The imports fail the build if a C extension is missing. Otherwise raftkv would silently fall back to Python.
+# The build fails if the C extension is missing or cannot reach Lua. Otherwise raftkv would silently fall back to Python.
 COPY . .
 RUN /tools/bin/pip wheel -q --no-build-isolation --no-deps --wheel-dir /own . && \
     /tools/bin/pip --python /opt/raftkv/bin/python install -q --no-index --no-deps /own/* && \
-    /opt/raftkv/bin/python -I -c 'import importlib, tomllib; \
-      project = tomllib.load(open("pyproject.toml", "rb")); \
-      [importlib.import_module(extension["name"]) for extension in project["tool"]["setuptools"]["ext-modules"]]'
+    /opt/raftkv/bin/python -I -c 'from raftkv.scripting.native import EXTENSION; assert EXTENSION'
 
 FROM ${IMAGE}
 # The client address is set in a file, which has the lowest precedence. The HTTP address is a variable, because the health check reads it.

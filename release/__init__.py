@@ -1,1 +1,1 @@
-"""Builds the distributions of a release. This package is not installed."""
+"""Builds the C extension and the distributions of a release. This package is not installed."""

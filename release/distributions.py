@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 import zipfile
 from pathlib import Path
 from typing import Final
@@ -27,18 +26,11 @@ def build_server(source: Path, output: Path) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         _run_module("build", "--no-isolation", "--outdir", scratch, source)
         [wheel], [archive] = Path(scratch).glob("*.whl"), Path(scratch).glob("*.tar.gz")
-        if missing := missing_extensions(source, wheel):
-            sys.exit(f"{', '.join(missing)} did not compile: install a C compiler and the Python headers")
+        with zipfile.ZipFile(wheel) as files:  # the extension is optional, so setuptools omits it silently
+            if not any(name.endswith(".so") for name in files.namelist()):
+                sys.exit("the C extension did not compile: install a C compiler and the Python headers")
         _run_module("auditwheel", "repair", "--strip", "--wheel-dir", output, wheel)
         shutil.copy(archive, output)
-
-
-def missing_extensions(source: Path, wheel: Path) -> list[str]:
-    """Return the C extensions that are not in the wheel. They are optional, so setuptools omits them silently."""
-    declared = tomllib.loads((source / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]
-    with zipfile.ZipFile(wheel) as files:
-        built = {name.partition(".")[0].replace("/", ".") for name in files.namelist() if name.endswith(".so")}
-    return [extension["name"] for extension in declared["ext-modules"] if extension["name"] not in built]
 
 
 def build_client(source: Path, output: Path) -> None:

@@ -1,7 +1,7 @@
-"""``make sanitize``: tests and fuzzes the C extensions under AddressSanitizer and UndefinedBehaviorSanitizer.
+"""``make sanitize``: tests and fuzzes the C extension under AddressSanitizer and UndefinedBehaviorSanitizer.
 
-Every extension in ``pyproject.toml`` is built in a copy of the packages that comes first on the import path, so the
-normal build stays as it is. The first invalid access aborts the run with a stack trace.
+The extension is built in a copy of the packages that comes first on the import path, so the normal build stays as it
+is. The first invalid access aborts the run with a stack trace.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import subprocess
 import sys
 import sysconfig
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.repetition import scaled
@@ -20,9 +21,12 @@ from tests.repetition import scaled
 ROOT = Path(__file__).resolve().parents[1]
 BUILD = ROOT / "build" / "sanitize"
 SETUPTOOLS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]
-EXTENSIONS = SETUPTOOLS["ext-modules"]
+[EXTENSION] = SETUPTOOLS["ext-modules"]
+BUILT = BUILD / (EXTENSION["name"].replace(".", "/") + sysconfig.get_config_var("EXT_SUFFIX"))
 FLAGS = ["-O1", "-g", "-fno-omit-frame-pointer", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
-OTHER_TESTS = [
+TESTS = [
+    "tests/unit/fast",
+    "tests/unit/scripting",
     "tests/unit/protocol",
     "tests/unit/consensus/test_messages.py",
     "tests/unit/store/test_cold.py",
@@ -40,15 +44,10 @@ OTHER_TESTS = [
     "tests/unit/commands/test_streams.py",
     "tests/unit/commands/test_timeseries.py",
 ]
-"""Tests of C code outside the folders that mirror the extensions' packages."""
 FUZZ_S = 30
 FUZZ_COMMANDS = 40_000
 TIERED_COMMANDS = 2000
 """The fuzzer's default modes have no cold values, and the mode that has them is much slower."""
-
-
-def built(extension):
-    return BUILD / (extension["name"].replace(".", "/") + sysconfig.get_config_var("EXT_SUFFIX"))
 
 
 def run(*words, env=None):
@@ -57,20 +56,22 @@ def run(*words, env=None):
         sys.exit(f"sanitize: the last command failed with status {status}")
 
 
+def compile_file(source):
+    include, output = sysconfig.get_path("include"), source.with_suffix(".o")
+    flags = ["-fPIC", *EXTENSION["extra-compile-args"], *FLAGS, "-Werror=implicit-function-declaration"]
+    subprocess.run(["gcc", *flags, f"-I{include}", "-c", source, "-o", output], check=True)
+    return output
+
+
 def build():
     shutil.rmtree(BUILD, ignore_errors=True)
     for pattern in SETUPTOOLS["packages"]["find"]["include"]:
         package = pattern.removesuffix("*")
         shutil.copytree(ROOT / package, BUILD / package, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
-    for extension in EXTENSIONS:
-        includes = [sysconfig.get_path("include"), *extension.get("include-dirs", ())]
-        run(
-            *("gcc", "-shared", "-fPIC", *extension.get("extra-compile-args", ()), *FLAGS),
-            *(f"-I{folder}" for folder in includes),
-            *(*extension["sources"], "-o", built(extension)),
-            *(f"-l{name}" for name in extension.get("libraries", ())),
-            *extension.get("extra-link-args", ()),
-        )
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        objects = pool.map(compile_file, [file for pattern in EXTENSION["sources"] for file in BUILD.glob(pattern)])
+    libraries = [f"-l{name}" for name in EXTENSION["libraries"]]
+    subprocess.run(["gcc", "-shared", *FLAGS, *objects, *libraries, "-o", BUILT], check=True)
 
 
 def library(name):
@@ -97,13 +98,11 @@ def environment():
 def main():
     env = environment()
     build()
-    for extension in EXTENSIONS:  # otherwise everything below could pass on the Python implementation
-        check = f"import {extension['name']} as found; assert found.__file__ == {str(built(extension))!r}"
-        run(sys.executable, "-c", check, env=env)
-    packages = {extension["name"].removeprefix("raftkv.").partition(".")[0] for extension in EXTENSIONS}
-    tests = [*sorted(Path("tests/unit", package) for package in packages), *OTHER_TESTS]
+    # Otherwise everything below could pass on the Python implementation.
+    check = f"from raftkv.scripting.native import EXTENSION; assert EXTENSION.__file__ == {str(BUILT)!r}"
+    run(sys.executable, "-c", check, env=env)
     # Capturing the descriptors would lose the sanitizer's report when the process aborts.
-    run(sys.executable, "-m", "pytest", "-q", "--capture=sys", "-o", "pythonpath=", *tests, env=env)
+    run(sys.executable, "-m", "pytest", "-q", "--capture=sys", "-o", "pythonpath=", *TESTS, env=env)
     seed = os.getpid()
     run(sys.executable, "-m", "tests.unit.fast.fast_twins", f"{scaled(FUZZ_S)}", f"{seed}", env=env)
     run(sys.executable, "-m", "raftkv", "fuzz", f"--seeds={seed}", f"--commands={scaled(FUZZ_COMMANDS)}", env=env)

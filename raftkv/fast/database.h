@@ -4,12 +4,10 @@
  * So every command checks first and changes afterwards, and writes a reply that might not fit before the change.
  *
  * Values are used as borrowed references, because nothing else changes the database during a call. */
-#ifndef RAFTKV_DATABASE_H
-#define RAFTKV_DATABASE_H
+#pragma once
 
 #include "expiry_index.h"
-#include "key_table.h"
-#include <stdint.h>
+#include "ledger.h"
 
 enum {
     ARGS_MAX = 24, /* per command, including its name */
@@ -128,78 +126,18 @@ static inline void note_changed(const Run *run, const Key *key)
 }
 
 /* Record that the container at the first key was changed in place. */
-static inline void note_container_changed(const Run *run, const Call *call)
-{
-    const Key *key = &call->key;
-    const Record *record = run->ledger ? keys_record(table_of_key(run, key), key) : NULL;
-    note_changed(run, key);
-    if (record)
-        ledger_changed(run->ledger, key->name.object, record_object(record));
-}
+void note_container_changed(const Run *run, const Call *call);
 
-/* Update the index after a key's deadline has changed. */
-static inline Outcome move_deadline(const Run *run, const Key *key, long long before, long long after)
-{
-    if (before == after)
-        return DONE;
-    return (!before || expiry_discard(run->order, before, key->name)) && (!after || expiry_add(run->order, after, key->name))
-               ? DONE
-               : FAILED;
-}
-
-static inline Outcome store(Run *run, const Key *key, Element value, long long at_ms)
-{
-    KeyTable *table = own_table(run->slots, run->base, key->slot);
-    KeyRow *row = table ? keys_find(table, key) : NULL;
-    long long before = row ? record_deadline(row->record) : 0, after = at_ms == KEEP_DEADLINE ? before : at_ms;
-    if (!table || !keys_put(table, row, key, value, after))
-        return FAILED;
-    run->size_change += !row;
-    note_changed(run, key);
-    if (run->ledger)
-        ledger_stored(run->ledger, key->name.object, value);
-    return move_deadline(run, key, before, after);
-}
+Outcome store(Run *run, const Key *key, Element value, long long at_ms);
 
 /* Change the deadline of a key that exists. */
-static Outcome set_deadline(const Run *run, const Key *key, long long at_ms)
-{
-    KeyTable *table = own_table(run->slots, run->base, key->slot);
-    KeyRow *row = table ? keys_find(table, key) : NULL;
-    long long before = row ? record_deadline(row->record) : 0;
-    if (!row || !keys_put(table, row, key, record_value(row->record), at_ms))
-        return FAILED;
-    note_changed(run, key);
-    return move_deadline(run, key, before, at_ms);
-}
+Outcome set_deadline(const Run *run, const Key *key, long long at_ms);
 
 /* Remove a key that exists. */
-static inline Outcome drop(Run *run, const Key *key)
-{
-    KeyTable *table = own_table(run->slots, run->base, key->slot);
-    KeyRow *row = table ? keys_find(table, key) : NULL;
-    long long before = row ? record_deadline(row->record) : 0;
-    if (!row)
-        return FAILED;
-    keys_remove(table, row);
-    run->size_change--;
-    note_changed(run, key);
-    if (run->ledger)
-        ledger_forget(run->ledger, key->name.object);
-    return move_deadline(run, key, before, 0);
-}
+Outcome drop(Run *run, const Key *key);
 
 /* Like lookup_typed(), but create an empty container for a missing key. The command must fill it. */
-static inline Outcome lookup_or_create(Run *run, const Call *call, void *type, PyObject **value)
-{
-    Outcome outcome = lookup_typed(run, call, type, value);
-    if (outcome == DONE && !*value) {
-        *value = PyObject_CallNoArgs(type);
-        outcome = *value ? store(run, &call->key, value_of_object(*value), 0) : FAILED;
-        Py_XDECREF(*value); /* the record holds a reference */
-    }
-    return outcome;
-}
+Outcome lookup_or_create(Run *run, const Call *call, void *type, PyObject **value);
 
 /* Record a removal from a container, and delete the key if no elements are `left`. */
 static inline Outcome after_removal(Run *run, const Call *call, Py_ssize_t left)
@@ -210,36 +148,12 @@ static inline Outcome after_removal(Run *run, const Call *call, Py_ssize_t left)
 
 /* ---------------------------------------------------------------- arguments and replies */
 /* Compare an argument with `upper`, ignoring case. `upper` must contain only letters and dots. */
-static inline int arg_equals(const Arg *word, const char *upper)
-{
-    Py_ssize_t size = (Py_ssize_t)strlen(upper);
-    if (word->size != size)
-        return 0;
-    for (Py_ssize_t i = 0; i < size; i++)
-        if (word->at[i] != upper[i] && word->at[i] != (upper[i] | 0x20))
-            return 0;
-    return 1;
-}
+int arg_equals(const Arg *word, const char *upper);
 
 enum { DIGITS_MAX = 18 }; /* any integer with this many digits fits into 64 bits */
 
 /* Parse an integer in canonical form with at most `digits` digits. */
-static inline int parse_integer(const char *at, Py_ssize_t size, int digits, long long *number)
-{
-    int negative = size > 0 && at[0] == '-';
-    long long found = 0;
-    at += negative;
-    size -= negative;
-    if (size < 1 || size > digits || (at[0] == '0' && (size > 1 || negative)))
-        return 0;
-    for (; size; size--, at++) {
-        if (*at < '0' || *at > '9')
-            return 0;
-        found = found * 10 + (*at - '0');
-    }
-    *number = negative ? -found : found;
-    return 1;
-}
+int parse_integer(const char *at, Py_ssize_t size, int digits, long long *number);
 
 static inline int number_in(const Arg *word, long long *number)
 {
@@ -267,5 +181,3 @@ static inline Outcome reply_string(Run *run, Element string)
 {
     return !string.at ? reply_nil(run) : put_bulk_element(&run->replies, string) ? DONE : FALLBACK;
 }
-
-#endif

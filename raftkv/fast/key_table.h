@@ -7,8 +7,7 @@
  * index of their positions. A removed row stays as a hole until the table is rebuilt.
  *
  * Like a dict, a table is tracked by the garbage collector only once it holds a value that could be part of a cycle. */
-#ifndef RAFTKV_KEY_TABLE_H
-#define RAFTKV_KEY_TABLE_H
+#pragma once
 
 #include "containers/elements.h"
 
@@ -44,52 +43,15 @@ typedef struct {
     int slot;
 } Key;
 
-static PyTypeObject *key_table_type; /* both extensions include this file; only _fast.c defines the type */
+extern PyTypeObject KeyTableType;
 
 /* ---------------------------------------------------------------- hashing */
-static uint16_t crc16_table[256]; /* CRC16/XMODEM, as in Redis Cluster */
-static Py_hash_t (*keyed_hash)(const void *, Py_ssize_t);
-
-static void hashing_init(void)
-{
-    for (int byte = 0; byte < 256; byte++) {
-        uint16_t crc = (uint16_t)(byte << 8);
-        for (int bit = 0; bit < 8; bit++)
-            crc = (uint16_t)(crc & 0x8000 ? (crc << 1) ^ 0x1021 : crc << 1);
-        crc16_table[byte] = crc;
-    }
-    keyed_hash = PyHash_GetFuncDef()->hash;
-}
+void hashing_init(void);
 
 /* Return the hash slot of a key. If the key has a non-empty hash tag {...}, only the first tag is hashed. */
-static inline int slot_of(const Arg *key)
-{
-    const char *at = key->at, *end = at + key->size, *open = memchr(at, '{', key->size);
-    uint16_t crc = 0;
-    if (open) {
-        const char *close = memchr(open + 1, '}', end - open - 1);
-        if (close && close > open + 1) {
-            at = open + 1;
-            end = close;
-        }
-    }
-    while (at < end)
-        crc = (uint16_t)(crc << 8) ^ crc16_table[(crc >> 8) ^ (uint8_t)*at++];
-    return crc & (SLOTS - 1);
-}
+int slot_of(const Arg *key);
 
-_Static_assert(Py_HASH_CUTOFF == 0, "name_hash() must equal the hash that bytes objects cache");
-
-static inline uint32_t name_hash(const char *at, Py_ssize_t size)
-{
-    Py_hash_t hash = size ? keyed_hash(at, size) : 0;
-    return (uint32_t)(hash == -1 ? -2 : hash);
-}
-
-static inline Key key_of_arg(const Arg *word)
-{
-    return (Key){element_of_arg(word), name_hash(word->at, word->size), slot_of(word)};
-}
+Key key_of_arg(const Arg *word);
 
 /* For a table that is already known. */
 static inline Key key_without_slot(PyObject *bytes)
@@ -104,8 +66,8 @@ static inline Key key_of_bytes(PyObject *bytes)
     return key;
 }
 
-/* ---------------------------------------------------------------- records
- * A value is an Element too. If it is no string, only its object is valid, and its size exceeds INLINE_MAX. */
+/* ---------------------------------------------------------------- records */
+/* A value is an Element too. If it is no string, only its object is valid, and its size exceeds INLINE_MAX. */
 static inline Element value_of_object(PyObject *object)
 {
     return PyBytes_CheckExact(object) ? element_of_bytes(object) : (Element){NULL, PY_SSIZE_T_MAX, object};
@@ -146,60 +108,16 @@ static inline long long record_deadline(const Record *record)
 static inline size_t size_once_encoded(Py_ssize_t size) { return 1 + (size > INLINE_MAX ? sizeof(PyObject *) : (size_t)size); }
 
 /* Return the memory of a key without a deadline, including its value if that is a string. */
-static inline long long key_memory(Element name, Element value)
-{
-    size_t size = allocated_bytes(sizeof(Record) + size_once_encoded(name.size) + size_once_encoded(value.size));
-    if (name.size > INLINE_MAX)
-        size += sized_string_bytes(name.size);
-    if (value.size > INLINE_MAX && is_string_value(value))
-        size += sized_string_bytes(value.size);
-    return (long long)size;
-}
-
-static Record *record_new(Element name, Element value, long long at_ms)
-{
-    size_t start = at_ms ? sizeof at_ms : 0, named = size_once_encoded(name.size);
-    Record *record = data_malloc(sizeof(Record) + start + named + size_once_encoded(value.size));
-    if (!record)
-        return (Record *)PyErr_NoMemory();
-    record->holders = 1;
-    record->expires = at_ms != 0;
-    if (at_ms)
-        memcpy(record->bytes, &at_ms, sizeof at_ms);
-    if (encode_element(record->bytes + start, name)) {
-        if (encode_element(record->bytes + start + named, value))
-            return record;
-        release_elements(record->bytes + start, named);
-    }
-    data_free(record);
-    return NULL;
-}
+long long key_memory(Element name, Element value);
 
 /* Freeing a value can run any code, so the caller's table must be consistent. */
-static inline void record_release(Record *record)
-{
-    const uint8_t *name = encoded_name(record);
-    PyObject *long_name, *value;
-    if (--record->holders)
-        return;
-    long_name = *name == REFERENCE ? reference_at(name) : NULL;
-    value = record_object(record);
-    data_free(record);
-    Py_XDECREF(long_name);
-    Py_XDECREF(value);
-}
+void record_release(Record *record);
 
 /* Return a record for one more table to hold, or NULL if memory runs out. */
-static inline Record *record_share(Record *record)
-{
-    if (record->holders == HOLDERS_MAX)
-        return record_new(record_name(record), record_value(record), record_deadline(record));
-    record->holders++;
-    return record;
-}
+Record *record_share(Record *record);
 
-/* ---------------------------------------------------------------- the index
- * A bucket holds the position of a row plus 1, or 0 if it is free. */
+/* ---------------------------------------------------------------- the index */
+/* A bucket holds the position of a row plus 1, or 0 if it is free. */
 static inline size_t bucket_bytes(uint32_t capacity) { return capacity <= UINT8_MAX ? 1 : capacity <= UINT16_MAX ? 2 : 4; }
 
 static inline size_t keys_bytes(const KeyTable *table)
@@ -207,73 +125,9 @@ static inline size_t keys_bytes(const KeyTable *table)
     return table->capacity ? table->capacity * sizeof(KeyRow) + (table->mask + (size_t)1) * bucket_bytes(table->capacity) : 0;
 }
 
-static inline void *keys_bucket(const KeyTable *table, uint32_t number)
-{
-    return (char *)(table->rows + table->capacity) + (number & table->mask) * bucket_bytes(table->capacity);
-}
-
-/* Return the row to which a bucket points, or NULL if the bucket is free. */
-static inline KeyRow *bucket_row(const KeyTable *table, uint32_t number)
-{
-    const void *bucket = keys_bucket(table, number);
-    size_t bytes = bucket_bytes(table->capacity);
-    uint32_t position = bytes == 1 ? *(const uint8_t *)bucket : bytes == 2 ? *(const uint16_t *)bucket : *(const uint32_t *)bucket;
-    return position ? &table->rows[position - 1] : NULL;
-}
-
-/* Append a row to a table with room for it. It reuses the bucket of a hole, so that a key which is set and deleted
- * again and again does not lengthen its probe. */
-static inline void append_row(KeyTable *table, KeyRow row)
-{
-    uint32_t number = row.hash;
-    for (const KeyRow *other; (other = bucket_row(table, number)) && other->record;)
-        number++;
-    table->rows[table->used++] = row;
-    if (bucket_bytes(table->capacity) == 1)
-        *(uint8_t *)keys_bucket(table, number) = (uint8_t)table->used;
-    else if (bucket_bytes(table->capacity) == 2)
-        *(uint16_t *)keys_bucket(table, number) = (uint16_t)table->used;
-    else
-        *(uint32_t *)keys_bucket(table, number) = table->used;
-}
-
-/* Drop the holes, and leave room for a quarter more keys. Return false, changing nothing, if memory runs out. */
-static int keys_rebuild(KeyTable *table)
-{
-    KeyTable built = {.capacity = table->count + table->count / 4 + 2, .mask = 3};
-    if (table->count > KEY_ROWS_MAX)
-        return 0;
-    while (built.mask < built.capacity + built.capacity / 2)
-        built.mask = 2 * built.mask + 1;
-    if (!(built.rows = data_malloc(keys_bytes(&built))))
-        return 0;
-    memset(keys_bucket(&built, 0), 0, keys_bytes(&built) - built.capacity * sizeof(KeyRow));
-    for (uint32_t at = 0; at < table->used; at++)
-        if (table->rows[at].record)
-            append_row(&built, table->rows[at]);
-    data_free(table->rows);
-    table->rows = built.rows;
-    table->used = built.used;
-    table->capacity = built.capacity;
-    table->mask = built.mask;
-    return 1;
-}
-
 /* ---------------------------------------------------------------- keys */
 /* The row is valid until the table changes. */
-static inline KeyRow *keys_find(const KeyTable *table, const Key *key)
-{
-    KeyRow *row;
-    if (!table->count)
-        return NULL;
-    for (uint32_t number = key->hash; (row = bucket_row(table, number)); number++)
-        if (row->hash == key->hash && row->record) {
-            Element name = record_name(row->record);
-            if (name.size == key->name.size && !memcmp(name.at, key->name.at, name.size))
-                return row;
-        }
-    return NULL;
-}
+KeyRow *keys_find(const KeyTable *table, const Key *key);
 
 static inline Record *keys_record(const KeyTable *table, const Key *key)
 {
@@ -281,142 +135,23 @@ static inline Record *keys_record(const KeyTable *table, const Key *key)
     return row ? row->record : NULL;
 }
 
-static inline int is_changeable(const KeyTable *table)
-{
-    if (table->is_frozen)
-        PyErr_SetString(PyExc_TypeError, "the table of unused slots cannot be changed");
-    return !table->is_frozen;
-}
-
 /* Store a record, whose reference moves in, at the `row` that keys_find() gave. Return false on an exception. */
-static inline int keys_adopt(KeyTable *table, KeyRow *row, uint32_t hash, Record *record)
-{
-    Record *old = row ? row->record : NULL;
-    PyObject *value;
-    if (!old && (!is_changeable(table) || (table->used == table->capacity && !keys_rebuild(table)))) {
-        record_release(record);
-        if (!PyErr_Occurred())
-            PyErr_NoMemory();
-        return 0;
-    }
-    if ((value = record_object(record)) && PyType_IS_GC(Py_TYPE(value)) && !PyObject_GC_IsTracked((PyObject *)table))
-        PyObject_GC_Track(table);
-    table->expiring += record->expires;
-    if (old) {
-        row->record = record;
-        table->expiring -= old->expires;
-        record_release(old);
-    } else {
-        append_row(table, (KeyRow){record, hash});
-        table->count++;
-    }
-    return 1;
-}
+int keys_adopt(KeyTable *table, KeyRow *row, uint32_t hash, Record *record);
 
 /* Like keys_adopt(), with a new record. The value may be part of the old one. */
-static inline int keys_put(KeyTable *table, KeyRow *row, const Key *key, Element value, long long at_ms)
-{
-    Record *record = record_new(row ? record_name(row->record) : key->name, value, at_ms);
-    return record && keys_adopt(table, row, key->hash, record);
-}
+int keys_put(KeyTable *table, KeyRow *row, const Key *key, Element value, long long at_ms);
 
-static inline void keys_remove(KeyTable *table, KeyRow *row)
-{
-    Record *record = row->record;
-    row->record = NULL;
-    table->expiring -= record->expires;
-    if (!--table->count) {
-        data_free(table->rows);
-        table->rows = NULL;
-        table->used = table->capacity = 0;
-    } else if (table->count < table->capacity / 4)
-        (void)keys_rebuild(table);
-    record_release(record);
-}
-
-static KeyTable *keys_new(void)
-{
-    KeyTable *table = PyObject_GC_New(KeyTable, key_table_type);
-    if (table)
-        memset(&table->rows, 0, sizeof *table - offsetof(KeyTable, rows));
-    return table;
-}
-
-static KeyTable *keys_copy(const KeyTable *table)
-{
-    KeyTable *copy = keys_new();
-    if (!copy || !table->count)
-        return copy;
-    if (!(copy->rows = data_malloc(keys_bytes(table)))) {
-        Py_DECREF(copy);
-        return (KeyTable *)PyErr_NoMemory();
-    }
-    memcpy(copy->rows, table->rows, keys_bytes(table));
-    for (KeyRow *row = copy->rows; copy->used < table->used; copy->used++, row++)
-        if (row->record && !(row->record = record_share(row->record))) {
-            Py_DECREF(copy);
-            return NULL;
-        }
-    copy->count = table->count;
-    copy->capacity = table->capacity;
-    copy->mask = table->mask;
-    copy->expiring = table->expiring;
-    if (PyObject_GC_IsTracked((PyObject *)table))
-        PyObject_GC_Track(copy);
-    return copy;
-}
+void keys_remove(KeyTable *table, KeyRow *row);
+KeyTable *keys_new(void);
+KeyTable *keys_copy(const KeyTable *table);
 
 /* ---------------------------------------------------------------- editing strings */
-/* Return a string's size, rounded up by at most an eighth. A string that grows in place is allocated with this size, so
- * that it moves only now and then. */
-static inline size_t roomy_size(size_t size)
-{
-    size_t step = GRAIN;
-    while (16 * step < size)
-        step *= 2;
-    return (size + step - 1) & ~(step - 1);
-}
-
-/* Lengthen, with zeros, a long string that only its record refers to. Return it, or NULL on an exception. */
-static PyObject *lengthen_in_place(Record *record, Py_ssize_t size)
-{
-    PyObject *string = record_object(record);
-    Py_ssize_t before = PyBytes_GET_SIZE(string);
-    if (!(string = PyObject_Realloc(string, roomy_size(offsetof(PyBytesObject, ob_sval) + size + 1))))
-        return PyErr_NoMemory();
-    Py_SET_SIZE(string, size);
-    memset(PyBytes_AS_STRING(string) + before, 0, size - before + 1);
-    memcpy((uint8_t *)encoded_value(record) + 1, &string, sizeof string);
-    return string;
-}
-
 /* Return a new reference to a string of at least `size` bytes that starts like the record's, and may be written to. It
  * is the record's own if nothing else (another table, a pending reply) refers to that. */
-static PyObject *writable_string(Record *record, Py_ssize_t size)
-{
-    Element old = record_value(record);
-    PyObject *created;
-    if (old.object && record->holders == 1 && Py_REFCNT(old.object) == 1 && size <= 2 * old.size)
-        return Py_XNewRef(size > old.size ? lengthen_in_place(record, size) : old.object);
-    /* Call bytes(n): it gets zero pages from the system, which cost nothing until they are touched. */
-    created = PyObject_CallFunction((PyObject *)&PyBytes_Type, "n", Py_MAX(size, old.size));
-    if (created)
-        memcpy(PyBytes_AS_STRING(created), old.at, old.size);
-    return created;
-}
+PyObject *writable_string(Record *record, Py_ssize_t size);
 
 /* Make a string from writable_string(), whose reference moves in, the value of its row. Return false on an exception. */
-static int commit_string(KeyTable *table, KeyRow *row, const Key *key, PyObject *string)
-{
-    int done = string == record_object(row->record) ||
-               keys_put(table, row, key, element_of_bytes(string), record_deadline(row->record));
-#pragma GCC diagnostic push
-#pragma GCC diagnostic ignored "-Wdeprecated-declarations" /* once ob_shash is removed, there is no cached hash to reset */
-    ((PyBytesObject *)string)->ob_shash = -1;
-#pragma GCC diagnostic pop
-    Py_DECREF(string);
-    return done;
-}
+int commit_string(KeyTable *table, KeyRow *row, const Key *key, PyObject *string);
 
 /* ---------------------------------------------------------------- the tables of a database */
 static inline int is_slot_list(PyObject *list) { return PyList_CheckExact(list) && PyList_GET_SIZE(list) == SLOTS; }
@@ -425,25 +160,7 @@ static inline KeyTable *table_in(PyObject *slots, int slot) { return (KeyTable *
 
 /* Return a slot's table, which is first replaced by a copy if it is frozen or the same as in `base`, which may be NULL.
  * This changes no key. Return NULL on an exception. */
-static inline KeyTable *own_table(PyObject *slots, PyObject *base, int slot)
-{
-    KeyTable *table = table_in(slots, slot);
-    if (!table->is_frozen && !(base && table == table_in(base, slot)))
-        return table;
-    table = keys_copy(table);
-    return table && !PyList_SetItem(slots, slot, (PyObject *)table) ? table : NULL;
-}
+KeyTable *own_table(PyObject *slots, PyObject *base, int slot);
 
 /* Prefetch one step further on the way to a record: 0 is the bucket, 1 the row and 2 the record. */
-static inline void keys_prefetch(const KeyTable *table, uint32_t hash, int step)
-{
-    const KeyRow *row;
-    if (!table->count)
-        return;
-    if (!step)
-        __builtin_prefetch(keys_bucket(table, hash));
-    else if ((row = bucket_row(table, hash)))
-        __builtin_prefetch(step == 1 ? (const void *)row : row->record);
-}
-
-#endif
+void keys_prefetch(const KeyTable *table, uint32_t hash, int step);

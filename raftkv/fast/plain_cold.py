@@ -1,4 +1,4 @@
-"""The stub that stands for a value on disk (:mod:`raftkv.store.cold`), in Python. ``cold.h`` is the C version."""
+"""The stub that stands for a value on disk (:mod:`raftkv.store.cold`), in Python. ``cold.c`` is the C version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Python equivalent of find_cold.h."""
+"""The Python equivalent of find_cold.c."""
 
 from __future__ import annotations
 

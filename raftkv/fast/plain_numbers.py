@@ -1,4 +1,4 @@
-"""Conversions of integers and geohashes for command handlers, in Python. ``numbers.h`` has them in C."""
+"""Conversions of integers and geohashes for command handlers, in Python. ``numbers.c`` has them in C."""
 
 from __future__ import annotations
 

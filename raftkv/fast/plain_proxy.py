@@ -1,4 +1,4 @@
-"""The proxy's hot functions in Python. They define the results of those in ``proxy.h``."""
+"""The proxy's hot functions in Python. They define the results of those in ``proxy.c``."""
 
 from __future__ import annotations
 

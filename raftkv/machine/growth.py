@@ -241,7 +241,7 @@ class GrowthLimit:
             context.runner, context.meter = runner, meter
 
     def _charge_arguments(self, context: Context, command: Command, argv: Argv) -> None:
-        """Count a script's command by its arguments. scripting/native/calls.h does the same."""
+        """Count a script's command by its arguments. scripting/native/calls.c does the same."""
         if takes_space(command):
             size = sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
             if command.keys == (1, 1, 1):

@@ -43,7 +43,7 @@ _INTEGER: Final = tuple(b":%d\r\n" % number for number in range(_CACHED))
 _SHORT_ITEMS: Final = 16
 _SHORT_BYTES: Final = 64 * 1024
 _SHAPES: Final = SetReply, Push, Pairs, NamedPairs, NilArray, Coordinate
-"""The classes that fast/replies.h can encode besides the built-in ones, in its order."""
+"""The classes that fast/replies.c can encode besides the built-in ones, in its order."""
 _ARRAY: Final = tuple(b"*%d\r\n" % count for count in range(_SHORT_ITEMS + 1))
 _LINE_BREAKS: Final = str.maketrans("\r\n", "  ")
 

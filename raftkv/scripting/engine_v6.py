@@ -11,17 +11,14 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from io import BytesIO
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.scripting.engine import BYTES_PER_STEP, LONG_BYTES, Charge, Engine, Limits, State
-from raftkv.scripting.native import install, replace_builtins
+from raftkv.scripting.native import Accelerator, install, replace_builtins
 from raftkv.scripting.program import AclCheck, Call, FastCosts, Log, OpenDatabase, Program
 from raftkv.scripting.values import CHARGE, ENDED, LIST, command_args, to_integer, to_lua
-
-if TYPE_CHECKING:
-    from raftkv.scripting.native._native import Accelerator
 
 _COMMAND_STEPS: Final = 370
 """With its arguments and reply, no command costs more than in version 5, where a short one costs 650 steps in all."""
@@ -135,7 +132,7 @@ class EngineV6(Engine):
 
     # ------------------------------------------------------------ called by Lua
     def _priced(self, run: Callable[..., Reply], *values: Any) -> tuple[Any, ...]:
-        """Call ``run`` for a command's reply, and return its price followed by the reply. native/calls.h does the same.
+        """Call ``run`` for a command's reply, and return its price followed by the reply. native/calls.c does the same.
 
         No local variable may hold a Lua object. A traceback can keep this frame alive, and the garbage collector could
         then free the object in another thread while the accelerator runs Lua, which it does without lupa's lock.

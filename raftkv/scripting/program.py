@@ -14,7 +14,7 @@ AclCheck = Callable[[list[bytes]], int | None]
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""
 OpenedDatabase = tuple[Any, tuple[Any, ...], Any, Any]
-"""What commands need to run in C (native/calls.h): the selected database, its parts, the permit of a restricted user or
+"""What commands need to run in C (native/calls.c): the selected database, its parts, the permit of a restricted user or
 None, and the growth meter or None.
 """
 OpenDatabase = Callable[[], OpenedDatabase | None]

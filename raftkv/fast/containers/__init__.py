@@ -1,6 +1,6 @@
 """The values of hashes, lists, sets and sorted sets. Import them from :mod:`raftkv.fast`.
 
-The C headers store their elements without a Python object each. The Python modules define what the C types do: they
+The C types store their elements without a Python object each. The Python modules define what those types do: they
 serve where the extension is not built, and as the model in tests. ``_fast.pyi`` lists what both offer.
 
 Streams, HyperLogLogs and JSON documents are Python objects. Only their inner loops are here, also in both languages:

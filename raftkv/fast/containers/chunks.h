@@ -1,23 +1,15 @@
 /* The structure behind lists: a ring of chunks, each with up to CHUNK_MAX encoded elements in one allocation.
  *
  * No chunk is empty. An index is reached from the nearer end. A change that fails for lack of memory changes no element. */
-#ifndef RAFTKV_CHUNKS_H
-#define RAFTKV_CHUNKS_H
+#pragma once
 
 #include "elements.h"
-
-enum { CHUNK_MAX = 64 };
 
 typedef struct {
     uint8_t count, is_linked;
     uint16_t size;
     uint8_t elements[];
 } Chunk;
-
-/* These precede a chunk in its allocation, except in a list that has never needed a second chunk. */
-typedef struct {
-    Chunk *previous, *next;
-} Links;
 
 typedef struct {
     PyObject_HEAD
@@ -32,57 +24,11 @@ typedef struct {
     size_t offset;
 } Spot;
 
-static inline Links *links_of(const Chunk *chunk) { return (Links *)chunk - 1; }
-
-static inline Chunk *next_chunk(Chunk *chunk) { return chunk->is_linked ? links_of(chunk)->next : chunk; }
-
-static inline Chunk *previous_chunk(Chunk *chunk) { return chunk->is_linked ? links_of(chunk)->previous : chunk; }
-
-static inline size_t links_bytes(int is_linked) { return is_linked ? sizeof(Links) : 0; }
-
-static inline char *chunk_block(Chunk *chunk) { return (char *)chunk - links_bytes(chunk->is_linked); }
-
-/* Return the bytes of a chunk's allocation up to an offset in its elements. */
-static inline size_t chunk_bytes(const Chunk *chunk, size_t offset) { return links_bytes(chunk->is_linked) + sizeof(Chunk) + offset; }
-
-static inline uint32_t chunk_grains(const Chunk *chunk) { return (uint32_t)whole_grains(block_bytes(chunk_bytes(chunk, chunk->size))); }
-
-static inline uint32_t referenced_grains(const uint8_t *run, size_t size) { return (uint32_t)(referenced_bytes(run, size) / GRAIN); }
+Chunk *next_chunk(Chunk *chunk);
 
 static inline size_t list_memory(const List *list) { return allocated_bytes(Py_TYPE(list)->tp_basicsize) + (size_t)list->grains * GRAIN; }
 
-/* ---------------------------------------------------------------- positions */
-static inline Spot spot_in(Chunk *chunk, size_t index)
-{
-    Spot spot = {chunk, 0};
-    while (index--)
-        spot.offset += encoded_size(chunk->elements + spot.offset);
-    return spot;
-}
-
-/* Return the chunk of an index, which must exist, and make the index relative to it. */
-static inline Chunk *chunk_of(const List *list, size_t *index)
-{
-    Chunk *chunk = list->head;
-    size_t first = list->count;
-    if (*index < list->count / 2) {
-        for (; *index >= chunk->count; chunk = next_chunk(chunk))
-            *index -= chunk->count;
-        return chunk;
-    }
-    while (first > *index) {
-        chunk = previous_chunk(chunk);
-        first -= chunk->count;
-    }
-    *index -= first;
-    return chunk;
-}
-
-static inline Spot list_seek(const List *list, size_t index)
-{
-    Chunk *chunk = chunk_of(list, &index);
-    return spot_in(chunk, index);
-}
+Spot list_seek(const List *list, size_t index);
 
 static inline uint8_t *spot_bytes(Spot spot) { return spot.chunk->elements + spot.offset; }
 
@@ -95,148 +41,14 @@ static inline Element list_next(Spot *spot)
     return decode_element(at);
 }
 
-/* ---------------------------------------------------------------- chunks */
-/* Make the neighbours of a chunk that is new or has moved point to it. */
-static inline void update_neighbours(Chunk *chunk, int is_alone)
-{
-    if (!chunk->is_linked)
-        return;
-    if (is_alone)
-        *links_of(chunk) = (Links){chunk, chunk};
-    links_of(links_of(chunk)->previous)->next = chunk;
-    links_of(links_of(chunk)->next)->previous = chunk;
-}
-
 /* Add a bytewise copy of a run as a new chunk after `previous`, which is NULL in an empty list. Otherwise both have
  * links. The caller counts its elements and their references. Return NULL if memory runs out. */
-static Chunk *add_chunk(List *list, Chunk *previous, int is_linked, const uint8_t *run, size_t size, size_t count)
-{
-    char *block = data_malloc(links_bytes(is_linked) + sizeof(Chunk) + size);
-    Chunk *chunk;
-    if (!block)
-        return (Chunk *)PyErr_NoMemory();
-    chunk = (Chunk *)(block + links_bytes(is_linked));
-    *chunk = (Chunk){(uint8_t)count, (uint8_t)is_linked, (uint16_t)size};
-    memcpy(chunk->elements, run, size);
-    if (previous)
-        *links_of(chunk) = (Links){previous, next_chunk(previous)};
-    else
-        list->head = chunk;
-    update_neighbours(chunk, !previous);
-    list->grains += chunk_grains(chunk);
-    return chunk;
-}
+Chunk *add_chunk(List *list, Chunk *previous, int is_linked, const uint8_t *run, size_t size, size_t count);
 
-/* Replace a list's only chunk by one with links. Return false if memory runs out. */
-static int add_links(List *list)
-{
-    Chunk *bare = list->head;
-    if (!add_chunk(list, NULL, 1, bare->elements, bare->size, bare->count))
-        return 0;
-    list->grains -= chunk_grains(bare);
-    data_free(bare);
-    return 1;
-}
-
-static void remove_chunk(List *list, Chunk *chunk)
-{
-    Chunk *previous = previous_chunk(chunk), *next = next_chunk(chunk);
-    if (next != chunk) {
-        links_of(previous)->next = next;
-        links_of(next)->previous = previous;
-    }
-    if (list->head == chunk)
-        list->head = next == chunk ? NULL : next;
-    list->count -= chunk->count;
-    list->grains -= chunk_grains(chunk) + referenced_grains(chunk->elements, chunk->size);
-    release_elements(chunk->elements, chunk->size);
-    data_free(chunk_block(chunk));
-}
-
-/* Like splice_elements(), at a spot, where the number of elements changes by `more`. Some element must remain. */
-static inline int splice_chunk(List *list, Spot spot, size_t removed, const uint8_t *with, size_t added, int more)
-{
-    Chunk *chunk = spot.chunk;
-    int is_head = list->head == chunk, is_alone = next_chunk(chunk) == chunk, is_linked = chunk->is_linked;
-    uint32_t before = chunk_grains(chunk) + referenced_grains(spot_bytes(spot), removed);
-    char *block = splice_elements(chunk_block(chunk), chunk_bytes(chunk, chunk->size), chunk_bytes(chunk, spot.offset), removed, with, added);
-    if (!block)
-        return 0;
-    chunk = (Chunk *)(block + links_bytes(is_linked));
-    update_neighbours(chunk, is_alone);
-    list->head = is_head ? chunk : list->head;
-    chunk->size = (uint16_t)(chunk->size - removed + added);
-    chunk->count = (uint8_t)(chunk->count + more);
-    list->count += more;
-    list->grains += chunk_grains(chunk) + referenced_grains(with, added) - before;
-    return 1;
-}
-
-/* Move the second half of a full chunk to a new one. Return false if memory runs out. */
-static int split_chunk(List *list, Chunk *chunk)
-{
-    Spot half = spot_in(chunk, CHUNK_MAX / 2);
-    size_t size = chunk->size - half.offset;
-    Chunk *added = add_chunk(list, chunk, 1, spot_bytes(half), size, CHUNK_MAX / 2);
-    if (!added)
-        return 0;
-    retain_elements(added->elements, size, 0);
-    list->count += CHUNK_MAX / 2;
-    list->grains += referenced_grains(added->elements, size);
-    return splice_chunk(list, half, size, NULL, 0, -CHUNK_MAX / 2);
-}
-
-/* ---------------------------------------------------------------- change */
-static inline int insert_encoded(List *list, size_t index, const uint8_t *encoded, size_t size)
-{
-    Chunk *chunk, *tail;
-    if (list->count == CHUNK_MAX && !list->head->is_linked && !add_links(list))
-        return 0;
-    chunk = list->head;
-    tail = chunk ? previous_chunk(chunk) : NULL;
-    if (index && index < list->count) {
-        size_t within = index;
-        chunk = chunk_of(list, &within);
-        return (chunk->count < CHUNK_MAX || split_chunk(list, chunk)) && splice_chunk(list, list_seek(list, index), 0, encoded, size, 1);
-    }
-    chunk = index ? tail : chunk;
-    if (chunk && chunk->count < CHUNK_MAX)
-        return splice_chunk(list, (Spot){chunk, index ? chunk->size : 0}, 0, encoded, size, 1);
-    if (!(chunk = add_chunk(list, tail, tail != NULL, encoded, size, 1)))
-        return 0;
-    list->head = index ? list->head : chunk;
-    list->count++;
-    list->grains += referenced_grains(encoded, size);
-    return 1;
-}
+void remove_chunk(List *list, Chunk *chunk);
 
 /* Insert before an index, which may be the length. Return false if memory runs out. */
-static int list_insert(List *list, size_t index, Element element)
-{
-    uint8_t encoded[ENCODED_MAX];
-    size_t size = list->count < UINT32_MAX ? encode_element(encoded, element) : (PyErr_NoMemory(), 0);
-    if (size && insert_encoded(list, index, encoded, size))
-        return 1;
-    release_elements(encoded, size);
-    return 0;
-}
+int list_insert(List *list, size_t index, Element element);
 
-static inline int list_replace(List *list, Spot spot, Element element)
-{
-    uint8_t encoded[ENCODED_MAX];
-    size_t size = encode_element(encoded, element);
-    if (size && splice_chunk(list, spot, encoded_size(spot_bytes(spot)), encoded, size, 0))
-        return 1;
-    release_elements(encoded, size);
-    return 0;
-}
-
-static void list_remove(List *list, Spot spot)
-{
-    if (spot.chunk->count == 1)
-        remove_chunk(list, spot.chunk);
-    else
-        (void)splice_chunk(list, spot, encoded_size(spot_bytes(spot)), NULL, 0, -1);
-}
-
-#endif
+int list_replace(List *list, Spot spot, Element element);
+void list_remove(List *list, Spot spot);

@@ -1,20 +1,30 @@
-/* The containers as commands in C see them. Both extensions include this file; only _fast.c defines the types. */
-#ifndef RAFTKV_CONTAINERS_H
-#define RAFTKV_CONTAINERS_H
+/* The containers as commands in C see them. */
+#pragma once
 
 #include "chunks.h"
 #include "table.h"
 
-static PyTypeObject *hash_type, *list_type, *set_type, *zset_type;
+extern PyTypeObject HashValueType, IndexedSetType, ListValueType, ScoresType, ZSetType;
 
 /* These are false for the subclasses that eventual databases use. */
 static inline int is_table(PyObject *value)
 {
-    return Py_IS_TYPE(value, hash_type) || Py_IS_TYPE(value, set_type) || Py_IS_TYPE(value, zset_type);
+    return Py_IS_TYPE(value, &HashValueType) || Py_IS_TYPE(value, &IndexedSetType) || Py_IS_TYPE(value, &ZSetType);
 }
 
-static inline int is_container(PyObject *value) { return is_table(value) || Py_IS_TYPE(value, list_type); }
+static inline int is_container(PyObject *value) { return is_table(value) || Py_IS_TYPE(value, &ListValueType); }
 
 static inline size_t container_memory(PyObject *value) { return is_table(value) ? table_memory((Table *)value) : list_memory((List *)value); }
 
-#endif
+/* ---------------------------------------------------------------- lazy_free.c */
+/* Called by the destructors, with either an indexed table or a list. The container ends up empty or unchanged, and a
+ * pending exception stays as it is. */
+void free_later_if_large(Table *table, List *list);
+
+/* ---------------------------------------------------------------- list_type.c */
+/* retain_elements() explains `detach`. */
+PyObject *copy_list(const List *source, int detach);
+
+/* ---------------------------------------------------------------- table_types.c */
+/* retain_elements() explains `detach`. */
+PyObject *copy_table(const Table *source, int detach);

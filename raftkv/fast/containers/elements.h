@@ -2,13 +2,10 @@
  *
  * A short string is its length byte and its bytes. A long one is the byte REFERENCE and a pointer to a bytes object,
  * so that an edit never moves it, and a reply that repeats it does not copy it. Encoded elements own their references. */
-#ifndef RAFTKV_ELEMENTS_H
-#define RAFTKV_ELEMENTS_H
+#pragma once
 
 #include "../resp.h"
 #include "slabs.h"
-#include <stddef.h>
-#include <stdint.h>
 
 enum {
     INLINE_MAX = 254,
@@ -80,30 +77,10 @@ static inline Element decode_element(const uint8_t *at)
 }
 
 /* Write at most ENCODED_MAX bytes. Return their number, or 0 if memory runs out. */
-static inline size_t encode_element(uint8_t *to, Element element)
-{
-    PyObject *object;
-    if (element.size <= INLINE_MAX) {
-        *to = (uint8_t)element.size;
-        memcpy(to + 1, element.at, element.size);
-        return 1 + element.size;
-    }
-    if (!(object = bytes_of_element(element)))
-        return 0;
-    *to = REFERENCE;
-    memcpy(to + 1, &object, sizeof object);
-    return 1 + sizeof object;
-}
+size_t encode_element(uint8_t *to, Element element);
 
 /* ---------------------------------------------------------------- runs of encoded elements */
-static inline size_t referenced_bytes(const uint8_t *run, size_t size)
-{
-    size_t total = 0;
-    for (size_t at = 0; at < size; at += encoded_size(run + at))
-        if (run[at] == REFERENCE)
-            total += string_bytes(reference_at(run + at));
-    return total;
-}
+size_t referenced_bytes(const uint8_t *run, size_t size);
 
 static inline void release_elements(const uint8_t *run, size_t size)
 {
@@ -114,33 +91,8 @@ static inline void release_elements(const uint8_t *run, size_t size)
 
 /* Give a bytewise copy of a run its own references. With `detach`, the long strings are copied too, as far as memory
  * allows, so that no reference count of the original changes. */
-static inline void retain_elements(uint8_t *run, size_t size, int detach)
-{
-    for (size_t at = 0; at < size; at += encoded_size(run + at))
-        if (run[at] == REFERENCE) {
-            Element shared = decode_element(run + at);
-            PyObject *own = detach ? PyBytes_FromStringAndSize(shared.at, shared.size) : NULL;
-            if (detach && !own)
-                PyErr_Clear();
-            own = own ? own : Py_NewRef(shared.object);
-            memcpy(run + at + 1, &own, sizeof own);
-        }
-}
+void retain_elements(uint8_t *run, size_t size, int detach);
 
 /* In an allocation of `size` bytes, replace the run of `removed` bytes at `offset` by the run `with`, whose references
  * move in. Return the allocation's new address. Only growth can fail: it returns NULL and changes nothing. */
-static inline void *splice_elements(void *block, size_t size, size_t offset, size_t removed, const uint8_t *with, size_t added)
-{
-    uint8_t *bytes = added > removed ? data_realloc(block, size - removed + added) : block, *shrunk;
-    if (!bytes)
-        return PyErr_NoMemory();
-    release_elements(bytes + offset, removed);
-    if (added != removed)
-        memmove(bytes + offset + added, bytes + offset + removed, size - offset - removed);
-    if (added)
-        memcpy(bytes + offset, with, added);
-    shrunk = added < removed ? data_realloc(bytes, size - removed + added) : NULL;
-    return shrunk ? shrunk : bytes;
-}
-
-#endif
+void *splice_elements(void *block, size_t size, size_t offset, size_t removed, const uint8_t *with, size_t added);

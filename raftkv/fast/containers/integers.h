@@ -1,31 +1,11 @@
 /* The rows of a small set whose members are all integers: an array of 2, 4 or 8 bytes each, like Redis' intset, but in
  * the order of the set. */
-#ifndef RAFTKV_INTEGERS_H
-#define RAFTKV_INTEGERS_H
+#pragma once
 
 #include "elements.h"
 
 /* Parse a 64-bit integer in canonical form. */
-static inline int is_integer(const Arg *word, int64_t *number)
-{
-    const char *at = word->at;
-    Py_ssize_t size = word->size;
-    int negative = size > 0 && at[0] == '-';
-    uint64_t found = 0;
-    at += negative;
-    size -= negative;
-    if (size < 1 || size > 19 || (at[0] == '0' && (size > 1 || negative)))
-        return 0;
-    for (; size; size--, at++) { /* 19 digits fit 64 bits without a sign */
-        if (*at < '0' || *at > '9')
-            return 0;
-        found = found * 10 + (uint64_t)(*at - '0');
-    }
-    if (found > (uint64_t)INT64_MAX + negative)
-        return 0;
-    *number = negative ? (int64_t)(0 - found) : (int64_t)found;
-    return 1;
-}
+int is_integer(const Arg *word, int64_t *number);
 
 static inline int width_of(int64_t number) { return number == (int16_t)number ? 2 : number == (int32_t)number ? 4 : 8; }
 
@@ -34,40 +14,12 @@ static inline int64_t integer_at(const uint8_t *at, int width)
     return width == 2 ? *(const int16_t *)at : width == 4 ? *(const int32_t *)at : *(const int64_t *)at;
 }
 
-static inline void set_integer(uint8_t *at, int width, int64_t number)
-{
-    int16_t two = (int16_t)number;
-    int32_t four = (int32_t)number;
-    if (width == 2)
-        memcpy(at, &two, sizeof two);
-    else if (width == 4)
-        memcpy(at, &four, sizeof four);
-    else
-        memcpy(at, &number, sizeof number);
-}
-
 /* Return where the array holds the integer that `name` spells, or NULL. */
-static inline uint8_t *find_integer(uint8_t *array, size_t size, int width, Element name)
-{
-    int64_t number;
-    if (is_integer(&(Arg){name.at, name.size}, &number))
-        for (size_t at = 0; at < size; at += width)
-            if (integer_at(array + at, width) == number)
-                return array + at;
-    return NULL;
-}
+uint8_t *find_integer(uint8_t *array, size_t size, int width, Element name);
 
 /* Append to an array of `count` integers of `width` bytes, which become `wider`. Return the array's new address, or
  * NULL, changing nothing, if memory runs out. */
-static inline uint8_t *append_integer(uint8_t *array, size_t count, int width, int wider, int64_t number)
-{
-    if (!(array = data_realloc(array, (count + 1) * wider)))
-        return (uint8_t *)PyErr_NoMemory();
-    set_integer(array + count * wider, wider, number);
-    while (wider != width && count--)
-        set_integer(array + count * wider, wider, integer_at(array + count * width, width));
-    return array;
-}
+uint8_t *append_integer(uint8_t *array, size_t count, int width, int wider, int64_t number);
 
 /* Move the last integer to `at`. Return the array's new address. */
 static inline uint8_t *remove_integer(uint8_t *array, size_t size, int width, uint8_t *at)
@@ -83,5 +35,3 @@ static inline const uint8_t *spell_integer(uint8_t to[LINE_MAX_BYTES], int64_t n
     to[0] = (uint8_t)(write_number((char *)to, ':', number) - 3); /* without the mark and the CRLF */
     return to;
 }
-
-#endif

@@ -1,7 +1,7 @@
 """Adds values to a parsed JSON document and takes them out, with their memory sizes in 64-bit CPython 3.11.
 
 Sizes are computed from lengths rather than measured, because replicas must agree regardless of their Python version and
-allocation history. ``json_trees.h`` has the same formulas.
+allocation history. ``json_trees.c`` has the same formulas.
 
 The objects of a document share their member names. ``names`` maps each name to the shared string, and ``uses`` to the
 number of members that have it.

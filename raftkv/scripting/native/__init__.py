@@ -1,6 +1,6 @@
-"""An optional C extension for scripts of cluster version 6 and later: ``redis.call`` of the most common commands,
-the arguments and flat replies of the others, ``cjson.encode``, ``cjson.decode``, ``cmsgpack.pack``, ``cmsgpack.unpack``, ``tonumber``, ``tostring``, the start of a
-script, and the allocator of the shared Lua state.
+"""The part of the optional C extension for scripts of cluster version 6 and later: ``redis.call`` of the most common
+commands, the arguments and flat replies of the others, ``cjson.encode``, ``cjson.decode``, ``cmsgpack.pack``,
+``cmsgpack.unpack``, ``tonumber``, ``tostring``, the start of a script, and the allocator of the shared Lua state.
 
 Replicas with and without the extension stay identical, including the point at which a script is stopped:
 
@@ -10,28 +10,60 @@ Replicas with and without the extension stay identical, including the point at w
 * Only the shared Lua state uses the extension, and that state never decides about memory (engine.py). The C codecs
   leave less garbage, and codec.h bounds the difference so that either all replicas collect it or none does.
 
-Like :mod:`raftkv.fast`, whose commands it runs, the extension is disabled by ``RAFTKV_FAST_PATH=python``.
+Scripts use the extension if :mod:`raftkv.fast` does, and if lupa exports Lua's C API.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib import import_module
 from os import fsencode
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
+
+from lupa import lua51
 
 from raftkv.fast import FORM
-from raftkv.scripting.program import FastCosts
+from raftkv.protocol.replies import Reply
+from raftkv.scripting.program import FastCosts, OpenDatabase, Program
 
-if TYPE_CHECKING:
-    from raftkv.scripting.native._native import Accelerator
+
+class Accelerator(Protocol):
+    """The C side of one shared Lua state (accelerator.c). Its owner must keep that state alive."""
+
+    def address(self) -> bytes:
+        """Return the first argument for the Lua function ``raftkv_install``."""
+
+    def run(
+        self,
+        positions: dict[Program, int],
+        add: Callable[[Program], int],
+        database: OpenDatabase,
+        handle: Callable[[list[bytes]], tuple[int, Reply]],
+        program: Program,
+        args: list[bytes],
+        count: int,
+        /,
+    ) -> Any:
+        """Call ``core.run_tables`` and return its results as lupa would, but a number or nested arrays as a reply.
+
+        The program's position in the table of compiled chunks comes from ``positions``, or else from ``add``.
+        ``handle`` runs a command that C does not, and returns its ``script_cost`` and its reply.
+        """
+
+    def detach(self) -> bytes:
+        """Hand the database back to Python, and return the journal of the commands that ran in C since the last call:
+        each reply in RESP2, followed by the command's ``script_cost`` as an integer reply.
+        """
+
+    def leave_commands(self) -> None:
+        """Leave all further commands of this run to Python."""
 
 
 def _load() -> ModuleType | None:
-    try:
-        return import_module("raftkv.scripting.native._native") if FORM == "c" else None
-    except ImportError:
-        return None
+    extension = import_module("raftkv.fast._fast") if FORM == "c" else None
+    bind_lua = getattr(extension, "bind_lua", None)  # a build of older sources may be left in a checkout
+    return extension if bind_lua and bind_lua(fsencode(lua51.__file__)) else None
 
 
 EXTENSION = _load()

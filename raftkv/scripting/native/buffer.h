@@ -1,7 +1,7 @@
 /* A growing byte buffer that needs no GIL. */
-#ifndef RAFTKV_BUFFER_H
-#define RAFTKV_BUFFER_H
+#pragma once
 
+#include "../../fast/objects.h"
 #include <stdlib.h>
 #include <string.h>
 
@@ -47,5 +47,3 @@ static inline void buffer_reset(Buffer *buffer)
     }
     buffer->size = 0;
 }
-
-#endif

@@ -3,12 +3,10 @@
  * The Lua files define each codec. The C form either gives the same result or declines the call, which it may do at any
  * point and for any reason. It never raises an error of its own. It is offered only calls that cost the script nothing
  * unless their text is longer than the allowance below permits (lua/version6/core.lua). */
-#ifndef RAFTKV_CODEC_H
-#define RAFTKV_CODEC_H
+#pragma once
 
 #include "buffer.h"
 #include "lua_api.h"
-#include "numbers.h"
 
 enum {
     NESTING_MAX = 64,
@@ -66,4 +64,10 @@ static inline int note_index(lua_State *L, double *most)
     return key >= 1 && key == floor(key);
 }
 
-#endif
+/* ---------------------------------------------------------------- json.c */
+int json_encode(Codec *codec);
+int json_decode(Codec *codec);
+
+/* ---------------------------------------------------------------- msgpack.c */
+int msgpack_pack(Codec *codec);
+int msgpack_unpack(Codec *codec);

@@ -2,11 +2,9 @@
  *
  * A function that allocates raises a Lua error, with longjmp, if memory runs out. So none is called while C holds the
  * GIL, a Python reference or memory that only a local variable points to. */
-#ifndef RAFTKV_LUA_API_H
-#define RAFTKV_LUA_API_H
+#pragma once
 
-#include <dlfcn.h>
-#include <stddef.h>
+#include "../../fast/objects.h"
 
 typedef struct lua_State lua_State;
 typedef int (*lua_CFunction)(lua_State *);
@@ -52,20 +50,13 @@ enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, 
     F(void *, touserdata, (lua_State *, int))                        \
     F(int, type, (lua_State *, int))
 
+typedef struct {
 #define DECLARE(result, name, parameters) result(*name) parameters;
-static struct {
     LUA_FUNCTIONS(DECLARE)
-} lua;
 #undef DECLARE
+} LuaApi;
 
-/* Find the functions in the shared object at `path`, which must be loaded. Return false if one is missing. */
-static int lua_resolve(const char *path)
-{
-    void *library = dlopen(path, RTLD_NOW | RTLD_NOLOAD);
-#define RESOLVE(result, name, parameters) &&(lua.name = (result(*) parameters)dlsym(library, "lua_" #name))
-    return library LUA_FUNCTIONS(RESOLVE);
-#undef RESOLVE
-}
+extern LuaApi lua;
 
 static inline void lua_pop(lua_State *L, int count) { lua.settop(L, -count - 1); }
 
@@ -78,5 +69,3 @@ static inline void lua_push_grown_array(lua_State *L, int count)
         size *= 2;
     lua.createtable(L, size, 0);
 }
-
-#endif

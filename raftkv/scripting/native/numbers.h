@@ -1,17 +1,10 @@
 /* Converts between numbers and text with the results of snprintf and strtod, which are slow, and calls those only for
  * unusual numbers. A formatting function writes at most NUMBER_BYTES and returns the length. */
-#ifndef RAFTKV_NUMBERS_H
-#define RAFTKV_NUMBERS_H
+#pragma once
 
-#include <math.h>
-#include <stdio.h>
-#include <stdlib.h>
+#include "../../fast/objects.h"
 
 enum { NUMBER_BYTES = 32, EXACT_DIGITS = 15 };
-
-static const double POWERS_OF_TEN[] = {
-    1, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16,
-};
 
 /* Return whether `number` is an integer whose magnitude is below `limit`, which is at most 2^63. */
 static inline int is_integer_below(double number, double limit)
@@ -19,93 +12,14 @@ static inline int is_integer_below(double number, double limit)
     return fabs(number) < limit && number == (double)(long long)number;
 }
 
-/* Format `number` / 10^`decimals`, without trailing zeros after the point. */
-static inline int format_decimal(char *text, long long number, int decimals)
-{
-    char digits[NUMBER_BYTES];
-    int count = 0, size = 0;
-    unsigned long long rest = number < 0 ? 0ULL - (unsigned long long)number : (unsigned long long)number;
-    for (; decimals && rest % 10 == 0; decimals--)
-        rest /= 10;
-    do
-        digits[count++] = (char)('0' + rest % 10);
-    while ((rest /= 10) || count <= decimals);
-    if (number < 0)
-        text[size++] = '-';
-    while (count) {
-        if (count == decimals)
-            text[size++] = '.';
-        text[size++] = digits[--count];
-    }
-    return size;
-}
-
 /* "%.14g", the format of tostring and cjson. */
-static int format_14_digits(char *text, double number)
-{
-    if (is_integer_below(number, 1e14) && (number != 0 || !signbit(number)))
-        return format_decimal(text, (long long)number, 0);
-    if (fabs(number) < 1e9) { /* most fractions have at most four decimals */
-        long long scaled = (long long)(number * 1e4 + (number < 0 ? -0.5 : 0.5));
-        if (scaled && (double)scaled / 1e4 == number)
-            return format_decimal(text, scaled, 4);
-    }
-    return snprintf(text, NUMBER_BYTES, "%.14g", number);
-}
+int format_14_digits(char *text, double number);
 
 /* "%.17g", the format of a command's arguments, except that -0 becomes 0. */
-static int format_17_digits(char *text, double number)
-{
-    double size = fabs(number);
-    if (is_integer_below(number, 1e17))
-        return format_decimal(text, (long long)number, 0);
-    if (size > 1 && size < 1e15) {
-        int exponent, decimals = 16;
-        unsigned __int128 exact = (unsigned long long)(frexp(size, &exponent) * 0x1p53);
-        int shift = 53 - exponent;
-        long long scaled;
-        while (size >= POWERS_OF_TEN[17 - decimals])
-            decimals--;
-        exact *= (unsigned long long)POWERS_OF_TEN[decimals];
-        scaled = (long long)((exact + (1ULL << (shift - 1)) - 1 + (exact >> shift & 1)) >> shift); /* ties to even */
-        return format_decimal(text, number < 0 ? -scaled : scaled, decimals);
-    }
-    return snprintf(text, NUMBER_BYTES, "%.17g", number);
-}
+int format_17_digits(char *text, double number);
 
 static inline int is_digit(int byte) { return byte >= '0' && byte <= '9'; }
 
-/* Skip digits, append them to `whole`, and return their count. */
-static inline size_t read_digits(const char **at, unsigned long long *whole)
-{
-    const char *start = *at;
-    for (; is_digit(**at); ++*at)
-        *whole = *whole * 10 + (unsigned)(**at - '0');
-    return (size_t)(*at - start);
-}
-
 /* Parse [-]digits[.digits] and an optional exponent in a text that ends with a zero byte. Return the end of the number,
  * or NULL. The caller rejects whatever could continue the number for strtod, such as the x of 0x10. */
-static const char *parse_decimal(const char *start, double *number)
-{
-    const char *at = start + (*start == '-');
-    unsigned long long whole = 0;
-    size_t digits = read_digits(&at, &whole), decimals = 0;
-    char *end;
-    if (!digits)
-        return NULL;
-    if (*at == '.') {
-        at++;
-        if (!(decimals = read_digits(&at, &whole)))
-            return NULL;
-    }
-    if ((*at | 0x20) == 'e' || digits + decimals > EXACT_DIGITS) {
-        *number = strtod(start, &end);
-        return end < at ? NULL : end;
-    }
-    *number = (double)whole / POWERS_OF_TEN[decimals]; /* both are exact, so the quotient is rounded correctly */
-    *number = *start == '-' ? -*number : *number;
-    return at;
-}
-
-#endif
+const char *parse_double(const char *start, double *number);

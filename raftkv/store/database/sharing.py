@@ -8,7 +8,7 @@ Whatever another database may hold too is in the base, so two identity tests tel
   commands edit a container first and report the change afterwards.
 
 Strings are immutable, except that ``patch`` edits one to which nothing else refers. The base holds a second reference.
-``fast/run.h`` applies the same rules.
+``fast/run.c`` applies the same rules.
 
 Replicas differ in what they share, for example after one has loaded a snapshot. No logged result may depend on it.
 """

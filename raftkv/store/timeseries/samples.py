@@ -19,7 +19,7 @@ Columns: TypeAlias = "tuple[array[int], array[float]]"
 """Timestamps in ascending order, and their values."""
 
 CHUNK_SAMPLES: Final = 1024
-"""The most samples in a chunk. ``fast/timeseries.h`` has the same number."""
+"""The most samples in a chunk. ``fast/timeseries.c`` has the same number."""
 SAMPLE_BYTES: Final = 16
 TIMESTAMP_MAX: Final = 2**63 - 1
 

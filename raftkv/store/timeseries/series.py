@@ -99,7 +99,7 @@ class TimeSeries:
         """The key of the series whose rule writes to this one."""
         self.tail: tuple[array[int], array[float], int] | None = None
         """The last chunk, and the highest timestamp for which a new newest sample needs nothing but appending to that
-        chunk. This is a cache, which ``fast/timeseries.h`` reads too. Any other change must reset it to None.
+        chunk. This is a cache, which ``fast/timeseries.c`` reads too. Any other change must reset it to None.
         """
 
     def __len__(self) -> int:

@@ -1,4 +1,4 @@
--- The first calls of cjson.encode and cjson.decode are free, so that native/json.h can run them (core.lua).
+-- The first calls of cjson.encode and cjson.decode are free, so that native/json.c can run them (core.lua).
 
 local cjson = real[core.G.cjson]
 local encode, decode = cjson.encode, cjson.decode

@@ -1,4 +1,4 @@
--- The first calls of cmsgpack.pack and cmsgpack.unpack with one value are free, so that native/msgpack.h can run them
+-- The first calls of cmsgpack.pack and cmsgpack.unpack with one value are free, so that native/msgpack.c can run them
 -- (core.lua).
 
 local pack = Pack.pack

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sysconfig
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -100,9 +98,20 @@ def pair() -> Pair:
 
 
 def test_a_built_extension_is_used() -> None:
-    built = Path(native.__file__).with_name("_native" + sysconfig.get_config_var("EXT_SUFFIX")).exists()
     state = Pair().fast.engine._shared_state()
-    assert (state.accelerator is not None) == (built and FORM == "c")
+    assert (state.accelerator is not None) == (FORM == "c")
+
+
+@needs_extension
+def test_scripts_do_without_the_extension_if_lua_is_not_exported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(native.lua51, "__file__", native.EXTENSION.__file__)  # a loaded library without Lua
+    assert native._load() is None
+
+
+@needs_extension
+def test_scripts_do_without_a_build_of_older_sources(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(native.EXTENSION, "bind_lua")
+    assert native._load() is None
 
 
 @needs_extension

@@ -1,0 +1,46 @@
+/* The functions and types that only Python uses. _fast.c puts them into the module. */
+#pragma once
+
+#include "objects.h"
+
+typedef PyObject *Function(PyObject *module, PyObject *args); /* METH_O or METH_VARARGS */
+typedef PyObject *FastFunction(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+typedef PyObject *KeywordFunction(PyObject *module, PyObject *const *args, Py_ssize_t nargs, PyObject *keywords);
+
+Function holds_cold_values;                               /* cold.c */
+Function adopt_json, release_json;                        /* containers/json_trees.c */
+Function set_lazy_queue;                                  /* containers/lazy_free.c */
+FastFunction raise_registers;                             /* containers/registers.c */
+Function count_registers;                                 /* containers/registers.c */
+Function use_slabs;                                       /* containers/slabs.c */
+Function count_rows_below;                                /* containers/sorted_rows.c */
+Function capture_strings, apply_strings;                  /* eventual.c */
+FastFunction find_cold;                                   /* find_cold.c */
+FastFunction read_frames;                                 /* frames.c */
+FastFunction read_groups;                                 /* groups.c */
+Function key_slot;                                        /* key_table_type.c */
+FastFunction weigh_key;                                   /* key_table_type.c */
+Function weigh;                                           /* ledger.c */
+Function stream_node;                                     /* listpacks.c */
+KeywordFunction parse_decimal;                            /* numbers.c */
+FastFunction interleave, within_bounds;                   /* numbers.c */
+Function decode_score;                                    /* numbers.c */
+FastFunction parse;                                       /* parse.c */
+FastFunction key_has_prefix;                              /* prefixes.c */
+Function split_by_shard, merge_replies, advance_replies;  /* proxy.c */
+Function split_replies, decode_scalars;                   /* replies.c */
+FastFunction encode_reply;                                /* replies.c */
+FastFunction run, run_each, run_sessions, delete_keys;    /* run.c */
+FastFunction scan, scan_groups;                           /* scan.c */
+Function seal_entries, unseal_entries;                    /* sealed_blocks.c */
+Function register_of;                                     /* sketches.c */
+FastFunction raise_sketch;                                /* sketches.c */
+Function read_sockets, write_replies;                     /* sockets.c */
+Function murmur;                                          /* values.c */
+FastFunction prefix_commands;                             /* scripting/native/accelerator.c */
+Function bind_lua;                                        /* scripting/native/lua_api.c */
+
+extern PyTypeObject GarbageType;                          /* containers/lazy_free.c */
+extern PyTypeObject KeyIteratorType;                      /* key_table_type.c */
+extern PyTypeObject ClientSocketType;                     /* sockets.c */
+extern PyTypeObject AcceleratorType;                      /* scripting/native/accelerator.c */

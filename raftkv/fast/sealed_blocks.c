@@ -1,0 +1,146 @@
+/* The compact form of a stream's full blocks. sealed_blocks.py documents the two functions.
+ *
+ * After the block's header and its oldest ID, each entry is a series of varints (LEB128): the milliseconds since the
+ * previous ID; the sequence number, or its increase within one millisecond; twice the number of strings, plus 1 for own
+ * field names; and the length of each string, followed by its bytes. */
+#include "module.h"
+#include "resp.h"
+#include "streams.h"
+
+enum { SEALED_HEAD_BYTES = HEAD_BYTES + ID_BYTES, VARINT_BYTES_MAX = 10 };
+
+static inline Id read_id(const char *at) { return (Id){read64(at), read64(at + 8)}; }
+
+static inline uint32_t trimmed_bytes(const char *head) { return read32(head + ID_BYTES + 8); }
+
+/* ---------------------------------------------------------------- seal */
+static inline char *put_varint(char *to, uint64_t number)
+{
+    for (; number > 127; number >>= 7)
+        *to++ = (char)(number | 128);
+    *to++ = (char)number;
+    return to;
+}
+
+/* Return the end of what was written, or NULL if unsealing would not give the same bytes. */
+static char *seal_into(char *to, const char *rows, Py_ssize_t live, const char *data, const char *end)
+{
+    const char *at = data, *row = rows + HEAD_BYTES;
+    Id before = read_id(row);
+    memcpy(to, rows, SEALED_HEAD_BYTES);
+    for (to += SEALED_HEAD_BYTES; live--; row += ROW_BYTES) {
+        Id id = read_id(row);
+        uint32_t offset = read32(row + ID_BYTES);
+        Py_ssize_t count = read_number(&at, end, '*', end - at);
+        Arg word;
+        if (count < 0)
+            return NULL;
+        to = put_varint(to, id.ms - before.ms);
+        to = put_varint(to, id.sequence - (id.ms == before.ms ? before.sequence : 0));
+        to = put_varint(to, 2 * (uint64_t)count + (offset >= OWN_FIELDS));
+        for (before = id; count--; to += word.size) {
+            if (!read_arg(&at, end, end - at, &word))
+                return NULL;
+            memcpy(to = put_varint(to, word.size), word.at, word.size);
+        }
+        if ((offset & ~OWN_FIELDS) != (uint64_t)trimmed_bytes(rows) + (at - data))
+            return NULL;
+    }
+    return at == end ? to : NULL;
+}
+
+PyObject *seal_entries(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *rows, *data, *sealed;
+    Py_ssize_t live, size;
+    char *buffer, *end;
+    if (!PyArg_ParseTuple(args, "YY", &rows, &data))
+        return NULL;
+    live = (PyByteArray_GET_SIZE(rows) - HEAD_BYTES) / ROW_BYTES;
+    size = PyByteArray_GET_SIZE(data);
+    if (live < 1 || HEAD_BYTES + live * ROW_BYTES != PyByteArray_GET_SIZE(rows))
+        Py_RETURN_NONE;
+    /* A count or length is shorter as a varint than in RESP. The result is copied, as shrinking it would leave a hole. */
+    if (!(buffer = PyMem_Malloc(SEALED_HEAD_BYTES + live * 2 * VARINT_BYTES_MAX + size)))
+        return PyErr_NoMemory();
+    end = seal_into(buffer, PyByteArray_AS_STRING(rows), live, PyByteArray_AS_STRING(data), PyByteArray_AS_STRING(data) + size);
+    sealed = end ? PyBytes_FromStringAndSize(buffer, end - buffer) : Py_NewRef(Py_None);
+    PyMem_Free(buffer);
+    return sealed;
+}
+
+/* ---------------------------------------------------------------- unseal */
+/* These return false if the input or the room for the output ends too early. */
+static inline int take_varint(const char **at, const char *end, uint64_t *number)
+{
+    *number = 0;
+    for (int shift = 0; *at < end && shift < 64; shift += 7) {
+        *number |= (uint64_t)(**at & 127) << shift;
+        if (!(*(*at)++ & 128))
+            return 1;
+    }
+    return 0;
+}
+
+static inline int put_line(char **to, const char *limit, char mark, uint64_t number)
+{
+    char spare[LINE_MAX_BYTES], *line = limit - *to >= LINE_MAX_BYTES ? *to : spare;
+    int size = number < 10 ? 4 : number < 100 ? 5 : write_number(line, mark, (long long)number);
+    if (number < 100) { /* the common case, without a loop */
+        line[0] = mark;
+        line[1] = (char)('0' + number / 10);
+        line[size - 3] = (char)('0' + number % 10);
+        memcpy(line + size - 2, "\r\n", 2);
+    }
+    if (size > limit - *to)
+        return 0;
+    if (line == spare)
+        memcpy(*to, spare, size);
+    *to += size;
+    return 1;
+}
+
+static int unseal_into(char *rows, Py_ssize_t live, char *data, const char *limit, const char *at, const char *end)
+{
+    char *to = data, *row = rows + HEAD_BYTES;
+    Id id = read_id(at + HEAD_BYTES);
+    memcpy(rows, at, HEAD_BYTES);
+    for (at += SEALED_HEAD_BYTES; live--; row += ROW_BYTES) {
+        uint64_t ms, sequence, strings, size;
+        if (!take_varint(&at, end, &ms) || !take_varint(&at, end, &sequence) || !take_varint(&at, end, &strings) ||
+            !put_line(&to, limit, '*', strings / 2))
+            return 0;
+        for (uint64_t left = strings / 2; left; left--, at += size, to += size + 2) {
+            if (!take_varint(&at, end, &size) || size > (uint64_t)(end - at) || !put_line(&to, limit, '$', size) ||
+                size + 2 > (uint64_t)(limit - to))
+                return 0;
+            memcpy(to, at, size);
+            memcpy(to + size, "\r\n", 2);
+        }
+        id = (Id){id.ms + ms, sequence + (ms ? 0 : id.sequence)};
+        write_id(row, id);
+        write_big(row + ID_BYTES, (trimmed_bytes(rows) + (to - data)) | (strings & 1 ? OWN_FIELDS : 0), 4);
+    }
+    return at == end && to == limit;
+}
+
+PyObject *unseal_entries(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *rows, *data, *pair = NULL;
+    const char *sealed;
+    Py_ssize_t size, rows_bytes, data_bytes;
+    if (!PyArg_ParseTuple(args, "y#nn", &sealed, &size, &rows_bytes, &data_bytes))
+        return NULL;
+    if (size < SEALED_HEAD_BYTES || rows_bytes < HEAD_BYTES || (rows_bytes - HEAD_BYTES) % ROW_BYTES || data_bytes < 0)
+        return PyErr_Format(PyExc_ValueError, "these are not the sizes of a block");
+    /* They start empty, because CPython 3.11 frees a bytearray uninitialized if it cannot allocate the buffer. */
+    data = (rows = bytearray_of(NULL, 0)) ? bytearray_of(NULL, 0) : NULL;
+    if (data && !PyByteArray_Resize(rows, rows_bytes) && !PyByteArray_Resize(data, data_bytes))
+        pair = unseal_into(PyByteArray_AS_STRING(rows), (rows_bytes - HEAD_BYTES) / ROW_BYTES, PyByteArray_AS_STRING(data),
+                           PyByteArray_AS_STRING(data) + data_bytes, sealed, sealed + size)
+                   ? PyTuple_Pack(2, rows, data)
+                   : PyErr_Format(PyExc_ValueError, "a sealed block of a stream is damaged");
+    Py_XDECREF(rows);
+    Py_XDECREF(data);
+    return pair;
+}

@@ -1,0 +1,296 @@
+#include "streams.h"
+#include "containers/integers.h"
+#include "handlers.h"
+
+static PyObject *stream_type;
+
+/* ---------------------------------------------------------------- listpack sizes (raftkv/store/listpack.py) */
+int integer_bytes(int64_t number)
+{
+    if (number >= 0 && number < 128)
+        return 2;
+    return number >= -4096 && number < 4096         ? 3
+           : number >= -32768 && number < 32768     ? 4
+           : number >= -8388608 && number < 8388608 ? 5
+           : number >= INT32_MIN && number <= INT32_MAX ? 6
+                                                        : 10;
+}
+
+static Py_ssize_t element_bytes(const Arg *word)
+{
+    int64_t number;
+    Py_ssize_t size = word->size;
+    if (is_integer(word, &number))
+        return integer_bytes(number);
+    size += size < 64 ? 1 : size < 4096 ? 2 : 5;
+    return size + (size < 128 ? 1 : size < 16383 ? 2 : size < 2097151 ? 3 : size < 268435455 ? 4 : 5);
+}
+
+/* ---------------------------------------------------------------- the last block */
+int open_block(PyObject *found, Block *block)
+{
+    if (!PyTuple_Check(found) || PyTuple_GET_SIZE(found) != BLOCK_PARTS)
+        return 0;
+    block->first = PyTuple_GET_ITEM(found, 0);
+    block->fields = PyTuple_GET_ITEM(found, 1);
+    block->rows = PyTuple_GET_ITEM(found, 2);
+    block->data = PyTuple_GET_ITEM(found, 3);
+    return PyTuple_CheckExact(block->fields) && PyByteArray_CheckExact(block->rows) && PyByteArray_CheckExact(block->data) &&
+           PyByteArray_GET_SIZE(block->rows) >= HEAD_BYTES;
+}
+
+/* The arguments of an entry: alternating fields and values. */
+typedef struct {
+    const Arg *argv;
+    int count, own; /* own: its field names differ from the block's */
+} Entry;
+
+static int has_own_fields(const Entry *entry, PyObject *fields)
+{
+    if (2 * PyTuple_GET_SIZE(fields) != entry->count)
+        return 1;
+    for (int i = 0; i < entry->count; i += 2) {
+        PyObject *field = PyTuple_GET_ITEM(fields, i / 2);
+        if (PyBytes_GET_SIZE(field) != entry->argv[i].size ||
+            memcmp(PyBytes_AS_STRING(field), entry->argv[i].at, entry->argv[i].size))
+            return 1;
+    }
+    return 0;
+}
+
+/* Return whether Redis would add the entry to this block (a stream node, in Redis) rather than start a new one. */
+static int has_room(const Entry *entry, const Block *block)
+{
+    const char *head = PyByteArray_AS_STRING(block->rows);
+    Py_ssize_t size = read32(head + ID_BYTES);
+    for (int i = 0; i < entry->count; i++)
+        size += entry->argv[i].size;
+    return read32(head + ID_BYTES + 4) < BLOCK_ENTRIES && size < BLOCK_BYTES;
+}
+
+/* Return the size of the entry in a listpack. */
+static uint32_t packed_bytes(const Entry *entry, const Block *block, Id id)
+{
+    const char *first = PyBytes_AS_STRING(block->first);
+    Py_ssize_t size = 2; /* flags */
+    for (int i = !entry->own; i < entry->count; i += 1 + !entry->own)
+        size += element_bytes(&entry->argv[i]);
+    size += integer_bytes((int64_t)(id.ms - read64(first))) + integer_bytes((int64_t)(id.sequence - read64(first + 8)));
+    size += entry->own ? integer_bytes(entry->count + 4) + integer_bytes(entry->count / 2)
+                       : integer_bytes(entry->count / 2 + 3);
+    return (uint32_t)size;
+}
+
+static PyObject *make_block(PyObject *like, PyObject *first, PyObject *fields, PyObject *rows, PyObject *data)
+{
+    PyObject *created = first && fields && rows && data
+                         ? PyObject_CallFunctionObjArgs((PyObject *)Py_TYPE(like), first, fields, rows, data, NULL)
+                         : NULL;
+    Py_XDECREF(first);
+    Py_XDECREF(fields);
+    Py_XDECREF(rows);
+    Py_XDECREF(data);
+    return created;
+}
+
+PyObject *bytearray_of(const char *from, Py_ssize_t size) { return PyByteArray_FromStringAndSize(from, size); }
+
+static PyObject *own_fields(const Entry *entry)
+{
+    PyObject *fields = PyTuple_New(entry->count / 2);
+    for (int i = 0; fields && i < entry->count; i += 2) {
+        PyObject *field = bytes_of(&entry->argv[i]);
+        if (field)
+            PyTuple_SET_ITEM(fields, i / 2, field);
+        else
+            Py_CLEAR(fields);
+    }
+    return fields;
+}
+
+/* Create an empty block with the field names of the entry that is about to be added. */
+static PyObject *begin_block(PyObject *last, const Block *before, const Entry *entry, Id id)
+{
+    char head[HEAD_BYTES] = {0};
+    Py_ssize_t size = 7 + 3 * 2 + integer_bytes(entry->count / 2); /* listpack frame, three integers, field count */
+    for (int i = 0; i < entry->count; i += 2)
+        size += element_bytes(&entry->argv[i]);
+    write_id(head, id);
+    write_big(head + ID_BYTES, (uint64_t)size, 4);
+    return make_block(last, PyBytes_FromStringAndSize(head, ID_BYTES),
+                      entry->own ? own_fields(entry) : Py_NewRef(before->fields), bytearray_of(head, HEAD_BYTES),
+                      bytearray_of(NULL, 0));
+}
+
+/* Seal the last block and start a new one. */
+static Outcome next_block(PyObject *blocks, Block *block, Entry *entry, Id id)
+{
+    Py_ssize_t place = PyList_GET_SIZE(blocks) - 1;
+    PyObject *last = PyList_GET_ITEM(blocks, place);
+    PyObject *created = begin_block(last, block, entry, id), *before = created ? PyObject_CallMethodNoArgs(last, name_sealed) : NULL;
+    Outcome outcome = before && !PyList_Append(blocks, created) ? DONE : FAILED;
+    if (outcome == DONE) {
+        open_block(created, block);
+        entry->own = 0;
+        PyList_SetItem(blocks, place, before); /* takes the reference, and cannot fail */
+    } else
+        Py_XDECREF(before);
+    Py_XDECREF(created);
+    return outcome;
+}
+
+static char *extend(PyObject *array, Py_ssize_t more)
+{
+    Py_ssize_t size = PyByteArray_GET_SIZE(array);
+    return PyByteArray_Resize(array, size + more) ? NULL : PyByteArray_AS_STRING(array) + size;
+}
+
+/* Return the start of an argument's RESP encoding in the input, including its length header. */
+static inline const char *begin_of(const Arg *word) { return word[-1].at + word[-1].size + 2; }
+
+static Outcome put_args(const Entry *entry, PyObject *data)
+{
+    char line[LINE_MAX_BYTES], *to;
+    const Arg *argv = entry->argv;
+    int step = entry->own ? 1 : 2, head = write_number(line, '*', entry->count / step);
+    Py_ssize_t size = head;
+    for (int i = step - 1; i < entry->count; i += step)
+        size += argv[i].at + argv[i].size + 2 - begin_of(&argv[i]);
+    if (!(to = extend(data, size)))
+        return FAILED;
+    memcpy(to, line, head);
+    to += head;
+    for (int i = step - 1; i < entry->count; i += step) {
+        size = argv[i].at + argv[i].size + 2 - begin_of(&argv[i]);
+        memcpy(to, begin_of(&argv[i]), size);
+        to += size;
+    }
+    return DONE;
+}
+
+static Outcome put_entry(const Entry *entry, const Block *block, Id id)
+{
+    char *row, *head;
+    if (put_args(entry, block->data) != DONE || !(row = extend(block->rows, ROW_BYTES)))
+        return FAILED;
+    head = PyByteArray_AS_STRING(block->rows);
+    write_id(row, id);
+    write_big(row + ID_BYTES,
+              (read32(head + ID_BYTES + 8) + (uint32_t)PyByteArray_GET_SIZE(block->data)) | (entry->own ? OWN_FIELDS : 0), 4);
+    write_id(head, id);
+    write_big(head + ID_BYTES, read32(head + ID_BYTES) + packed_bytes(entry, block, id), 4);
+    write_big(head + ID_BYTES + 4, read32(head + ID_BYTES + 4) + 1, 4);
+    return DONE;
+}
+
+/* ---------------------------------------------------------------- XADD */
+/* Parse XADD key [MAXLEN [= | ~] most] * ... and return the index of the star, or 0 for any other form. */
+static int star_of(const Call *call, long long *most, int *about)
+{
+    const Arg *argv = call->argv;
+    int at = 2;
+    *most = -1;
+    *about = 0;
+    if (arg_equals(&argv[at], "MAXLEN")) {
+        const Arg *sign = &argv[++at];
+        if (sign->size == 1 && (*sign->at == '~' || *sign->at == '=')) {
+            *about = *sign->at == '~';
+            at++;
+        }
+        if (at + 3 >= call->count || !number_in(&argv[at++], most) || *most < 0)
+            return 0;
+    }
+    return argv[at].size == 1 && *argv[at].at == '*' ? at : 0;
+}
+
+/* Return the number of entries of an open or a sealed block, or -1 for anything else. */
+static long long entries_in(PyObject *found)
+{
+    Block block;
+    if (open_block(found, &block))
+        return (PyByteArray_GET_SIZE(block.rows) - HEAD_BYTES) / ROW_BYTES;
+    return PyTuple_Check(found) && PyTuple_GET_SIZE(found) == SEALED_PARTS ? PyLong_AsLongLong(PyTuple_GET_ITEM(found, 2)) : -1;
+}
+
+/* Remove whole blocks from the front as long as at least `most` entries remain. */
+static Outcome trim(PyObject *blocks, char *numbers, long long most)
+{
+    long long length = (long long)read64(numbers + ID_BYTES), left = length;
+    Py_ssize_t gone = 0;
+    while (gone < PyList_GET_SIZE(blocks) && left > most) {
+        long long live = entries_in(PyList_GET_ITEM(blocks, gone));
+        if (live < 0 || left - live < most || length - left + live > TRIM_AT_ONCE)
+            break;
+        left -= live;
+        gone++;
+    }
+    write_big(numbers + ID_BYTES, (uint64_t)left, 8);
+    return !gone || !PyList_SetSlice(blocks, 0, gone, NULL) ? DONE : FAILED;
+}
+
+static Outcome reply_id(Run *run, Id id)
+{
+    char text[2 * LINE_MAX_BYTES];
+    int size = snprintf(text, sizeof text, "%llu-%llu", (unsigned long long)id.ms, (unsigned long long)id.sequence);
+    return put_string(&run->replies, text, size) ? DONE : FALLBACK;
+}
+
+int is_stream(PyObject *value)
+{
+    if (!stream_type) { /* imported lazily, because raftkv.store.stream imports this module */
+        PyObject *module = PyImport_ImportModule("raftkv.store.stream");
+        stream_type = module ? PyObject_GetAttrString(module, "Stream") : NULL;
+        Py_XDECREF(module);
+    }
+    return stream_type && is_type(value, stream_type);
+}
+
+/* Return the next ID after `before`, even if the clock is behind it. */
+static inline Id next_id(Id before, long long now_ms)
+{
+    return (uint64_t)now_ms > before.ms ? (Id){(uint64_t)now_ms, 0} : (Id){before.ms, before.sequence + 1};
+}
+
+/* Get the counters and blocks of the stream at the key. FALLBACK if it has no block. */
+static Outcome lookup_stream(const Run *run, const Call *call, char **numbers, PyObject **blocks)
+{
+    PyObject *stream, *counts;
+    Outcome outcome = find(run, call, &stream);
+    if (outcome != DONE || !stream || !is_stream(stream))
+        return FALLBACK;
+    counts = borrow_attr(stream, name_counts);
+    *blocks = borrow_attr(stream, name_blocks);
+    if (!counts || !*blocks || !PyByteArray_CheckExact(counts) || PyByteArray_GET_SIZE(counts) != COUNTS_BYTES ||
+        !PyList_CheckExact(*blocks) || !PyList_GET_SIZE(*blocks))
+        return FALLBACK;
+    *numbers = PyByteArray_AS_STRING(counts);
+    return DONE;
+}
+
+Outcome xadd(Run *run, const Call *call)
+{
+    PyObject *blocks;
+    Block block;
+    long long most;
+    char *numbers;
+    int about, star = star_of(call, &most, &about);
+    Entry entry = {call->argv + star + 1, call->count - star - 1, 0};
+    Id id;
+    if (!star || entry.count < 2 || entry.count % 2 || lookup_stream(run, call, &numbers, &blocks) != DONE ||
+        !open_block(PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block) ||
+        read64(numbers + 8) == UINT64_MAX || (most >= 0 && !about && (long long)read64(numbers + ID_BYTES) >= most))
+        return PyErr_Occurred() ? FAILED : FALLBACK;
+    id = next_id((Id){read64(numbers), read64(numbers + 8)}, run->now_ms);
+    if (reply_id(run, id) != DONE)
+        return FALLBACK;
+    entry.own = has_own_fields(&entry, block.fields);
+    if (!has_room(&entry, &block) && next_block(blocks, &block, &entry, id) != DONE)
+        return FAILED;
+    if (put_entry(&entry, &block, id) != DONE)
+        return FAILED;
+    write_id(numbers, id);
+    write_big(numbers + ID_BYTES, read64(numbers + ID_BYTES) + 1, 8);
+    write_big(numbers + ID_BYTES + 8, read64(numbers + ID_BYTES + 8) + 1, 8);
+    note_container_changed(run, call);
+    return most >= 0 && about ? trim(blocks, numbers, most) : DONE;
+}
