@@ -1,11 +1,12 @@
 """``make sanitize``: tests and fuzzes the C extension under AddressSanitizer and UndefinedBehaviorSanitizer.
 
 The extension is built in a copy of the packages that comes first on the import path, so the normal build stays as it
-is. The first invalid access aborts the run with a stack trace.
+is. The first invalid access aborts the run with a stack trace. ``--short`` takes about a minute.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import shlex
 import shutil
@@ -44,10 +45,20 @@ TESTS = [
     "tests/unit/commands/test_streams.py",
     "tests/unit/commands/test_timeseries.py",
 ]
+SHORT_TESTS = ["tests/unit/fast", "tests/unit/scripting/native"]
+SHORT_FUZZ_S = 5
 FUZZ_S = 30
 FUZZ_COMMANDS = 40_000
 TIERED_COMMANDS = 2000
 """The fuzzer's default modes have no cold values, and the mode that has them is much slower."""
+USE_SLABS = "from raftkv import fast; fast.use_slabs(True)"
+BLOCK = "import ctypes; values = [fast.ListValue() for _ in range(3)]; at, size = id(values[1]), fast.ListValue.__basicsize__"
+INVALID_READS = {
+    "an overflow": "ctypes.string_at(at, size + 1)",
+    "an underflow": "ctypes.string_at(at - 1, size)",
+    "a use after free": "del values[1]; values.append(fast.ListValue()); ctypes.string_at(at, size)",
+}
+"""Reads around a block whose neighbours are in use."""
 
 
 def run(*words, env=None):
@@ -67,7 +78,7 @@ def build():
     shutil.rmtree(BUILD, ignore_errors=True)
     for pattern in SETUPTOOLS["packages"]["find"]["include"]:
         package = pattern.removesuffix("*")
-        shutil.copytree(ROOT / package, BUILD / package, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+        shutil.copytree(ROOT / package, BUILD / package, ignore=shutil.ignore_patterns("*.so"))
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         objects = pool.map(compile_file, [file for pattern in EXTENSION["sources"] for file in BUILD.glob(pattern)])
     libraries = [f"-l{name}" for name in EXTENSION["libraries"]]
@@ -95,19 +106,41 @@ def environment():
     }
 
 
-def main():
-    env = environment()
-    build()
-    # Otherwise everything below could pass on the Python implementation.
+def check_build(env):
+    """Exit unless the build is in use and the sanitizer sees inside its slabs. Otherwise a clean run proves nothing."""
     check = f"from raftkv.scripting.native import EXTENSION; assert EXTENSION.__file__ == {str(BUILT)!r}"
     run(sys.executable, "-c", check, env=env)
+    for name, read in INVALID_READS.items():
+        command = [sys.executable, "-c", f"{USE_SLABS}; {BLOCK}; {read}"]
+        report = subprocess.run(command, env=env, capture_output=True, text=True, check=False).stderr
+        if "AddressSanitizer: use-after-poison" not in report:
+            sys.exit(f"sanitize: {name} in a slab was not reported\n{report}")
+
+
+def fuzz(module, *arguments, env):
+    """Run a module with its data in slabs, as in a node. Most unit tests use Python's allocator."""
+    program = f"{USE_SLABS}; import runpy; runpy.run_module({module!r}, run_name='__main__')"
+    run(sys.executable, "-c", program, *arguments, env=env)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--short", action="store_true", help="run fewer tests, and fuzz briefly from a fixed seed")
+    short = parser.parse_args().short
+    env = environment()
+    build()
+    check_build(env)
+    tests = SHORT_TESTS if short else TESTS
     # Capturing the descriptors would lose the sanitizer's report when the process aborts.
-    run(sys.executable, "-m", "pytest", "-q", "--capture=sys", "-o", "pythonpath=", *TESTS, env=env)
+    run(sys.executable, "-m", "pytest", "-q", "--capture=sys", "-o", "pythonpath=", *tests, env=env)
+    if short:
+        fuzz("tests.unit.fast.fast_twins", f"{SHORT_FUZZ_S}", env=env)
+        return
     seed = os.getpid()
-    run(sys.executable, "-m", "tests.unit.fast.fast_twins", f"{scaled(FUZZ_S)}", f"{seed}", env=env)
-    run(sys.executable, "-m", "raftkv", "fuzz", f"--seeds={seed}", f"--commands={scaled(FUZZ_COMMANDS)}", env=env)
+    fuzz("tests.unit.fast.fast_twins", f"{scaled(FUZZ_S)}", f"{seed}", env=env)
+    fuzz("raftkv", "fuzz", f"--seeds={seed}", f"--commands={scaled(FUZZ_COMMANDS)}", env=env)
     tiered = ("--mode=tiered", "--length=1000", f"--commands={scaled(TIERED_COMMANDS)}")
-    run(sys.executable, "-m", "raftkv", "fuzz", f"--seeds={seed}", *tiered, env=env)
+    fuzz("raftkv", "fuzz", f"--seeds={seed}", *tiered, env=env)
 
 
 if __name__ == "__main__":

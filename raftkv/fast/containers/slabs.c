@@ -28,6 +28,38 @@ static struct {
     int is_on;
 } slabs;
 
+/* ---------------------------------------------------------------- AddressSanitizer */
+/* To the sanitizer a region is one valid mapping, so all but the headers and the requested bytes are poisoned. A redzone
+ * keeps an overflow from landing in the next block, and a quarantine keeps a freed block from being reused at once. */
+#ifdef __SANITIZE_ADDRESS__
+enum { REDZONE_BYTES = 16, QUARANTINE_BLOCKS = 4096 };
+
+static size_t usable_bytes(void *block, const Slab *slab)
+{
+    return (char *)__asan_region_is_poisoned(block, slab->size) - (char *)block;
+}
+
+/* Take a freed block, and return one that may be reused, or NULL. */
+static void *quarantine(void *block, const Slab *slab)
+{
+    static void *blocks[QUARANTINE_BLOCKS];
+    static size_t turn;
+    void **place = &blocks[turn++ % QUARANTINE_BLOCKS], *oldest = *place;
+    *(volatile char *)block = 0; /* reports a double free */
+    ASAN_POISON_MEMORY_REGION(block, slab->size);
+    *place = block;
+    return oldest;
+}
+#else
+enum { REDZONE_BYTES = 0 };
+
+static inline size_t usable_bytes(void *Py_UNUSED(block), const Slab *slab) { return slab->size; }
+#endif
+
+__attribute__((no_sanitize_address)) static inline void *next_freed(void **block) { return *block; }
+
+__attribute__((no_sanitize_address)) static inline void set_next_freed(void **block, void *next) { *block = next; }
+
 /* ---------------------------------------------------------------- slabs */
 static inline uint8_t **region_bitmap(uintptr_t region) { return &slabs.regions[region >> MAP_BITS]; }
 
@@ -92,7 +124,8 @@ static Slab *new_slab(size_t size)
         return NULL;
     slab = slabs.empty[--slabs.empty_count];
     slabs.idle -= slabs.idle > 0;
-    *slab = (Slab){.size = (uint16_t)size, .untouched = sizeof(Slab)};
+    *slab = (Slab){.size = (uint16_t)size, .untouched = sizeof(Slab) + REDZONE_BYTES};
+    ASAN_POISON_MEMORY_REGION(slab + 1, SLAB_BYTES - sizeof(Slab));
     open_slab(slab);
     return slab;
 }
@@ -116,13 +149,13 @@ inline size_t block_size(size_t size)
 
 inline void *data_malloc(size_t size)
 {
-    size_t rounded = size <= SLAB_BLOCK_MAX ? block_size(size) : 0;
+    size_t rounded = size && size <= SLAB_BLOCK_MAX - REDZONE_BYTES ? block_size(size + REDZONE_BYTES) : 0;
     Slab *slab;
     void *block;
     if (!slabs.is_on || !rounded || !((slab = slabs.open[rounded / SLAB_GRAIN]) || (slab = new_slab(rounded))))
         return PyObject_Malloc(size);
     if ((block = slab->freed)) {
-        slab->freed = *(void **)block;
+        slab->freed = next_freed(block);
     } else {
         block = (char *)slab + slab->untouched;
         slab->untouched += slab->size;
@@ -130,6 +163,7 @@ inline void *data_malloc(size_t size)
     slab->used++;
     if (is_full_slab(slab))
         close_slab(slab);
+    ASAN_UNPOISON_MEMORY_REGION(block, size);
     return block;
 }
 
@@ -140,9 +174,14 @@ inline void data_free(void *block)
         PyObject_Free(block);
         return;
     }
+#ifdef __SANITIZE_ADDRESS__
+    if (!(block = quarantine(block, slab)))
+        return;
+    slab = slab_of(block);
+#endif
     if (is_full_slab(slab))
         open_slab(slab);
-    *(void **)block = slab->freed;
+    set_next_freed(block, slab->freed);
     slab->freed = block;
     if (!--slab->used)
         retire_slab(slab);
@@ -154,10 +193,10 @@ inline void *data_realloc(void *block, size_t size)
     void *moved;
     if (!slab)
         return block ? PyObject_Realloc(block, size) : data_malloc(size);
-    if (size <= slab->size && 4 * size > 3 * (size_t)slab->size)
-        return block;
+    if (!REDZONE_BYTES && size <= slab->size && 4 * size > 3 * (size_t)slab->size)
+        return block; /* under the sanitizer a block always moves, which exposes stale pointers */
     if ((moved = data_malloc(size))) {
-        memcpy(moved, block, Py_MIN(size, slab->size));
+        memcpy(moved, block, Py_MIN(size, usable_bytes(block, slab)));
         data_free(block);
     }
     return moved;

@@ -4,8 +4,8 @@
  * use: an emptied node would keep two thirds of its memory. So a node keeps its data in slabs of their own, each with
  * blocks of one size, and gives every slab back to the system once it is empty.
  *
- * Until use_slabs() is called, and for larger blocks, these functions use Python's allocator, which tracemalloc and the
- * sanitizers can observe. The caller holds the GIL. */
+ * Until use_slabs() is called, and for larger blocks, these functions use Python's allocator, which tracemalloc can
+ * observe. The caller holds the GIL. */
 #pragma once
 
 #include "../objects.h"

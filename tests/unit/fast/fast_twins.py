@@ -369,8 +369,8 @@ def play_sockets(rng: Random) -> None:
 def main(seconds: float, seed: int) -> None:
     """Fuzz until ``seconds`` of CPU time have been used."""
     assert fast.FORM == "c"
-    rounds = 0
-    while time.process_time() < seconds:
+    rounds, end = 0, time.process_time() + seconds
+    while time.process_time() < end:
         rng, twins = Random(seed), Twins(counted=seed % 2 == 1)
         try:
             twins.play(rng, 30)
