@@ -46,6 +46,8 @@ def since(version: int) -> range:
     return range(version, 256)
 
 
+LUA_LOCKS: Final = since(V2)
+"""The lock scripts of redis-py run in Lua, even in a cluster that once ran them in Python."""
 MAXMEMORY: Final = since(V3)
 """The leader logs evictions."""
 MEMBER_CALLS: Final = since(V3)
@@ -64,6 +66,8 @@ SHARDING: Final = since(V7)
 """A group can be a shard. Before, a reply that looks like a slot's refusal is the error text of a script."""
 TIERING: Final = since(V8)
 """Values may be on disk. Before, the policy ``tier`` means ``noeviction``."""
+TIMED_WAKEUPS: Final = since(V8)
+"""The passing of time can serve a blocked command, as it does XREADGROUP with CLAIM."""
 SNAPSHOT_CODECS: Final = since(V8)
 """Members read snapshots in other codecs than zstd."""
 EXTENSIONS: Final = since(V9)

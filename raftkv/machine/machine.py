@@ -90,7 +90,7 @@ from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.extensions import extensions_of, sharding_veto
 from raftkv.store.keyspace import Keyspace
-from raftkv.versions import V1, V4, V8, V9
+from raftkv.versions import EXTENSIONS, LUA_LOCKS, REPAIR, TIMED_WAKEUPS, V1
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The largest reply that a session stores, as every replica encodes and keeps it. A larger one becomes an error."""
@@ -345,7 +345,7 @@ class StateMachine:
         context.out_of_memory, context.monitor, context.follow_ups = runner.full, self.monitor, runner
         if known is not None:
             context.on_caught_error = self.on_caught_error
-        context.native_locks = self.native_locks and self.cluster_version == V1
+        context.native_locks = self.native_locks and self.cluster_version not in LUA_LOCKS
         if runner.serve_blocked is not None and housekeeping:
             runner.serve_blocked(context)  # clients blocked on a key that has expired
         results = self._run_groups(context, found, known, needs_replies)
@@ -360,7 +360,7 @@ class StateMachine:
                 extension.end_entry(self.index)
                 if housekeeping:
                     extension.housekeep(self.index)
-        if version < V4 and housekeeping:
+        if version not in REPAIR and housekeeping:
             checksum = sum([component.checksum for component in self.components.values()])
             self.verifier.after_entry(self.index, self.blocked.checksum + checksum)
         if self.origins.local_results:
@@ -416,7 +416,7 @@ class StateMachine:
             self.watches.collect(now_ms)
         if self.blocked.by_origin and self.blocked.next_expiry_ms is not None:
             self.blocked.expire_timeouts(now_ms)
-            if self.cluster_version >= V8:
+            if self.cluster_version in TIMED_WAKEUPS:
                 self.blocked.wake(now_ms)
 
     def _apply_group(
@@ -526,7 +526,7 @@ class StateMachine:
             reply = self._apply_order(context, commands)
         elif group.kind != TXN:
             reply = self.runner.run(context, commands)[0]
-        elif context.version < V9 or not commands or commands[-1][0] != RESULT:
+        elif not commands or commands[-1][0] != RESULT or context.version not in EXTENSIONS:
             reply = run_transaction(self, context, group, commands)
         elif (reply := run_transaction(self, context, group, commands[:-1])) is NIL_ARRAY:
             return encode(reply, 2), encode(reply, 3)  # not stored: the node computes the transaction again

@@ -27,7 +27,7 @@ from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.encoder import encode_short
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.string_pool import StringPool
-from raftkv.versions import LATEST, V4
+from raftkv.versions import GROWTH_CEILING, LATEST
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
@@ -166,7 +166,7 @@ class Runner:
         else:
             if growth.grown > ceiling:
                 growth.admit(context, (argv,))
-            if self.observers or context.version < V4:
+            if self.observers or context.version not in GROWTH_CEILING:
                 reply = self._call(context, argv)
             elif argv[0] in growth.scripts:  # these two cases only save calls
                 reply = growth.measure_script(context, self._run, argv)
@@ -187,7 +187,7 @@ class Runner:
         growth = self.growth
         is_counted = (
             growth.ceiling is not None
-            and context.version >= V4
+            and context.version in GROWTH_CEILING
             and (context.meter is not None or argv[0] not in growth.untracked)
         )
         if not self.observers or context.keyspace.local:  # a local read changes nothing

@@ -18,7 +18,6 @@ from raftkv.protocol.sizes import exceeds
 from raftkv.server.client_state import PendingGroup, PendingRequest, by_group, complete_entry, encode_groups
 from raftkv.server.writes.forward_protocol import MESSAGE_BYTES, BatchId, Message, Rejection, Response, Send, wire_error
 from raftkv.server.writes.proposer import Proposer
-from raftkv.versions import FORWARDING_SESSIONS
 
 PROTOS: Final = frozenset({2, 3})
 """The RESP versions that a sender may use."""
@@ -47,7 +46,7 @@ class ForwardReceiver:
         self._responses: dict[str, list[Response]] = {}
         self.reply_bytes_max = REPLY_BYTES_MAX
 
-    def serve(self, peer: str, message: Message) -> None:
+    def serve(self, peer: str, message: Message, *, accepts_batches: bool) -> None:
         """Propose the requests of a message. Raises ProtocolError, and proposes none, if one is malformed."""
         if message.term != self._core.term or self._core.halted:
             # Meant for another term's leader. Running it now could reorder it with requests sent to a later leader.
@@ -57,7 +56,7 @@ class ForwardReceiver:
                 NoLeaderError("the leader changed while the command was being forwarded; nothing was done"),
             )
             return
-        if message.batch is not None and self._machine.cluster_version not in FORWARDING_SESSIONS:
+        if message.batch is not None and not accepts_batches:
             self._refuse(peer, message, NoLeaderError("the leader is still replaying its log; nothing was done"))
             return
         try:

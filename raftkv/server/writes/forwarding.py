@@ -360,7 +360,7 @@ class Forwarder(Component):
         if message.responses:
             self._on_responses(message.responses)
         if message.numbers:
-            self._receiver.serve(peer, message)
+            self._receiver.serve(peer, message, accepts_batches=self._machine.cluster_version in FORWARDING_SESSIONS)
 
     def _on_responses(self, responses: Sequence[Response]) -> None:
         refused: list[_Sent] = []
