@@ -19,6 +19,7 @@ from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, Unknow
 from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
+from raftkv.machine.batch import commands_in
 from raftkv.machine.growth import GrowthLimit
 from raftkv.machine.results import EncodedReplies, Requester, RowResults, encode_replies, new_replies
 from raftkv.machine.shards.guard import SlotGuard
@@ -282,7 +283,7 @@ class Runner:
         """
         context.db_index, parsed, is_shared = request.database, request.parsed, request.is_shared
         if request.group is not None:
-            values = self.run(context, parsed or ())
+            values = self.run(context, parsed or commands_in(request.group))
             return [values], values.count(None)
         if parsed and len(parsed) > GENERAL_PATH_MAX and not _SCRIPTS.issuperset(map(_NAME, parsed)):
             parsed = None

@@ -9,8 +9,8 @@ import pytest
 from raftkv import fast
 from raftkv.errors import UnknownOutcomeError
 from raftkv.fast.plain import SESSION, WRITE
-from raftkv.machine.batch import OPEN, Group, encode_group, header
-from raftkv.server.client_state import SessionBatch
+from raftkv.machine.batch import OPEN, PLAIN, RUN, TXN, Group, SessionRequest, encode_group, header
+from raftkv.server.client_state import PendingGroup, PendingRequest, SessionBatch
 from raftkv.server.connections.state import CLOSED, FAST, WAITING
 from raftkv.versions import V4
 from tests.unit.server.connections.harness import Host, resp
@@ -156,3 +156,18 @@ def test_a_busy_leader_refuses_only_the_requests_that_do_not_fit(tmp_path):
     server = Server(tmp_path, pending_bytes_max=100)
     server.submit((1, "INCR n"), (2, "SET k " + "v" * 100), (3, "INCR n"))
     assert [output.split()[0] for output in server.finish()] == [b":1", b"-TRYAGAIN", b":2"]
+
+
+def test_the_rows_of_a_request_may_be_groups_of_any_kind(tmp_path):
+    server, got = Server(tmp_path), []
+    transaction = Group(TXN, 0, 2, resp("INCR n", "INCR n"))
+    pipeline = Group(PLAIN, 0, 1, resp("INCR n"))
+    groups = [transaction, pipeline._replace(run=SessionRequest(bytes.fromhex(server.session), 1, 0)), transaction]
+
+    class Mixed(PendingRequest):
+        is_shared, group, sizes, complete = True, Group(RUN, 0, 0, b""), (2, 1, 2), got.extend
+
+    server.member.forwarder.submit(Mixed([], b"".join(map(encode_group, groups)), 0))
+    server.member.forwarder.submit(PendingGroup(pipeline, None, 2, lambda result, _error: got.append(result)))
+    server.finish()
+    assert got == [[1, 2], (b":3\r\n", b":3\r\n"), [4, 5], [6]]
