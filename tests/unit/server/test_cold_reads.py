@@ -48,6 +48,7 @@ class Pipeline(Request):
     __slots__ = ("max_reply_bytes",)
 
     group = None
+    proto = 2
 
     def __init__(self, *lines, room=1 << 20):
         super().__init__(*lines)

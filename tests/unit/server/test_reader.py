@@ -27,6 +27,7 @@ START_MS = 1_700_000_000_000
 class RecordingRequest(PendingRequest):
     __slots__ = ("behind", "got")
 
+    proto = 3
     max_reply_bytes = 1 << 30
 
     def __init__(self, *commands, database=0):
