@@ -38,6 +38,9 @@ class BlockedCommand:
         self._exchange: Exchange | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_ending = False
+        self._has_unblocked = False
+        """Whether the shard was asked to unblock the current attempt."""
+        self._unblock_after_s = UNBLOCK_S
 
     def unblock(self) -> None:
         """End the wait as a timeout would. The reply may still hold an element."""
@@ -46,6 +49,7 @@ class BlockedCommand:
         upstream = None if self._exchange is None else self._exchange.upstream
         if upstream is not None and not upstream.transport.is_closing():
             upstream.transport.write(UNBLOCK)
+            self._has_unblocked = True
             self._timer = self._loop.call_later(UNBLOCK_S, self.unblock)
 
     async def run(self) -> bytes:
@@ -77,7 +81,7 @@ class BlockedCommand:
         exchange = self._exchange = self._router.new_exchange(
             shard, self._sender, encode_command(argv), 1, writes=writes
         )
-        exchange.is_patient = True
+        exchange.is_patient, exchange.is_final = True, self._is_final
         exchange.on_sent = partial(self._start_timer, is_resent=is_resent)
         await exchange.attempt()
         if exchange.outcome is None:
@@ -104,6 +108,17 @@ class BlockedCommand:
             self._router.spawn(self._undo_late(rest))
         return rest.done()
 
+    def _is_final(self, reply: bytes) -> bool:
+        """Return whether the session is known to have stored the reply to a resent pop.
+
+        Unblocking ends only one attempt. An earlier one may still wait on a connection that its node takes for open, and
+        would pop an element for nobody. So the pop is resent until it gets a reply without being unblocked.
+        """
+        if self._has_unblocked and reply in NILS:
+            self._unblock_after_s *= 2  # a stored nil must be able to arrive first
+            return False
+        return reply != WITHDRAWN
+
     async def _undo_late(self, rest: Awaitable[Outcome]) -> None:
         reply, error = await rest
         await self.undo(reply if error is None else encode(error, 2))
@@ -119,8 +134,9 @@ class BlockedCommand:
 
     def _start_timer(self, *, is_resent: bool) -> None:
         self._stop_timer()
+        self._has_unblocked = False
         if self._is_ending:
-            self._timer = self._loop.call_later(UNBLOCK_S, self.unblock)
+            self._timer = self._loop.call_later(self._unblock_after_s, self.unblock)
         elif is_resent and self._deadline is not None:  # the shard would wait for the whole timeout again
             self._timer = self._loop.call_later(max(0.0, self._deadline - self._loop.time()), self.unblock)
 

@@ -55,6 +55,7 @@ class Exchange(Delivery):
         "_session",
         "_sessions",
         "_writes",
+        "is_final",
         "is_patient",
         "on_sent",
         "outcome",
@@ -83,6 +84,8 @@ class Exchange(Delivery):
         self.in_doubt = False
         self.is_patient = False
         """Whether the commands may wait indefinitely, as a blocking command does."""
+        self.is_final: Callable[[bytes], bool] | None = None
+        """Returns whether the replies to a request in doubt also hold for its other attempts. If not, it is resent."""
         self.on_sent: Callable[[], None] | None = None
         self.upstream: Upstream | None = None
         """The connection of the attempt in progress."""
@@ -146,7 +149,7 @@ class Exchange(Delivery):
             self._pool.release(upstream)
             if self.in_doubt and self._session is not None and self._is_refused_for_now(replies):
                 self._end(b"", self._lost("its keys stayed locked"))
-            else:
+            elif not self.in_doubt or self.is_final is None or self.is_final(replies):
                 self._end(replies, None)
         else:
             self._failed(upstream, replies, cause)
