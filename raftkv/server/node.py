@@ -27,6 +27,7 @@ from raftkv.server.connections import (
     BatchReader,
     ClientListener,
     Connection,
+    Dispatcher,
     Redirector,
     Routing,
     SocketReader,
@@ -37,7 +38,7 @@ from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
 from raftkv.server.memory import LazyFreeing, YoungGenerationLimit, with_tiered_output_limit
 from raftkv.server.monitoring import HttpServer, make_app, metrics_text
-from raftkv.server.offsite import BACKUP_SERVICE, BackupConnection, OffsiteCopies
+from raftkv.server.offsite import BACKUP_SERVICE, OffsiteCopies, backup_connection
 from raftkv.server.plugins import PluginService
 from raftkv.server.process import ClientSupervisor, ProcessServices, TelemetrySettings
 from raftkv.server.proxy import Proxy
@@ -196,7 +197,7 @@ class ServerNode:
         await self._components.start()
         await http.use(make_app(self))
         listener.clients_max = lambda: self.clients_max
-        listener.open(lambda known: Connection(self, known), partial(has_database, self))
+        listener.open(partial(Connection, self, Dispatcher), partial(has_database, self))
         self.tunnels.serve = self._serve_tunnel
         self._housekeeper.start()
         self.log.info(
@@ -214,7 +215,7 @@ class ServerNode:
 
     def _serve_tunnel(self, request: dict[str, Any], writer: asyncio.StreamWriter) -> asyncio.Protocol:
         if request == BACKUP_SERVICE:
-            return BackupConnection(self, writer)
+            return backup_connection(self, writer)
         return self.shards.transport.accept(writer) if request == SERVICE else self.proxy.serve(request, writer)
 
     def _step(self) -> None:

@@ -15,7 +15,7 @@ from raftkv.errors import CommandError
 from raftkv.eventual import contents, store
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import Sessions
-from raftkv.server.connections.connection import Connection
+from raftkv.server.connections.reply_queue import ReplyQueue
 from raftkv.server.disk import SaveTracker
 from raftkv.store.keyspace import Keyspace
 from tests.injected.values import CorruptList
@@ -38,18 +38,18 @@ def expire_reads_by_own_clock():
 
 def lose_replies():
     """Close the client's connection in place of every twentieth reply to a write."""
-    completed, write_replies, numbers = Connection.completed, fast.write_replies, count(1)
+    completed, write_replies, numbers = ReplyQueue.completed, fast.write_replies, count(1)
 
     def is_lost():
         if lost := next(numbers) % 20 == 0:
             print(LOST_REPLY, file=sys.stderr, flush=True)
         return lost
 
-    def lose(self, ticket):
+    def lose(self, ticket, reply):
         if ticket.group is not None and is_lost():  # of a session: other groups have another kind of ticket
             ticket.mute = True
-            self.transport.abort()
-        completed(self, ticket)
+            self.output.transport.abort()
+        completed(self, ticket, reply)
 
     def lose_batched(sockets, replies):
         for socket in sockets[: len(replies)]:
@@ -57,7 +57,7 @@ def lose_replies():
                 socket.owner.close()
         return write_replies(sockets, replies)
 
-    inject(Connection, "completed", lose)
+    inject(ReplyQueue, "completed", lose)
     inject(fast, "write_replies", lose_batched)
 
 

@@ -18,15 +18,21 @@ LOST_REPLY = "injected: a reply to a proxy was lost"
 
 def lose_replies_to_proxies():
     """Close a proxy's connection in place of every third reply, unless the client's name is ``spared``."""
-    write, numbers = ReplyWriter._write_to_transport, count(1)
+    create, write, numbers = UpstreamReceiver.__init__, ReplyWriter._write_to_transport, count(1)
+    proxies = set()
+
+    def note(self, *arguments):
+        create(self, *arguments)
+        proxies.add(self.client.id)
 
     def lose(self, data):
-        if isinstance(self, UpstreamReceiver) and self.client.name != "spared" and next(numbers) % 3 == 0:
+        if self.client.id in proxies and self.client.name != "spared" and next(numbers) % 3 == 0:
             print(LOST_REPLY, file=sys.stderr, flush=True)
             self.transport.abort()
         else:
             write(self, data)
 
+    inject(UpstreamReceiver, "__init__", note)
     inject(ReplyWriter, "_write_to_transport", lose)
 
 

@@ -111,6 +111,8 @@ class Client:
     account: User = DEFAULT
     rights: Rights | None = None
     """The client's ACL permissions; None means unrestricted."""
+    script_wrapper: tuple[Rights, Callable[[bytes], bytes]] | None = None
+    """The cached function that attaches rights to this client's encoded scripts, and the rights that it attaches."""
     provisional: bool = False
     """Whether the client was authenticated while this node's copy of the ACL may have been stale."""
     acl_change_pending: bool = False

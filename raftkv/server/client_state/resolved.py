@@ -25,7 +25,7 @@ class ResolvedCommand:
     """
     authorized: Argv = field(init=False, repr=False, compare=False)
     """The command as it is to run, with its user's rights. It is unset until the command has passed its ACL check
-    (:mod:`raftkv.server.connections.authorization`).
+    (:mod:`raftkv.server.connections.admission`).
     """
 
     def unwrap(self) -> ResolvedCommand:

@@ -7,39 +7,41 @@ from raftkv.server.connections.across_slots import (
     transact,
     watch_across_slots,
 )
-from raftkv.server.connections.admission import ends_transaction
+from raftkv.server.connections.admission import authorize, ends_transaction, is_cluster_wide
 from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.blocking import blocking_timeout_ms, has_hung_up, run_blocking
-from raftkv.server.connections.cluster_wide import is_cluster_wide
-from raftkv.server.connections.connection import Connection
+from raftkv.server.connections.connection import Connection, Resolution
+from raftkv.server.connections.dispatcher import Dispatcher, Special
 from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReader, WritePath
 from raftkv.server.connections.listener import ClientListener
 from raftkv.server.connections.once import exec_once, exec_once_across_slots
 from raftkv.server.connections.redirector import Redirector
-from raftkv.server.connections.relayed import RelayedConnection, connect_as, identity_of
-from raftkv.server.connections.reply_sequencer import PendingPipeline, ReplySequencer, Resolution
+from raftkv.server.connections.relayed import Relay, connect_as, identity_of, relay_of
+from raftkv.server.connections.reply_queue import NO_KIND, PendingPipeline
 from raftkv.server.connections.routing import MovedError, Routing, moved_to
 from raftkv.server.connections.sessions import parse_run
-from raftkv.server.connections.state import SUSPENDED, ConnectionState
+from raftkv.server.connections.state import SUSPENDED
 from raftkv.server.connections.transactions import exec_
 
 __all__ = [
+    "NO_KIND",
     "SUSPENDED",
     "BatchReader",
     "ClientListener",
     "Connection",
     "ConnectionHost",
-    "ConnectionState",
+    "Dispatcher",
     "MovedError",
     "PendingPipeline",
     "ReadPath",
     "Redirector",
-    "RelayedConnection",
-    "ReplySequencer",
+    "Relay",
     "Resolution",
     "Routing",
     "SocketReader",
+    "Special",
     "WritePath",
+    "authorize",
     "blocking_timeout_ms",
     "check_caller",
     "connect_as",
@@ -53,6 +55,7 @@ __all__ = [
     "is_cluster_wide",
     "moved_to",
     "parse_run",
+    "relay_of",
     "run_blocking",
     "spans_slots",
     "transact",

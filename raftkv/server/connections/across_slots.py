@@ -19,11 +19,10 @@ from raftkv.machine.transactions import DISCARDED
 from raftkv.protocol.replies import OK, Raw, Reply
 from raftkv.serialization import encode_msgpack
 from raftkv.server.client_state import Client, ResolvedCommand
-from raftkv.server.commands.connection import leave_transaction
-from raftkv.server.connections.authorization import authorize
+from raftkv.server.connections.admission import take_transaction
+from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.held_replies import keys_of
 from raftkv.server.connections.host import ConnectionHost
-from raftkv.server.connections.reply_sequencer import ReplySequencer
 from raftkv.server.connections.transactions import merge_replies, spans_eventual_database
 from raftkv.server.shards import Caller, Transaction, Watch
 from raftkv.store.slots import key_slot
@@ -71,7 +70,7 @@ def transact(
     )
 
 
-async def watch_across_slots(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+async def watch_across_slots(connection: Connection, resolved: ResolvedCommand) -> Reply:
     """Handle WATCH for keys in any slots."""
     node, client = connection.node, connection.client
     found = await node.shards.watch(client.db, resolved.argv[1:], caller_of(node, client.user))
@@ -82,16 +81,12 @@ async def watch_across_slots(connection: ReplySequencer, resolved: ResolvedComma
 
 
 def exec_across_slots(
-    connection: ReplySequencer, *, session: SessionRequest | None = None, once: Once | None = None
+    connection: Connection, *, session: SessionRequest | None = None, once: Once | None = None
 ) -> Reply:
     """End the open transaction, and return an awaitable of the reply to EXEC, or with ``once`` to RAFT.ONCE."""
     node, client = connection.node, connection.client
-    queue, failed, watches = client.transaction or [], client.transaction_failed, _watches_of(node, client)
-    leave_transaction(client)
-    if failed:
-        raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
-    for item in queue:  # the permissions may have changed since the commands were queued
-        authorize(node, client, item)
+    watches = _watches_of(node, client)
+    queue = take_transaction(node, client)
     if spans_eventual_database(connection, queue):
         raise CommandError(
             f"{DISCARDED}SELECT cannot switch to an eventual database in a transaction", code="EXECABORT"

@@ -1,26 +1,36 @@
-"""The admission check shared by all entry points: whether a client may run a command now."""
+"""The admission step: whether a client may run a command now, and with which rights.
+
+:func:`admit` decides. It leaves the command as it is to run in ``ResolvedCommand.authorized``, which is all that a later
+step may propose. Only the scripts of unrestricted users carry no rights, so that they enter the log without being parsed.
+
+A fast path decides nothing itself. While :func:`allows_fast_path` holds and the node refuses nothing
+(``Routing.slow_path_only``), only the ACL is left to check. Parsed commands then use :func:`admit_following`. A scan uses
+``Rights.permit``, which is computed from the same rules, with :func:`admits_group` and :func:`attach_rights`.
+"""
 
 from __future__ import annotations
 
 import hmac
 from typing import Final
 
-from raftkv.access.permissions import NEED_RIGHTS, Rights
-from raftkv.commands.cluster_wide import not_alone_error
+from raftkv.access.permissions import NEED_RIGHTS
+from raftkv.access.scripts import as_unrestricted, script_wrapper, wrap_script
+from raftkv.commands.cluster_wide import cluster_wide_handler, not_alone_error
 from raftkv.commands.registry import Argv, Command
-from raftkv.errors import AuthError, CommandError
-from raftkv.machine.batch import SESSION_ID_BYTES
+from raftkv.commands.scripts.evaluation import no_debugger_error
+from raftkv.errors import AuthError, CommandError, RaftKVError
+from raftkv.fast.plain import ScannedGroup
+from raftkv.machine.batch import SESSION_ID_BYTES, WATCH
 from raftkv.machine.sessions import SessionError
+from raftkv.protocol.parser import parse_commands
 from raftkv.server.access import session_signature
-from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, ResolvedCommand
-from raftkv.server.commands.connection import selects_branch
+from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, PendingRequest, ResolvedCommand
+from raftkv.server.commands.connection import leave_transaction, selects_branch
 from raftkv.server.commands.memory_settings import is_shared
 from raftkv.server.commands.topology import is_cluster_node
-from raftkv.server.connections.authorization import authorize
-from raftkv.server.connections.cluster_wide import is_cluster_wide
 from raftkv.server.connections.host import ConnectionHost
-from raftkv.server.connections.once import ONCE
 
+ONCE: Final = "RAFT.ONCE"
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
 ) | {"PING", "QUIT", "RESET"}
@@ -47,7 +57,7 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
     authorize(node, client, resolved)
     if client.rights is not None and resolved.wrapped is not None:
         authorize(node, client, resolved.unwrap())
-        if not owns_session(client, argv[2]):
+        if not _owns_session(client, argv[2]):
             raise AuthError("the session does not belong to this user: open a new one", code=SessionError.code)
     elif isinstance(resolved.wrapped, ResolvedCommand):
         authorize(node, client, resolved.wrapped)
@@ -69,6 +79,49 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
     refusal = node.routing.refusal(command)
     if refusal is not None:
         raise refusal
+    if command.group == "scripting":
+        _check_debugging(client, resolved)
+
+
+def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> None:
+    """Set ``resolved.authorized`` from the user's current permissions. Raises AuthError if they forbid the command.
+
+    A command that has waited since its admission calls this again, because the permissions may have changed.
+    """
+    resolved.authorized = _authorized(node, client, resolved.command, resolved.argv)
+
+
+def _authorized(node: ConnectionHost, client: Client, command: Command, argv: Argv) -> Argv:
+    node.access.check(client, command, argv)
+    if client.rights is not None:
+        if argv[0].upper() in NEED_RIGHTS:
+            return wrap_script(argv, client.rights, node.access.caller_name(client))
+    elif command.group == "hooks" and node.machine.shards.number is None:  # shard 0 may be of another version
+        return as_unrestricted(argv, node.machine.cluster_version)
+    return argv
+
+
+def take_transaction(node: ConnectionHost, client: Client) -> list[ResolvedCommand]:
+    """End the open transaction, and return its commands, authorized again. Raises RaftKVError if it must not run."""
+    queue, failed = client.transaction or [], client.transaction_failed
+    leave_transaction(client)
+    if failed:
+        raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
+    for item in queue:
+        authorize(node, client, item)
+    return queue
+
+
+def _check_debugging(client: Client, resolved: ResolvedCommand) -> None:
+    """Reject EVAL while the client has turned on SCRIPT DEBUG, which raftkv does not support.
+
+    Rejecting SCRIPT DEBUG itself is not enough: ``redis-cli --ldb`` ignores that error and sends the script anyway.
+    """
+    if resolved.command.name == "DEBUG":
+        client.script_debug = resolved.argv[2].upper() in {b"YES", b"SYNC"}
+        client.refresh_dispatch()
+    elif client.script_debug and resolved.command.name.startswith("EVAL"):
+        raise no_debugger_error()
 
 
 def _uses_selected_database(resolved: ResolvedCommand) -> bool:
@@ -78,24 +131,68 @@ def _uses_selected_database(resolved: ResolvedCommand) -> bool:
     return command.scope == "data" or command.name == "MIGRATE"
 
 
-def owns_session(client: Client, session: bytes) -> bool:
+def _owns_session(client: Client, session: bytes) -> bool:
     """Return whether a session id, as the client sent it, carries the signature of the client's restricted user."""
     identity, signed = session[: 2 * SESSION_ID_BYTES], session[2 * SESSION_ID_BYTES :]
     return hmac.compare_digest(signed, session_signature(client, identity))
 
 
-def is_batchable(rights: Rights, command: Command, argv: Argv) -> bool:
-    """Return whether a command that reads or writes keys can join a batch: its arity is valid and the ACL
-    ``rights`` permit it.
+# ---------------------------------------------------------------- fast paths
+def allows_fast_path(node: ConnectionHost, client: Client) -> bool:
+    """Return whether the client is in no mode in which :func:`admit` could refuse a command that its ACL allows."""
+    return (
+        client.authenticated
+        and client.transaction is None
+        and not (client.in_subscribed_mode or client.script_debug or client.deselected)
+        and (node.access.up_to_date or (client.eventual and not node.access.lacks_users))
+    )
 
-    The batch must attach the user's permissions to each script, so a script may join only if the permit lists it.
-    """
+
+def admit_following(node: ConnectionHost, client: Client, command: Command, argv: Argv) -> Argv | None:
+    """Return a command as it is to run in a batch, or None if it must go through :func:`admit` by itself."""
     try:
         command.check_arity(argv)
-        name = argv[0].upper()
-        return (name not in NEED_RIGHTS or name in rights.permit) and rights.refusal(command, argv) is None
-    except CommandError:
+        authorized = _authorized(node, client, command, argv)
+    except RaftKVError:
+        return None
+    # The permit leaves scripts out if their user's rules are too long to repeat for a whole batch.
+    return authorized if authorized is argv or argv[0].upper() in (client.socket_state.permit or ()) else None
+
+
+def admits_group(client: Client, group: ScannedGroup) -> bool:
+    """Return whether the client may send the MULTI, EXEC or session id around commands that have passed the scan."""
+    source, _, _, name, session = group
+    if client.rights is None:
+        return True
+    if name is None and not client.rights.allows_transactions:
         return False
+    return session is None or _owns_session(client, parse_commands(source)[-1][2])
+
+
+def attach_rights(node: ConnectionHost, client: Client, raw: bytes) -> bytes:
+    """Return scanned commands with the current permissions of a restricted user attached to each bare script."""
+    rights = client.rights
+    if rights is None:
+        return raw
+    if client.script_wrapper is None or client.script_wrapper[0] is not rights:
+        client.script_wrapper = rights, script_wrapper(rights, node.access.caller_name(client))
+    return client.script_wrapper[1](raw)
+
+
+def lacks_rights(request: PendingRequest) -> bool:
+    """Return whether a request holds a command that would run Lua code without restriction.
+
+    A request that is not parsed needs no check, because ``PendingPipeline`` wraps its scripts when it is created.
+    """
+    if request.group is not None and request.group.kind == WATCH:  # its words are keys
+        return False
+    return any(argv[0].upper() in NEED_RIGHTS for argv in request.parsed or ())
+
+
+# ---------------------------------------------------------------- kinds of commands
+def is_cluster_wide(node: ConnectionHost, client: Client, command: Command) -> bool:
+    """Return whether the command must be ordered by shard 0. Eventual databases have their own scripts."""
+    return cluster_wide_handler(command) is not None and node.catalog.enabled and not client.eventual
 
 
 def ends_transaction(resolved: ResolvedCommand) -> bool:

@@ -11,8 +11,8 @@ from raftkv.machine.batch import SessionRequest
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.blocking import BlockedRequest, EncodedReply
 from raftkv.server.client_state import Client, ResolvedCommand, error_of, slot_of_result
+from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.redirector import Verdicts
-from raftkv.server.connections.reply_sequencer import ReplySequencer
 from raftkv.versions import POP_BATCHES
 
 
@@ -32,7 +32,7 @@ def blocking_timeout_ms(client: Client, resolved: ResolvedCommand) -> int | None
 
 
 def run_blocking(
-    connection: ReplySequencer,
+    connection: Connection,
     resolved: ResolvedCommand,
     timeout_ms: int,
     run: SessionRequest | None = None,
@@ -74,7 +74,7 @@ def run_blocking(
                 node.redirector.resolve(connection, (slot,), deadline, partial(decided, slot), [argv], (), take_turn)
                 return True
             # Time spent blocked does not count as execution time.
-            connection.finish(resolved, node.clock.monotonic(), value)
+            connection.dispatcher.finish(resolved, node.clock.monotonic(), value)
         except Exception as failure:  # noqa: BLE001 -- the reply was not sent, so the element goes back
             connection.abandon("reply", failure)
             return False
@@ -86,7 +86,7 @@ def run_blocking(
         if run is not None:
             error = node.redirector.for_session(connection, slot, error)
         if error is not None:
-            connection.finish(resolved, node.clock.monotonic(), error)
+            connection.dispatcher.finish(resolved, node.clock.monotonic(), error)
             connection.resume()
         elif not client.closing:
             waited_ms = int(1000 * (node.clock.monotonic() - started))
@@ -105,7 +105,7 @@ def run_blocking(
     node.blocked_clients.block(client.id, request)
 
 
-def close_if_disconnected(connection: ReplySequencer, *, was_awaiting: bool) -> bool:
+def close_if_disconnected(connection: Connection, *, was_awaiting: bool) -> bool:
     """Return whether a popped element must be put back instead of being sent, and if so close the connection.
 
     A client that hangs up right after its commands may still read (``printf ... | nc``). One that resets the connection
@@ -120,12 +120,12 @@ def close_if_disconnected(connection: ReplySequencer, *, was_awaiting: bool) -> 
     return is_gone
 
 
-def has_hung_up(connection: ReplySequencer) -> bool:
+def has_hung_up(connection: Connection) -> bool:
     """Return whether the peer has closed the connection, even if the event loop has not noticed yet."""
     return bool(_hang_up_events(connection))
 
 
-def _hang_up_events(connection: ReplySequencer) -> int:
+def _hang_up_events(connection: Connection) -> int:
     """Return the poll events that show how the peer has closed the connection, or 0 if it is open."""
     if connection.transport.is_closing():
         return select.POLLHUP

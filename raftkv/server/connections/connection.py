@@ -1,61 +1,174 @@
-"""A client connection: chooses between the fast path and the general path for input that joined no shared batch.
+"""A client connection: takes input from its socket, and decides when commands may start.
 
-The fast path starts input without parsing it: a pipeline of data commands as one request, and whole transactions and
-session requests as one request each (:mod:`raftkv.server.connections.scanned_groups`). If a pipeline includes a write,
-its reads go through the log too, so that it costs one round trip. Everything else is parsed and takes the general path
-(:mod:`raftkv.server.connections.dispatcher`): server commands, input that is cut mid-command or has to wait, and
-clients in a special mode (not authenticated, replies switched off).
-:mod:`raftkv.server.connections.reply_sequencer` keeps the replies in order.
+A connection has a *dispatcher*, which admits and routes commands, and a *reply queue*, which holds the requests in flight.
+Connections on different ports and tunnels differ only in their dispatchers.
 
-Limits: reading pauses while MAX_PENDING requests are queued. The parser limits the size of incomplete input.
+Commands start in the order in which they were sent. Those that must wait for the requests in flight go into the backlog.
+A command that replies later (WAIT, EXEC, ...) suspends the connection until it does.
+:mod:`raftkv.server.connections.state` lists the states and their transitions.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
+from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
-from typing import cast
+from functools import partial
+from itertools import chain
+from typing import Any, Final, Protocol, TypeAlias, cast
 
-from raftkv.commands.registry import TABLE
-from raftkv.fast import scan, scan_groups
-from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
+from raftkv.commands.registry import Argv, Command
+from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
+from raftkv.fast.plain import READ, WRITE, Lane, ScannedGroup
 from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import RequestParser
-from raftkv.server.client_state import SESSION_RUN, Client, PendingRequest
-from raftkv.server.connections.dispatcher import Dispatcher
-from raftkv.server.connections.host import ConnectionHost
+from raftkv.protocol.replies import Raw, Reply
+from raftkv.protocol.sizes import exceeds, payload_bytes
+from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand
+from raftkv.server.connections.admission import attach_rights
+from raftkv.server.connections.held_replies import HeldReplies
+from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.listener import limits_of
-from raftkv.server.connections.reply_sequencer import JOINT_BYTES_MAX, MAX_PENDING, PendingPipeline
-from raftkv.server.connections.reply_writer import address_of
-from raftkv.server.connections.scanned_groups import PendingScannedGroup, is_authorized
-from raftkv.server.connections.state import BATCHED, CLOSED, FAST, IDLE_STATES, READY, WAITING
+from raftkv.server.connections.pipelined_groups import PipelinedGroup
+from raftkv.server.connections.relayed import Relay
+from raftkv.server.connections.reply_queue import PendingPipeline, ReplyQueue
+from raftkv.server.connections.reply_writer import ReplyWriter, address_of
+from raftkv.server.connections.state import (
+    BATCHED,
+    CLOSED,
+    FAST,
+    IDLE_STATES,
+    READY,
+    RUNNING,
+    SUSPENDED,
+    WAITING,
+    ConnectionState,
+)
 from raftkv.server.context import ServerContext
-from raftkv.server.telemetry import contain
+from raftkv.server.telemetry import Where, contain, containment
 from raftkv.server.tls import certified_user
 
+MAX_PENDING: Final = 64
+"""Maximum pending requests plus backlog chunks per connection. Reading pauses here and resumes below half."""
+JOINT_BYTES_MAX: Final = 256 * 1024
+COMMAND_BYTES: Final = 100
+"""How much input may share one log entry on a shard with locks, and what each command counts besides its arguments."""
+PENDING: Final = object()
+"""Returned in place of a reply when a callback will reply later."""
+Resolution: TypeAlias = ResolvedCommand | CommandError
+"""The result of looking up a command."""
 
-class Connection(Dispatcher):
-    """Implements asyncio.Protocol for one accepted socket."""
 
-    __slots__ = ("_auth_limits", "_parser", "_previous", "_settings", "_unread")
+class Dispatching(Protocol):
+    """What a connection needs from its :class:`raftkv.server.connections.dispatcher.Dispatcher`."""
 
-    def __init__(self, node: ConnectionHost, previous: Client | None = None) -> None:
+    def select_paths(self) -> None: ...
+    def commands_in(self, data: bytes) -> bytes: ...
+    def run_scanned(self, data: bytes) -> bool: ...
+    def run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None: ...
+    def send(self, kind: int, request: PendingRequest) -> None: ...
+    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None: ...
+    def on_replied(self) -> None: ...
+    def on_closed(self) -> None: ...
+
+
+class Connection(asyncio.Protocol):
+    """One accepted socket or tunnel."""
+
+    __slots__ = (
+        "_auth_limits",
+        "_backlog",
+        "_in_backlog_loop",
+        "_lane",
+        "_new_dispatcher",
+        "_previous",
+        "_settings",
+        "_unread",
+        "client",
+        "context",
+        "dispatcher",
+        "fast_path",
+        "is_half_closed",
+        "is_tracked_by_proxy",
+        "node",
+        "output",
+        "parser",
+        "pops_at_once",
+        "reader",
+        "reading",
+        "redirects",
+        "relay",
+        "replies",
+        "shares_batches",
+        "state",
+        "task",
+        "transport",
+        "tried_since",
+        "writer",
+    )
+
+    transport: asyncio.Transport
+    client: Client
+    context: ServerContext
+    dispatcher: Dispatching
+
+    def __init__(
+        self,
+        node: ConnectionHost,
+        dispatcher: Callable[[Connection], Dispatching],
+        previous: Client | None = None,
+        relay: Relay | None = None,
+    ) -> None:
         """``previous`` holds the handshake state of a client that connected while the node was recovering."""
-        super().__init__(node)
-        self._previous = previous
-        self._parser = RequestParser(limits_of(node.settings))
+        self.node, self.relay = node, relay
+        self._new_dispatcher, self._previous = dispatcher, previous
+        self.state: ConnectionState = READY
+        self.output = ReplyWriter(node, partial(self.enter, CLOSED))
+        self.replies = ReplyQueue(self.output, self._on_replied, self._hold_replies)
+        self.parser = RequestParser(limits_of(node.settings))
         self._settings = node.settings
         """The settings from which the parser and transport limits were last taken."""
         self._auth_limits = True
         """Whether the parser applies the stricter limits for unauthenticated clients."""
         self._unread = bytearray()
         """Input that waits for the writes in flight (:meth:`_run_backlog`), and can then still take the fast path."""
+        self._backlog: deque[tuple[list[Argv], bytes | None, Resolution | None]] = deque()
+        """The parsed pipelines that have not started, each as the arguments of :meth:`Dispatching.run`."""
+        self._in_backlog_loop = False
+        """Whether :meth:`_run_backlog` is on the call stack."""
+        self.is_half_closed = False
+        """Whether the client has half-closed the connection. Outstanding replies are still sent."""
+        self.reading = True
+        self.task: asyncio.Task[None] | None = None
+        """The task that awaits the reply to an asynchronous server command."""
+        self._lane: Lane | None = None
+        """The cached key for joining shared batches, used while nothing is in flight."""
+        # The dispatcher sets the rest.
+        self.redirects = relay is None
+        """False if the client cannot follow an address. Its commands are then always forwarded within the shard, and
+        MOVED names the other shard by number.
+        """
+        self.shares_batches = True
+        """Whether input that takes the fast path may share a batch with that of other clients."""
+        self.fast_path = True
+        """Whether this client's pipelines may take the fast path."""
+        self.is_tracked_by_proxy = False
+        """Whether the proxy serves this client's CLIENT TRACKING, in place of the node's own table."""
+        self.pops_at_once = False
+        """Whether the last blocking command did not have to wait, so that the next may join a pop batch."""
+        self.tried_since: float | None = None
+        """When the next command to start joined the pop batch that has given it back, if one has."""
+        self.reader: ReadPath = node.readers.linearizable
+        """The read path for the selected database and consistency level."""
+        self.writer: WritePath = node.forwarder
+        """The write path for the selected database."""
 
     # ------------------------------------------------------------ asyncio
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)
+        self.transport = self.output.transport = cast("asyncio.Transport", transport)
         with contain("connection", self.transport.abort):
             self._accept()
 
@@ -67,14 +180,14 @@ class Connection(Dispatcher):
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self.transport.set_write_buffer_limits(high=node.settings.client_output_buffer_limit)
         now, (address, user) = node.clock.monotonic(), self._identity()
-        self.client = Client(
+        self.client = self.output.client = Client(
             id=node.clients.next_id() if self._previous is None else self._previous.id,
             address=address,
             local_address=address_of(transport.get_extra_info("sockname")),
             created=now,
             close=self.close,
-            write=self.write,
-            push=self.push,
+            write=self.output.write,
+            push=self.output.push,
             buffers=self._buffers,
             has_pending_replies=self.has_pending_replies,
             refresh_dispatch=self.refresh_dispatch,
@@ -85,104 +198,42 @@ class Connection(Dispatcher):
         if self._previous is not None:
             self.client.copy_handshake(self._previous)
         self.context = ServerContext(node, self.client)
+        self.dispatcher = self._new_dispatcher(self)
         if node.clients.count >= node.clients_max:
             node.clients.reject()
-            self.write(b"-ERR max number of clients reached\r\n")
+            self.output.write(b"-ERR max number of clients reached\r\n")
             self.transport.close()
             return
         if not node.access.refresh_client(self.client):
             self.close()
             return
         node.clients.add(self.client)
-        self._select_paths()
+        self.select_paths()
         if raw is not None:
             asyncio.get_running_loop().call_soon(node.batch_reader.add, self)  # once the transport has begun to read
 
     def _identity(self) -> tuple[str, str]:
         """Return the client's address, and the user that the transport has authenticated, if any."""
+        if self.relay is not None:
+            return self.relay.address, self.relay.user
         transport = self.transport
         return address_of(transport.get_extra_info("peername")), certified_user(self.node.settings, transport) or ""
 
     def data_received(self, data: bytes) -> None:
         socket_state = self.client.socket_state
-        self.node.metrics.bytes_in += len(data)
         socket_state.lane = None
-        if socket_state.in_flight:
-            self._wait_for_batch()
         try:
-            if self._requests and self._keep_unread(data):
+            if not (data := self.dispatcher.commands_in(data)):
                 return
-            if self.state is not FAST or self._routing.slow_path_only or not self._start_scanned(data):
-                self._parse(data)
-            if not self._requests:
+            self.node.metrics.bytes_in += len(data)
+            if socket_state.in_flight:
+                self.wait_for_batch()
+            if not (self.replies and self._keep_unread(data)):
+                self._start(data)
+            if not self.replies:
                 self._enable_batching()
         except Exception as error:  # noqa: BLE001 -- the caller reads other clients next
             self.abandon("connection", error)
-
-    def _keep_unread(self, data: bytes) -> bool:
-        """Put input aside if it must wait for the requests in flight, and return whether it must."""
-        has_writes = self.state in IDLE_STATES and self._kind != READ
-        if not (self._unread or (has_writes and self.node.machine.transactions.locks.are_in_use)):
-            return False
-        self._unread += data
-        self._enter(WAITING)
-        if len(self._unread) >= JOINT_BYTES_MAX:
-            self._stop_reading()
-        return True
-
-    def _start_unread(self) -> None:
-        data, self._unread = bytes(self._unread), bytearray()
-        self.state = FAST if self.fast_path and not self._parser.buffered else READY
-        if self.state is not FAST or self._routing.slow_path_only or not self._start_scanned(data):
-            self._parse(data)
-        if self.state in IDLE_STATES:
-            self._on_backlog_empty()
-
-    def _parse(self, data: bytes) -> None:
-        """Parse ``data`` and queue every command that is now complete. Start running the queue if the connection is
-        idle.
-        """
-        state, parser = self.state, self._parser
-        if state is CLOSED:
-            return
-        commands = parser.feed(data)
-        if commands:
-            socket_state = self.client.socket_state
-            socket_state.commands += len(commands)
-            socket_state.last_interaction = self.node.now
-            self._backlog.append((commands, data if parser.aligned else None, None))
-        if state in IDLE_STATES:
-            self._run_backlog()
-        if parser.error is not None or len(self._requests) + len(self._backlog) >= MAX_PENDING:
-            self._stop_reading()
-
-    def _stop_reading(self) -> None:
-        if self.reading and self.state is not CLOSED:
-            self.set_reading(False)
-
-    def _on_backlog_empty(self) -> None:
-        parser = self._parser
-        if self._unread and not self._requests:
-            self._start_unread()
-        elif parser.error is None and not (self._half_closed or self._unread):
-            self.state = FAST if self.fast_path and not parser.buffered else READY
-        elif self._requests:  # send the pending replies before closing
-            self.state = WAITING
-        else:
-            if parser.error is not None:
-                self.node.metrics.protocol_errors += 1
-                self.write(encode(parser.error, 2))
-            self.close()
-
-    @contain("connection")
-    def connection_lost(self, _exc: Exception | None) -> None:
-        client = self.client
-        self.node.batch_reader.remove(client.socket_state)
-        self._mark_closed()
-        self._backlog.clear()
-        if self._task is not None:
-            self._task.cancel()
-        client.run_close_cleanups()
 
     def eof_received(self) -> bool:
         """Handle a half-close: reply to the commands already sent (``printf ... | nc``), then close.
@@ -193,80 +244,303 @@ class Connection(Dispatcher):
         """
         client = self.client
         if client.socket_state.in_flight:
-            self._wait_for_batch()
+            self.wait_for_batch()
         if client.blocked or not self.has_pending_replies():
             return False
-        self._half_closed = True
+        self.is_half_closed = True
         self.context.may_block = False
         if self.state in IDLE_STATES:
             self.state = WAITING
         return True
 
-    def _buffers(self) -> tuple[int, int]:
-        return self._parser.buffered + len(self._unread), self.transport.get_write_buffer_size()
+    def pause_writing(self) -> None:
+        """Disconnect the client. asyncio calls this when the write buffer exceeds the limit."""
+        if (size := self.transport.get_write_buffer_size()) >= self.output.limit_floor:
+            self.output.disconnect_over_limit(size)
 
-    # ------------------------------------------------------------ pipelines
-    def _start_scanned(self, data: bytes) -> bool:
-        """Start the commands in ``data`` without parsing them. Return False if they need the general path, or must wait
-        because this connection has requests of another kind in flight.
-        """
-        socket_state, bulk, table = self.client.socket_state, self._parser.limits.bulk, self._routing.table
-        permit = socket_state.permit
-        found = scan(data, bulk, permit, table)
-        if found is None:
-            groups = scan_groups(data, bulk, permit, table)
-            if groups is None or not self._start_groups(groups):
-                return False
-        else:
-            count, kind, counts, last = found
-            if self._requests and kind != self._kind:
-                return False
-            socket_state.commands += count
-            socket_state.last_command = last
-            if kind == LOCAL:
-                self.write(b"+PONG\r\n" * count)
-                self.node.metrics.stat(TABLE[last]).observe_many(count, 0.0)
-            else:
-                self._submit(kind, PendingPipeline(self, None, count, data, counts, mute=False))
-        socket_state.last_interaction = self.node.now
-        if len(self._requests) >= MAX_PENDING:
-            self._stop_reading()
-        return True
-
-    def _start_groups(self, groups: list[ScannedGroup]) -> bool:
+    @contain("connection")
+    def connection_lost(self, _exc: Exception | None) -> None:
         client = self.client
-        # The general path shows MULTI to MONITOR clients at once, and attaches the watched keys.
-        if (self._requests and self._kind != WRITE) or client.watches or self.node.account.monitors.clients:
+        self.node.batch_reader.remove(client.socket_state)
+        self.output.mark_closed()
+        self._backlog.clear()
+        if self.task is not None:
+            self.task.cancel()
+        client.run_close_cleanups()
+        self.dispatcher.on_closed()
+
+    def close(self) -> None:
+        self.output.close()
+
+    def abandon(self, where: Where, error: Exception) -> None:
+        self.output.abandon(where, error)
+
+    # ------------------------------------------------------------ input
+    def _start(self, data: bytes) -> None:
+        """Start the commands in ``data`` as they are, or else parse them and queue those that are now complete."""
+        state, parser, socket_state = self.state, self.parser, self.client.socket_state
+        if state is FAST and self.dispatcher.run_scanned(data):
+            socket_state.last_interaction = self.node.now
+        elif state is not CLOSED:
+            if commands := parser.feed(data):
+                socket_state.commands += len(commands)
+                socket_state.last_interaction = self.node.now
+                self._backlog.append((commands, data if parser.aligned else None, None))
+            if state in IDLE_STATES:
+                self._run_backlog()
+        if parser.error is not None or len(self.replies) + len(self._backlog) >= MAX_PENDING:
+            self._set_reading(False)
+
+    def _keep_unread(self, data: bytes) -> bool:
+        """Put input aside if it must wait for the requests in flight, and return whether it must."""
+        has_writes = self.state in IDLE_STATES and self.replies.kind != READ
+        if not (self._unread or (has_writes and self.node.machine.transactions.locks.are_in_use)):
             return False
-        if client.rights is not None and not all(is_authorized(client, client.rights, group) for group in groups):
-            return False
-        self._kind = WRITE
-        socket_state, started = client.socket_state, self.node.clock.monotonic()
-        for group in groups:
-            if self.state is CLOSED:  # the reply to a refused request closed it
-                break
-            _, _, count, name, session = group
-            socket_state.commands += count + 2 if name is None else 1
-            socket_state.last_command = "EXEC" if session is None else SESSION_RUN
-            request = PendingScannedGroup(self, group, started)
-            self._requests.append(request)
-            self.writer.submit(request)
+        self._unread += data
+        self.enter(WAITING)
+        if len(self._unread) >= JOINT_BYTES_MAX:
+            self._set_reading(False)
         return True
+
+    def _run_backlog(self) -> None:
+        """Start the queued commands in order, until none is left or the connection leaves the RUNNING state, for
+        example because a command has to wait.
+
+        On a shard with locks, only the writes that start in one call may be in flight together. They share a log entry,
+        so that no lock can refuse one of them and be released before the next.
+        """
+        self.state = RUNNING
+        if self._in_backlog_loop:  # a command replied before it returned, and the rest of its pipeline comes first
+            return
+        self._in_backlog_loop = True
+        backlog, room = self._backlog, 0 if self.replies else JOINT_BYTES_MAX
+        while backlog and self.state is RUNNING:
+            if (self.replies or len(backlog) > 1) and self.node.machine.transactions.locks.are_in_use:
+                commands = backlog[0][0]
+                room -= COMMAND_BYTES * len(commands) + sum(map(len, chain.from_iterable(commands)))
+                if room < 0 and self.replies and self.replies.kind != READ:
+                    self.state = WAITING
+                    break
+            commands, raw, first = backlog.popleft()
+            self.dispatcher.run(commands, raw, first)
+        self._in_backlog_loop = False
+        if self.state is RUNNING:
+            self._on_backlog_empty()
+
+    def _on_backlog_empty(self) -> None:
+        """Choose the connection's next state, now that every parsed command has started."""
+        parser = self.parser
+        # The proxy takes the keys to track from parsed commands.
+        idle = FAST if self.fast_path and not (self.is_tracked_by_proxy or parser.buffered) else READY
+        if self._unread and not self.replies:
+            data, self._unread, self.state = bytes(self._unread), bytearray(), idle
+            self._start(data)
+            if self.state in IDLE_STATES:
+                self._on_backlog_empty()
+        elif parser.error is None and not (self.is_half_closed or self._unread):
+            self.state = idle
+        elif self.replies:  # send the pending replies before closing
+            self.state = WAITING
+        else:
+            if parser.error is not None:
+                self.node.metrics.protocol_errors += 1
+                self.output.write(encode(parser.error, 2))
+            self.close()
+
+    def _set_reading(self, enabled: bool) -> None:
+        """Resume or pause reading from the socket."""
+        if enabled is self.reading or self.state is CLOSED:
+            return
+        self.reading = enabled
+        if self.client.socket_state.socket >= 0:
+            self.node.batch_reader.set_reading(self.client.socket_state.socket, enabled)
+        elif enabled:
+            self.transport.resume_reading()
+        else:
+            self.transport.pause_reading()
+
+    def _buffers(self) -> tuple[int, int]:
+        return self.parser.buffered + len(self._unread), self.transport.get_write_buffer_size()
+
+    # ------------------------------------------------------------ states
+    def has_pending_replies(self) -> bool:
+        """Return whether the client has a command that has not been replied to yet."""
+        return bool(
+            self.state in (WAITING, SUSPENDED) or self.replies or self._backlog or self.client.socket_state.in_flight
+        )
+
+    def enter(self, state: ConnectionState) -> None:
+        """Change the state, unless the connection has closed meanwhile."""
+        if self.state is not CLOSED:
+            self.state = state
+
+    def put_back(self, commands: list[Argv], raw: bytes | None = None, first: Resolution | None = None) -> None:
+        """Make ``commands`` the next to start."""
+        self._backlog.appendleft((commands, raw, first))
+
+    def hold(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
+        """Put back ``commands``, which cannot start until the replies in flight are sent or :meth:`retry` is called."""
+        self.put_back(commands, raw, first)
+        self.enter(WAITING)
+
+    def retry(self) -> None:
+        """Try again to start the commands that had to wait. Do nothing if the connection is no longer waiting."""
+        self._continue_from(WAITING)
+
+    def suspend(self) -> None:
+        """Start no more of this connection's commands until :meth:`resume` is called, after the current command has
+        replied.
+        """
+        self.enter(SUSPENDED)
+
+    def resume(self) -> None:
+        """Continue after the command that suspended the connection has replied."""
+        self._continue_from(SUSPENDED)
+
+    def _continue_from(self, state: ConnectionState) -> None:
+        if self.state is state:
+            try:
+                self._continue()
+            except Exception as error:  # noqa: BLE001 -- the caller resumes other clients next
+                self.abandon("connection", error)
+
+    def _continue(self) -> None:
+        self._run_backlog()
+        if not self.reading and self.state in IDLE_STATES and not self.replies:
+            self._set_reading(True)
+
+    # ------------------------------------------------------------ replies
+    def _on_replied(self) -> None:
+        """Continue after the last request in flight has replied."""
+        self.dispatcher.on_replied()
+        if self.state is WAITING:
+            self._run_backlog()
+        if not self.reading and len(self.replies) + len(self._backlog) < MAX_PENDING // 2:
+            self._set_reading(True)
+        self._enable_batching()
+
+    def _hold_replies(self) -> None:
+        if self.replies.held is None and self.node.redirector.applies:
+            HeldReplies(self)
+
+    def reply(self, value: Reply) -> None:
+        """Send the reply to a slow-path command, unless CLIENT REPLY suppresses it."""
+        if isinstance(value, RaftKVError):
+            self.node.metrics.error(value.code)
+        if self.is_next_muted():
+            return
+        if exceeds((value,), self.output.max_reply_bytes):
+            self.output.disconnect_over_limit(payload_bytes(value))
+        else:
+            self.output.write(encode(value, self.client.proto))
+
+    def defer_reply(
+        self, resolved: ResolvedCommand, convert: Callable[[Any], Reply]
+    ) -> Callable[[Any, RaftKVError | None], None]:
+        """Suspend the connection for a command that replies later, and return the command's completion callback.
+
+        The callback sends ``convert(result)`` or the error as the reply, and then resumes the connection.
+        """
+        started = self.node.clock.monotonic()
+        self.suspend()
+
+        def done(result: Any, error: RaftKVError | None) -> None:
+            if error is None and isinstance(result, RaftKVError):
+                error = result
+            if not self.client.closing or self.node.clients.get(self.client.id) is not None:
+                try:
+                    self.dispatcher.finish(resolved, started, error if error is not None else convert(result))
+                except Exception as failure:  # noqa: BLE001 -- the caller replies to other clients next
+                    self.abandon("reply", failure)
+                self.resume()
+
+        return done
+
+    def is_next_muted(self) -> bool:
+        """Return whether CLIENT REPLY OFF or SKIP suppresses the next reply. Each call counts as one reply towards a
+        SKIP.
+        """
+        client = self.client
+        mute = not client.reply_on or client.reply_skip > 0
+        if client.reply_skip:
+            client.reply_skip -= 1
+            self.select_paths()
+        return mute
+
+    def confirm_if_muted(self, command: Command, value: Reply) -> None:
+        """Send subscription confirmations that CLIENT REPLY would suppress. Redis treats them as pushes, not replies."""
+        client = self.client
+        if (not client.reply_on or client.reply_skip) and command.name.endswith("SUBSCRIBE") and type(value) is Raw:
+            self.output.write(value)
+
+    def command_failed(self, error: Exception) -> UnknownOutcomeError:
+        """Return the "unknown outcome" error reply for a command whose handler raised an unexpected exception. Also
+        mark the connection to be closed after that reply.
+        """
+        containment.handle("command", error)
+        self.client.closing = True
+        return UnknownOutcomeError(
+            "internal error: the command may have taken effect. This is a bug in raftkv; see the server log"
+        )
+
+    # ------------------------------------------------------------ shared batches
+    def _enable_batching(self) -> None:
+        """Allow this client's next input to join a shared batch.
+
+        Do nothing unless the connection is on the fast path and has no request in flight.
+        """
+        if self.state is FAST and not self.replies and self.shares_batches:
+            client = self.client
+            if self._lane is None:
+                self._lane = self.reader.lane(client.db, client.proto)
+            client.socket_state.lane = self._lane
+
+    def wait_for_batch(self) -> None:
+        """Pause this client's input until its current command has been answered. That command is running in a batch
+        with other clients' commands.
+        """
+        self.client.socket_state.input_pending = True
+        self.enter(BATCHED)
 
     def row_with_rights(self, row: bytes) -> bytes:
         """Attach the rights of a restricted user to the scripts in a row, for :func:`raftkv.fast.read_sockets`."""
-        wrapped = self.with_rights(row)
+        wrapped = attach_rights(self.node, self.client, row)
         self.node.metrics.bytes_in -= len(wrapped) - len(row)  # the batch counts the row as received
         return wrapped
 
-    def leave_batch(self, scanned: ScannedGroup, started: float) -> PendingScannedGroup:
+    def check_replies(self, result: EncodedReplies) -> bytes:
+        return self.output.check_replies(result)
+
+    def finish_reply(self, rest: bytes) -> None:
+        """Finish replying to a command that ran in a batch with other clients' commands.
+
+        Send ``rest``, the part of the reply not yet written to the socket. Then process any input that arrived while
+        the command ran.
+        """
+        self.client.socket_state.input_pending = False
+        try:
+            if rest and self.state is not CLOSED:
+                self.output.send(rest)
+            if self.state is BATCHED:
+                self._continue()
+            self._enable_batching()
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
+            self.abandon("reply", error)
+
+    def take_back(self, commands: list[Argv], since: float) -> None:
+        """Queue the rest of this client's row, which its pop batch did not run, to start after the row's replies."""
+        self.pops_at_once, self.tried_since = False, since
+        self.put_back(commands)
+        self.wait_for_batch()
+
+    def leave_batch(self, scanned: ScannedGroup, started: float) -> PipelinedGroup:
         """Take over this client's session request from its batch, and return it as a request of its own."""
-        self._adopt(WRITE, request := PendingScannedGroup(self, scanned, started))
+        self._adopt(WRITE, request := PipelinedGroup(self.replies, scanned, started))
         return request
 
     def take_refused(self, row: PendingRequest, kind: int, result: EncodedReplies) -> None:
         """Take over this client's row from its batch, because some of its commands were refused for their slot."""
-        self._adopt(kind, request := PendingPipeline(self, row.parsed, row.count, row.raw, None, mute=False))
+        self._adopt(kind, request := PendingPipeline(self.replies, row.parsed, row.count, row.raw, None))
         request.complete([result])
 
     def _adopt(self, kind: int, request: PendingPipeline) -> None:
@@ -275,12 +549,14 @@ class Connection(Dispatcher):
         socket_state.lane = None
         if self.state is BATCHED:
             self.state = WAITING
-        self._kind = kind
-        self._requests.append(request)
+        self.replies.kind = kind
+        self.replies.append(request)
 
-    # ------------------------------------------------------------ AUTH, CONFIG SET
-    def _select_paths(self) -> None:
-        super()._select_paths()
+    # ------------------------------------------------------------ SELECT, AUTH, CONFIG SET
+    def select_paths(self) -> None:
+        """Decide again how commands are read and where they go, because the client's state may have changed."""
+        self.dispatcher.select_paths()
+        self._lane = self.client.socket_state.lane = None
         if self._settings is not self.node.settings:
             self._update_limits()
         if self._auth_limits is self.client.authenticated:
@@ -288,9 +564,19 @@ class Connection(Dispatcher):
         if self.state in IDLE_STATES:
             self._on_backlog_empty()
 
+    def refresh_dispatch(self) -> None:
+        """Call :meth:`select_paths` without ever raising.
+
+        This is for callers that must not be interrupted, such as the state machine while it applies an ACL change.
+        """
+        try:
+            self.select_paths()
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            self.abandon("connection", error)
+
     def _update_limits(self) -> None:
         self._settings = settings = self.node.settings
-        self._parser.limits = replace(limits_of(settings), unauthenticated=self._parser.limits.unauthenticated)
+        self.parser.limits = replace(limits_of(settings), unauthenticated=self.parser.limits.unauthenticated)
         if not self.transport.is_closing():
             self.transport.set_write_buffer_limits(high=settings.client_output_buffer_limit)
 
@@ -303,12 +589,12 @@ class Connection(Dispatcher):
         """
         self._auth_limits = not self.client.authenticated
         if self._auth_limits:
-            self._parser.unauthenticated()
+            self.parser.unauthenticated()
             return
-        was_stopped = self._parser.error is not None
-        self._parser.authenticated()
-        held_back = self._parser.feed(b"")
+        was_stopped = self.parser.error is not None
+        self.parser.authenticated()
+        held_back = self.parser.feed(b"")
         if held_back:
             self._backlog.append((held_back, None, None))
-        if was_stopped and self._parser.error is None and not self.reading and self.state is not CLOSED:
-            self.set_reading(True)  # reading stopped while a slow password was checked
+        if was_stopped and self.parser.error is None:
+            self._set_reading(True)  # reading stopped while a slow password was checked

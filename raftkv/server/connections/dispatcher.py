@@ -1,66 +1,74 @@
-"""The general (slow) path: takes parsed commands one at a time through three steps.
+"""Takes a connection's commands through three steps.
 
 1. **Resolve** looks the command up in the registry. The :class:`ResolvedCommand` is passed to every later step, and is
    kept while the command waits in the backlog or in a transaction.
-2. **Admit** decides whether this client may run the command now (:mod:`raftkv.server.connections.admission`).
+2. **Admit** decides whether this client may run the command now (:mod:`raftkv.server.connections.admission`). A command
+   that has to wait is admitted again when it is retried, because permissions and alarms may have changed.
 3. **Route** queues it in the open transaction, redirects it, or runs it here. A data command starts on the read or
    write path, as one request with the data commands that follow it.
 
-A command that has to wait is admitted again when it is retried, because permissions and alarms may have changed.
+On the fast path, a scan does the first two steps for a whole packet without parsing it, and the same requests result.
+If a pipeline includes a write, its reads go through the log too, so that it costs one round trip.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from itertools import takewhile
 from operator import itemgetter
-from typing import Final
+from typing import Final, TypeAlias
 
-from raftkv.access.permissions import SCRIPTS
-from raftkv.access.scripts import wrap_script
-from raftkv.commands.registry import Argv
-from raftkv.commands.scripts.evaluation import no_debugger_error
+from raftkv.access.scripts import no_rights_error
+from raftkv.commands.registry import TABLE, Argv
 from raftkv.errors import AuthError, RaftKVError
-from raftkv.fast.plain import READ, WRITE
+from raftkv.fast import scan, scan_groups
+from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import QUEUED, Reply
 from raftkv.protocol.sizes import SMALL
-from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN, ResolvedCommand, resolve, slot_of_result
+from raftkv.server.client_state import (
+    LINEARIZABLE,
+    SESSION_RUN,
+    PendingRequest,
+    ResolvedCommand,
+    resolve,
+    slot_of_result,
+)
 from raftkv.server.commands.connection import leave_transaction
-from raftkv.server.connections.admission import admit, ends_transaction, is_batchable, needs_leader
+from raftkv.server.connections.admission import (
+    ONCE,
+    admit,
+    admit_following,
+    admits_group,
+    allows_fast_path,
+    ends_transaction,
+    is_cluster_wide,
+    lacks_rights,
+    needs_leader,
+)
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
-from raftkv.server.connections.cluster_wide import is_cluster_wide, run_cluster_wide
-from raftkv.server.connections.host import ConnectionHost
-from raftkv.server.connections.once import ONCE, exec_once
+from raftkv.server.connections.connection import PENDING, Connection, Resolution
+from raftkv.server.connections.once import exec_once
+from raftkv.server.connections.pipelined_groups import PipelinedGroup
 from raftkv.server.connections.pop_batches import row_at, submit_row
 from raftkv.server.connections.publishing import publish_following
 from raftkv.server.connections.redirector import Verdicts
-from raftkv.server.connections.reply_sequencer import (
-    PENDING,
-    PendingResolvedPipeline,
-    PendingTrackedRead,
-    ReplySequencer,
-    Resolution,
-)
-from raftkv.server.connections.sessions import (
-    PendingSessionRequest,
-    SessionRequest,
-    is_pipelined_session_request,
-    session_open,
-    session_run,
-)
-from raftkv.server.connections.state import RUNNING, WAITING
+from raftkv.server.connections.reply_queue import PendingPipeline
+from raftkv.server.connections.sessions import is_pipelined_session_request, session_open, session_run
+from raftkv.server.connections.state import CLOSED, RUNNING, WAITING
 from raftkv.server.connections.transactions import exec_, watch
 from raftkv.store.slots import key_slot
 
+Special: TypeAlias = Callable[[Connection, ResolvedCommand], Reply]
+"""A handler that runs in place of a command's own, and may return an awaitable or PENDING."""
 _NAME: Final = itemgetter(0)
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", SESSION_RUN, ONCE})
 """Commands that are not queued inside MULTI."""
 _FOLLOW_SLOT: Final = frozenset({"SSUBSCRIBE", "SPUBLISH", "ANALYZE", "SUGGEST-TTL"})
 """Server commands that must run on the shard that owns their slot."""
-_SPECIAL: Final[dict[str, Callable[[ReplySequencer, ResolvedCommand], Reply]]] = {
+_SPECIAL: Final[dict[str, Special]] = {
     "EXEC": exec_,
     "WATCH": watch,
     "RAFT.SESSION OPEN": session_open,
@@ -70,41 +78,121 @@ _SPECIAL: Final[dict[str, Callable[[ReplySequencer, ResolvedCommand], Reply]]] =
 """Commands that the connection runs with a handler of its own, because they go through the Raft log."""
 
 
-class Dispatcher(ReplySequencer):
-    """Resolves, admits and routes a connection's commands.
+class Dispatcher:
+    """Resolves, admits and routes a connection's commands within this node's shard.
 
     A method that routes or rejects a command returns the number of commands that it consumed, or 0 if the command must wait.
     """
 
-    __slots__ = ("_catch_up_error", "_routing", "_task")
+    __slots__ = ("_catch_up_error", "_routing", "client", "connection", "node", "replies")
 
-    def __init__(self, node: ConnectionHost) -> None:
-        super().__init__(node)
-        self._routing = node.routing
+    def __init__(self, connection: Connection) -> None:
+        self.connection, self.replies = connection, connection.replies
+        self.node, self.client = connection.node, connection.client
+        self._routing = self.node.routing
         self._catch_up_error: RaftKVError | None = None
         """The error for commands that waited for an ACL catch-up that failed."""
-        self._task: asyncio.Task[None] | None = None
-        """The task that awaits the reply to an asynchronous server command."""
 
-    def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
-        """Run commands one at a time, and send their replies in one write. A system call per reply would cost more than
-        the commands themselves.
+    def select_paths(self) -> None:
+        """Choose where the connection's reads and writes go (Raft, or the eventually consistent databases), and whether
+        whole pipelines may start at once (the fast path) rather than one command at a time.
         """
-        if len(commands) == 1 or self._coalesced is not None:
+        connection, node, client, eventual = self.connection, self.node, self.client, self.node.eventual
+        client.eventual = eventual is not None and client.db in eventual
+        if eventual is not None and client.eventual:
+            connection.reader = connection.writer = eventual
+        else:
+            # What is read between WATCH and EXEC must not be older than the watch. Nor may a cached value be older than
+            # the invalidations, which the proxy can get from another member than the value.
+            consistency = LINEARIZABLE if client.watches or connection.is_tracked_by_proxy else client.consistency
+            # The eventual databases also read at the level LOCAL, so the level alone does not identify the path.
+            if consistency is not connection.reader.consistency or connection.reader is eventual:
+                connection.reader = node.readers.of(consistency)
+            connection.writer = node.forwarder
+        tracking = None if connection.is_tracked_by_proxy else client.tracking
+        connection.fast_path = (
+            allows_fast_path(node, client)
+            and client.reply_on
+            and not (client.reply_skip or client.whole_keyspace)
+            and (tracking is None or (tracking.broadcast and not tracking.no_loop))
+            and not (connection.redirects and self._routing.redirects)
+        )
+
+    def commands_in(self, data: bytes) -> bytes:
+        """Return the part of new input that is RESP."""
+        return data
+
+    def on_replied(self) -> None:
+        """Note that the last request in flight has replied. The next command has not started yet."""
+
+    def on_closed(self) -> None:
+        """Release what this dispatcher holds for its connection."""
+
+    # ------------------------------------------------------------ scanned input
+    def run_scanned(self, data: bytes) -> bool:
+        """Start the commands in ``data`` without parsing them. Return False if they need :meth:`run`, or must wait for
+        requests of another kind.
+        """
+        routing, replies, socket_state = self._routing, self.replies, self.client.socket_state
+        if routing.slow_path_only:
+            return False
+        bulk = self.connection.parser.limits.bulk
+        found = scan(data, bulk, socket_state.permit, routing.table)
+        if found is None:
+            groups = scan_groups(data, bulk, socket_state.permit, routing.table)
+            return groups is not None and self._start_groups(groups)
+        count, kind, counts, last = found
+        if replies and kind != replies.kind:
+            return False
+        socket_state.commands += count
+        socket_state.last_command = last
+        if kind == LOCAL:
+            replies.output.write(b"+PONG\r\n" * count)
+            self.node.metrics.stat(TABLE[last]).observe_many(count, 0.0)
+        else:
+            self._submit(kind, PendingPipeline(replies, None, count, data, counts))
+        return True
+
+    def _start_groups(self, groups: list[ScannedGroup]) -> bool:
+        client, replies = self.client, self.replies
+        # A parsed transaction shows MULTI to MONITOR clients at once, and carries the watched keys.
+        if (replies and replies.kind != WRITE) or client.watches or self.node.account.monitors.clients:
+            return False
+        if client.rights is not None and not all(admits_group(client, group) for group in groups):
+            return False
+        socket_state, started = client.socket_state, self.node.clock.monotonic()
+        for group in groups:
+            if self.connection.state is CLOSED:  # the reply to a refused request closed it
+                break
+            _, _, count, name, session = group
+            socket_state.commands += count + 2 if name is None else 1
+            socket_state.last_command = "EXEC" if session is None else SESSION_RUN
+            self._submit(WRITE, PipelinedGroup(replies, group, started))
+        return True
+
+    # ------------------------------------------------------------ parsed input
+    def run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
+        """Run the connection's next commands (at least one), and send their replies in one write. A system call per
+        reply would cost more than the commands themselves.
+
+        ``raw`` is their RESP encoding, if available. ``first`` is the first command, if it was resolved and had to wait.
+        """
+        output = self.connection.output
+        if len(commands) == 1 or output.coalesced is not None:
             self._dispatch_each(commands, raw, first)
             return
-        self._coalesced = bytearray()
+        output.coalesced = bytearray()
         try:
             self._dispatch_each(commands, raw, first)
-            self._flush()
+            output.flush()
         finally:
-            self._coalesced = None
+            output.coalesced = None
 
     def _dispatch_each(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
         at = 0
         while at < len(commands):
-            if self.state is not RUNNING:
-                self._backlog.appendleft((commands[at:], None, None))
+            if self.connection.state is not RUNNING:
+                self.connection.put_back(commands[at:])
                 return
             resolved = resolve(commands[at]) if at or first is None else first
             if not isinstance(resolved, ResolvedCommand):
@@ -114,17 +202,16 @@ class Dispatcher(ReplySequencer):
             elif (error := self._admit(resolved)) is not None:
                 consumed = self._reject(resolved.argv, resolved, error)
             elif self.client.whole_keyspace and (handler := self.node.proxy.handler_of(self.client, resolved)):
-                waits = self._requests or self._routing.defer_if_paused(resolved.command, self.retry)
                 self.client.socket_state.last_command = resolved.command.full_name
-                consumed = 0 if waits else self._execute(resolved, handler)
+                consumed = 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, handler)
             elif resolved.command.scope == "data" and self.client.transaction is None:
                 consumed = self._route_data(resolved, commands, at, raw)
             else:
                 consumed = self._route_local(resolved)
                 if consumed and resolved.command.name == "PUBLISH":
-                    consumed += publish_following(self, resolved, commands, at + 1)
+                    consumed += publish_following(self.connection, resolved, commands, at + 1)
             if not consumed:
-                self._hold(commands[at:], None if at else raw, resolved)
+                self.connection.hold(commands[at:], None if at else raw, resolved)
                 return
             at += consumed
 
@@ -136,8 +223,6 @@ class Dispatcher(ReplySequencer):
             return self._catch_up_error
         try:
             admit(node, client, resolved)
-            if resolved.command.group == "scripting":
-                self._check_debugging(resolved)
         except RaftKVError as error:
             return error.with_traceback(None)
         return None
@@ -149,32 +234,24 @@ class Dispatcher(ReplySequencer):
         """
         if self._catch_up_error is not None or not needs_leader(self.node, self.client, resolved):
             return False
-        if not self._requests:
+        if not self.replies:
             self.node.acl_replicator.catch_up(self._caught_up)  # calls back in a later loop iteration
         return True
 
     def _caught_up(self, error: RaftKVError | None) -> None:
         self._catch_up_error = error
-        self.retry()
+        self.connection.retry()
         self._catch_up_error = None
 
-    def _check_debugging(self, resolved: ResolvedCommand) -> None:
-        """Track whether the client has turned on SCRIPT DEBUG, which raftkv does not support. While debugging is on,
-        reject the client's EVAL commands.
-
-        Rejecting SCRIPT DEBUG itself is not enough: ``redis-cli --ldb`` ignores that error and sends the script anyway.
-        """
-        if resolved.command.name == "DEBUG":
-            self.client.script_debug = resolved.argv[2].upper() in {b"YES", b"SYNC"}
-            self._select_paths()
-        elif self.client.script_debug and resolved.command.name.startswith("EVAL"):
-            raise no_debugger_error()
+    def _is_paused(self, resolved: ResolvedCommand) -> bool:
+        """Return whether CLIENT PAUSE holds the command back. If so, the end of the pause retries it."""
+        return self._routing.defer_if_paused(resolved.command, self.connection.retry)
 
     def _reject(self, argv: Argv, resolved: ResolvedCommand | None, error: RaftKVError) -> int:
         """Reply with an error once the earlier replies have been sent. Inside MULTI this also fails the transaction."""
-        if self._requests:
+        if self.replies:
             return 0
-        client, self.tried_since = self.client, None
+        client, self.connection.tried_since = self.client, None
         self.node.account.count_rejected(argv, None if resolved is None else resolved.command)
         self.node.access.record_denial(client, error)
         if client.transaction is not None:
@@ -182,8 +259,8 @@ class Dispatcher(ReplySequencer):
             is_acl_error = error is self._catch_up_error or isinstance(error, AuthError)
             if is_acl_error and resolved is not None and ends_transaction(resolved):
                 leave_transaction(client)
-                self._select_paths()
-        self.reply(error)
+                self.connection.select_paths()
+        self.connection.reply(error)
         return 1
 
     # ------------------------------------------------------------ route: data commands
@@ -193,93 +270,117 @@ class Dispatcher(ReplySequencer):
 
         Return the number of commands consumed, or 0 if the command must wait.
         """
-        command = resolved.command
-        tried_since, self.tried_since = self.tried_since, None
+        connection, command = self.connection, resolved.command
+        tried_since, connection.tried_since = connection.tried_since, None
         if is_cluster_wide(self.node, self.client, command):
-            waits = self._requests or self._routing.defer_if_paused(command, self.retry)
-            return 0 if waits else self._execute(resolved, run_cluster_wide)
+            return 0 if self.replies or self._is_paused(resolved) else self._execute(resolved, _run_cluster_wide)
         kind = WRITE if command.write else READ
         timeout_ms = blocking_timeout_ms(self.client, resolved)
-        if self._routing.defer_if_paused(command, self.retry):
+        if self._is_paused(resolved):
             return 0
         moved = None
-        if self.redirects and self.writer is self.node.forwarder:
-            moved = self._routing.moved(command, resolved.argv, self.reader.consistency)
-        end, is_alone = at + 1, command.name in self._routing.unbatched
+        if connection.redirects and connection.writer is self.node.forwarder:
+            moved = self._routing.moved(command, resolved.argv, connection.reader.consistency)
+        following: list[Argv] = []
+        is_alone = command.name in self._routing.unbatched
         if timeout_ms is None and moved is None and not is_alone:
-            kind, end = self._extend_batch(kind, commands, end)
-        if self._requests and (kind != self._kind or timeout_ms is not None or moved is not None or is_alone):
+            kind, following = self._following(kind, commands, at + 1)
+        if self.replies and (kind != self.replies.kind or timeout_ms is not None or moved is not None or is_alone):
             return 0
         if moved is not None:
             self.node.metrics.commands_moved += 1
             self.node.account.count_rejected(resolved.argv, command)
-            self.reply(moved)
+            connection.reply(moved)
             return 1
         if timeout_ms is not None:
             return self._start_blocking(resolved, commands, at, timeout_ms, tried_since)
-        self._start_batch(kind, resolved, commands[at:end], raw if end - at == len(commands) else None)
-        if is_alone and self._requests:
-            self._enter(WAITING)
-        return end - at
+        size = 1 + len(following)
+        self._start_batch(kind, resolved, commands[at : at + size], following, raw if size == len(commands) else None)
+        if is_alone and self.replies:
+            connection.enter(WAITING)
+        return size
 
     def _start_blocking(
         self, resolved: ResolvedCommand, commands: list[Argv], at: int, timeout_ms: int, tried_since: float | None
     ) -> int:
         """Start ``commands[at]`` in a pop batch, or else by itself. Return the number of commands consumed."""
-        if (row := row_at(self, commands, at)) is not None:
-            self._wait_for_batch()
-            submit_row(self, row)
+        if (row := row_at(self.connection, commands, at)) is not None:
+            self.connection.wait_for_batch()
+            submit_row(self.connection, row)
             return row[0].size
         if timeout_ms and tried_since is not None:
             timeout_ms = max(1, timeout_ms - int(1000 * (self.node.clock.monotonic() - tried_since)))
-        run_blocking(self, resolved, timeout_ms)
+        run_blocking(self.connection, resolved, timeout_ms)
         return 1
 
-    def _extend_batch(self, kind: int, commands: list[Argv], start: int) -> tuple[int, int]:
-        """Extend a batch of ``kind`` READ or WRITE with the commands from index ``start`` on that may join it. Return
-        the batch's kind, which is WRITE if any of its commands writes, and its end.
+    def _following(self, kind: int, commands: list[Argv], start: int) -> tuple[int, list[Argv]]:
+        """Find the commands from index ``start`` on that may join a batch of ``kind`` READ or WRITE. Return the batch's
+        kind, which is WRITE if any of its commands writes, and these commands as they are to run.
         """
-        routing, rights = self._routing, self.client.rights
-        if start == len(commands) or not self.fast_path or routing.slow_path_only:
-            return kind, start
-        rest: Iterable[Argv] = map(commands.__getitem__, range(start, len(commands)))
-        if rights is not None:
-            plain = routing.batchable
-            rest = takewhile(lambda argv: argv[0] in plain and is_batchable(rights, plain[argv[0]], argv), rest)
+        routing = self._routing
+        if start == len(commands) or not self.connection.fast_path or routing.slow_path_only:
+            return kind, []
         joins = bool if self._may_mix_kinds(commands, start - 1) else {kind}.__contains__
-        found = [*takewhile(joins, map(routing.kinds.get, map(_NAME, rest)))]
-        return WRITE if WRITE in found else kind, start + len(found)
+        names = map(_NAME, map(commands.__getitem__, range(start, len(commands))))
+        kinds = takewhile(joins, map(routing.kinds.get, names))
+        if self.client.rights is None:
+            found = [*kinds]
+            return WRITE if WRITE in found else kind, commands[start : start + len(found)]
+        following: list[Argv] = []
+        for at, other in enumerate(kinds, start):
+            argv = admit_following(self.node, self.client, routing.batchable[commands[at][0]], commands[at])
+            if argv is None:
+                break
+            following.append(argv)
+            kind = WRITE if other == WRITE else kind
+        return kind, following
 
     def _may_mix_kinds(self, commands: list[Argv], at: int) -> bool:
         """Return whether the batch that begins with ``commands[at]`` may take reads into the log with its writes."""
         kinds = self._routing.kinds
-        if self.reader.consistency is LINEARIZABLE:
+        if self.connection.reader.consistency is LINEARIZABLE:
             return commands[at][0] in kinds  # reads such as MEMORY USAGE report on this node
         # These reads need no quorum, so they enter the log only as on the fast path: in a pipeline of data commands.
         return not at and all(map(kinds.__contains__, map(_NAME, commands)))
 
-    def _start_batch(self, kind: int, first: ResolvedCommand, batch: list[Argv], raw: bytes | None) -> None:
-        client, counts = self.client, None
-        client.socket_state.last_command = first.command.full_name if len(batch) == 1 else batch[-1][0]
+    def _start_batch(
+        self, kind: int, first: ResolvedCommand, sent: list[Argv], following: list[Argv], raw: bytes | None
+    ) -> None:
+        """Start ``first`` and the admitted commands ``following`` it. The client has ``sent`` them, encoded as ``raw``."""
+        client, counts, batch = self.client, None, [first.authorized, *following]
+        client.socket_state.last_command = sent[-1][0] if following else first.command.full_name
         if client.rights is not None or first.authorized is not first.argv:
-            counts = Counter([argv[0] for argv in batch])
-            batch[0] = first.authorized
-            raw = raw if batch[0] is first.argv else None
-            if client.rights is not None and not SCRIPTS.isdisjoint(map(bytes.upper, counts)):
-                caller, raw = self.node.access.caller_name(client), None
-                batch[1:] = [wrap_script(argv, client.rights, caller) for argv in batch[1:]]
-        tracking = None if self.is_tracked_by_proxy else client.tracking
-        is_tracked = tracking is not None and tracking.should_track_next() and kind == READ
-        request_type = PendingTrackedRead if is_tracked else PendingResolvedPipeline
-        self._submit(kind, request_type(self, first, batch, raw, counts, mute=self._muted()))
+            counts, raw = Counter(map(_NAME, sent)), raw if batch == sent else None
+        request = PendingPipeline(self.replies, batch, len(batch), raw, counts)
+        if client.tracking is not None and not self.connection.is_tracked_by_proxy:
+            request.is_tracked = client.tracking.should_track_next() and kind == READ
+        request.first, request.mute = first, self.connection.is_next_muted()
+        self._submit(kind, request)
+
+    def _submit(self, kind: int, request: PendingPipeline) -> None:
+        """Start a request of ``kind`` READ or WRITE, which must also be the kind of any others in flight."""
+        self.replies.kind = kind
+        self.replies.append(request)
+        if self.node.account.monitors.clients and not isinstance(request, PipelinedGroup):  # that is shown at its end
+            self.node.account.monitors.submitted(self.client, request.commands)
+        self.send(kind, request)
+
+    def send(self, kind: int, request: PendingRequest) -> None:
+        """Pass a request to the READ or WRITE path, unless it would escape the restrictions of its user."""
+        if self.client.rights is not None and lacks_rights(request):
+            request.fail(no_rights_error())
+        elif kind == READ:
+            self.connection.reader.add(request)
+        else:
+            self.connection.writer.submit(request)
 
     # ------------------------------------------------------------ route: server commands and transactions
     def _route_local(self, resolved: ResolvedCommand) -> int:
         """Queue the command in the open transaction, or run it as a server command."""
         client, command = self.client, resolved.command
-        if self._requests and not (self._kind == WRITE and is_pipelined_session_request(client, resolved)):
+        if self.replies and not (self.replies.kind == WRITE and is_pipelined_session_request(client, resolved)):
             return 0
-        if self._routing.defer_if_paused(command, self.retry):
+        if self._is_paused(resolved):
             return 0
         client.socket_state.last_command = name = command.full_name
         if name in _FOLLOW_SLOT and self._is_for_another_shard(resolved):
@@ -287,9 +388,9 @@ class Dispatcher(ReplySequencer):
         if client.transaction is None or name in _IMMEDIATE:
             return self._execute(resolved, _SPECIAL.get(name))
         if command.name == "SELECT":
-            resolved.argv = [resolved.argv[0], self.context.resolve_database(resolved.argv[1])]
+            resolved.argv = [resolved.argv[0], self.connection.context.resolve_database(resolved.argv[1])]
         client.transaction.append(resolved)
-        self.reply(QUEUED)
+        self.connection.reply(QUEUED)
         return 1
 
     def _is_for_another_shard(self, resolved: ResolvedCommand) -> bool:
@@ -302,7 +403,7 @@ class Dispatcher(ReplySequencer):
             return bool(self._reject(resolved.argv, resolved, CrossSlotError()))
         if shards.map.owner(slot) == shards.number:
             return False
-        self.suspend()
+        self.connection.suspend()
         self._follow_slot(resolved, slot)
         return True
 
@@ -311,53 +412,43 @@ class Dispatcher(ReplySequencer):
 
         def decided(verdicts: Verdicts) -> None:
             if (error := verdicts[slot]) is None:
-                self._backlog.appendleft(([resolved.argv], None, resolved))
+                self.connection.put_back([resolved.argv], None, resolved)
             else:
                 self._reject(resolved.argv, resolved, error)
-            self.resume()
+            self.connection.resume()
 
-        self.node.redirector.resolve(self, (slot,), self.node.redirector.deadline(), decided)
+        self.node.redirector.resolve(self.connection, (slot,), self.node.redirector.deadline(), decided)
 
-    def _execute(
-        self, resolved: ResolvedCommand, special: Callable[[ReplySequencer, ResolvedCommand], Reply] | None
-    ) -> int:
+    def _execute(self, resolved: ResolvedCommand, special: Special | None) -> int:
         """Run a command that the server handles itself rather than in the state machine, such as INFO or CLIENT.
 
         If ``special`` is given, call it instead of the command's usual handler. Return 1, or 0 if the command must wait
         for earlier replies.
         """
-        node = self.node
+        node, connection = self.node, self.connection
         started = node.clock.monotonic()
         try:
-            result = self.context.run(resolved.command, resolved.argv) if special is None else special(self, resolved)
+            result = (
+                special(connection, resolved) if special else connection.context.run(resolved.command, resolved.argv)
+            )
         except RaftKVError as error:
-            if self._requests:  # a rejected session request must not overtake earlier ones
+            if self.replies:  # a rejected session request must not overtake earlier ones
                 return 0
             node.access.record_denial(self.client, error)
             result = error
         except Exception as error:
-            if self._requests:  # the error reply would overtake the replies to earlier requests
+            if self.replies:  # the error reply would overtake the replies to earlier requests
                 raise
-            result = self.command_failed(error)
+            result = connection.command_failed(error)
         if type(result) not in SMALL and isinstance(result, Awaitable):  # the second test is slow
-            self.suspend()
-            self._task = asyncio.ensure_future(self._finish_later(resolved, started, result))
-        elif isinstance(result, SessionRequest):
-            self._start_session_request(resolved, result)
+            connection.suspend()
+            connection.task = asyncio.ensure_future(self._finish_later(resolved, started, result))
+        elif isinstance(result, PipelinedGroup):
+            result.mute = connection.is_next_muted()
+            self._submit(WRITE, result)
         elif result is not PENDING:
             self.finish(resolved, started, result)
         return 1
-
-    def _start_session_request(self, resolved: ResolvedCommand, session_request: SessionRequest) -> None:
-        """Start a RAFT.SESSION RUN without suspending the connection.
-
-        These commands can be pipelined: the Raft log orders their execution, and the connection's request queue orders
-        their replies.
-        """
-        self._kind = WRITE
-        request = PendingSessionRequest(self, resolved, session_request, mute=self._muted())
-        self._requests.append(request)
-        self.send(WRITE, request)
 
     async def _finish_later(self, resolved: ResolvedCommand, started: float, result: Awaitable[Reply]) -> None:
         try:
@@ -365,13 +456,30 @@ class Dispatcher(ReplySequencer):
         except RaftKVError as error:
             value = error
         except Exception as error:  # noqa: BLE001 -- ends this connection only
-            value = self.command_failed(error)
-        self._task = None
+            value = self.connection.command_failed(error)
+        self.connection.task = None
         if resolved.command.name == "MIGRATE" and (slot := slot_of_result(value)) is not None:  # it had no effect
             self._follow_slot(resolved, slot)
             return
         try:
             self.finish(resolved, started, value)
         except Exception as error:  # noqa: BLE001 -- likewise
-            self.abandon("reply", error)
-        self.resume()
+            self.connection.abandon("reply", error)
+        self.connection.resume()
+
+    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
+        """Complete a command that was dispatched individually rather than in a batch: record its statistics and send
+        its reply.
+        """
+        self.node.account.record_command(resolved, started, value, self.client)
+        if not self.connection.fast_path:
+            self.connection.confirm_if_muted(resolved.command, value)
+        self.connection.reply(value)
+        self.connection.refresh_dispatch()
+        if self.client.closing:  # QUIT, CLIENT KILL of itself, or an internal error
+            self.connection.close()
+
+
+def _run_cluster_wide(connection: Connection, resolved: ResolvedCommand) -> Reply:
+    """Send a command that changes every shard to shard 0 (:mod:`raftkv.server.catalog`), instead of this shard's log."""
+    return connection.node.catalog.run(connection.client.db, resolved.authorized)

@@ -7,13 +7,13 @@ then run again do so in their order.
 A slot can become free between two entries. A read that has overtaken a refused one runs again with it. A write cannot be
 taken back, so the refused command fails instead; if its session has stored the refusal, it is redirected and its client
 decides. That takes an aborted move, because a shard with locks logs a connection's writes in flight as one entry
-(:meth:`ReplySequencer._run_backlog`).
+(:meth:`Connection._run_backlog`).
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -21,10 +21,12 @@ from raftkv import fast
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import BusyError, CommandError, InvariantError, RaftKVError
+from raftkv.fast.plain import READ
 from raftkv.protocol.encoder import encode, encode_commands
-from raftkv.server.client_state import Client, PendingRequest, is_stored, slot_of_reply
-from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.client_state import Client, is_stored, slot_of_reply
+from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.redirector import Redirected, Verdicts
+from raftkv.server.connections.reply_queue import NO_KIND, PendingPipeline, ReplyQueue
 from raftkv.store.slots import key_slot
 
 
@@ -33,26 +35,16 @@ class HoldingConnection(Redirected, Protocol):
 
     node: ConnectionHost
     client: Client
-
-
-class HeldRequest(PendingRequest):
-    """A request whose encoded replies stay with it until its connection sends them."""
-
-    __slots__ = ("counts", "reply")
-
-    reply: bytes | None
-
-    @property
-    def reply_count(self) -> int:
-        """The number of replies. If :attr:`group` is set, the last is the group's."""
-        return self.count if self.group is None else 1
+    replies: ReplyQueue
+    reader: ReadPath
+    writer: WritePath
 
 
 @dataclass(slots=True)
 class _Outcome:
     """The replies of one request."""
 
-    request: HeldRequest
+    request: PendingPipeline
     commands: list[Argv]
     replies: list[bytes]
     refused: dict[int, int] = field(default_factory=dict)
@@ -78,27 +70,19 @@ class _Outcome:
 class HeldReplies:
     """The requests of one connection, from the first refusal until all their replies are final."""
 
-    def __init__(
-        self,
-        connection: HoldingConnection,
-        requests: Sequence[HeldRequest],
-        submit: Callable[[PendingRequest], None],
-        release: Callable[[], None],
-        *,
-        reads: bool,
-    ) -> None:
-        """``submit`` starts a request again. ``release`` is called when no refusal is left."""
+    def __init__(self, connection: HoldingConnection) -> None:
+        """Make the connection's queue send no replies and take no requests until no refusal is left."""
         self._connection = connection
         self._redirector = connection.node.redirector
-        self._requests = requests
-        self._submit = submit
-        self._release = release
-        self._reads = reads
+        self._requests = queue = connection.replies
+        self._reads = queue.kind == READ
+        self._submit = connection.reader.add if self._reads else connection.writer.submit
         self._deadline = self._redirector.deadline()
         self._outcomes: list[_Outcome] = []
         self._repeated: list[_Outcome] = []
+        queue.held, queue.kind = self._completed, NO_KIND
 
-    def completed(self) -> None:
+    def _completed(self) -> None:
         """Continue after one of the requests has completed."""
         if self._connection.client.closing or any(request.reply is None for request in self._requests):
             return
@@ -174,10 +158,11 @@ class HeldReplies:
             if client.tracking is not None:  # an invalidation may have overtaken the reply that it concerns
                 keys = [key for argv in outcome.commands for key in keys_of(argv)]
                 self._connection.node.tracking.read_elsewhere(client, keys)
-        self._release()
+        self._requests.held = None
+        self._requests.send_ready()
 
 
-def _split(request: HeldRequest) -> list[bytes]:
+def _split(request: PendingPipeline) -> list[bytes]:
     replies = fast.split_replies(request.reply or b"", [1] * request.reply_count)
     if replies is None:
         raise InvariantError(f"a request did not get its {request.reply_count} replies")
@@ -188,7 +173,7 @@ def _refusals(replies: list[bytes]) -> dict[int, int]:
     return {at: slot for at, reply in enumerate(replies) if (slot := slot_of_reply(reply)) is not None}
 
 
-def _outcome_of(request: HeldRequest) -> _Outcome:
+def _outcome_of(request: PendingPipeline) -> _Outcome:
     replies = _split(request)
     return _Outcome(request, request.commands, replies, _refusals(replies))
 

@@ -20,11 +20,13 @@ from raftkv.protocol.parser import Limits, RequestParser
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
 from raftkv.server.access import AccessControl
-from raftkv.server.client_state import Client
+from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.commands.common import text
 from raftkv.server.commands.connection import selects_branch
+from raftkv.server.connections.admission import authorize
+from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.reply_writer import address_of
-from raftkv.server.context import Node, ServerContext
+from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import Metrics, Progress, internal_errors
 from raftkv.server.tls import certified_user
 from raftkv.store.keyspace import DATABASES_MAX
@@ -206,13 +208,14 @@ class LoadingConnection(asyncio.Protocol):
 
     def _execute(self, argv: Argv) -> Reply:
         node = self._listener.node
+        host = cast("ConnectionHost", node)
         try:
             command = lookup(argv)
-            node.access.check(self.client, command, argv)
+            authorize(host, self.client, ResolvedCommand(command, argv))
             if command.name == "INFO":
                 return node.info(self.client)
             if command.full_name in HANDSHAKE_COMMANDS and not _selects_unknown(node, command, argv):
-                reply: Reply = command.function(ServerContext(cast("Node", node), self.client), argv)
+                reply: Reply = command.function(ServerContext(host, self.client), argv)
                 return reply
         except RaftKVError as error:  # the same error that the running node would give
             node.access.record_denial(self.client, error)

@@ -5,8 +5,6 @@ The transaction's commands were queued after MULTI, and each was checked when it
 
 from __future__ import annotations
 
-from typing import Final
-
 from raftkv.errors import CommandError
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.idempotency import digests_of, idempotent_group
@@ -15,25 +13,20 @@ from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.across_slots import exec_across_slots
-from raftkv.server.connections.authorization import authorize
-from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer
+from raftkv.server.connections.admission import take_transaction
+from raftkv.server.connections.connection import PENDING, Connection
 from raftkv.server.connections.single_slot import submit_group
 from raftkv.server.connections.transactions import run_reply
 
-ONCE: Final = "RAFT.ONCE"
 
-
-def exec_once(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionRequest | None = None) -> Reply:
+def exec_once(connection: Connection, resolved: ResolvedCommand, run: SessionRequest | None = None) -> Reply:
     """Handle ``RAFT.ONCE name fingerprint``: execute the MULTI queue as EXEC does, but at most once for the idempotency
     key ``name``. A retry gets the cached replies.
     """
     client, node = connection.client, connection.node
-    queue = _checked_queue(client)
-    leave_transaction(client)
-    for item in queue:  # the permissions may have changed since the commands were queued
-        authorize(node, client, item)
+    _check_queue(client)
     _, name, fingerprint = resolved.argv
-    commands = [item.authorized for item in queue]
+    commands = [item.authorized for item in take_transaction(node, client)]
 
     def show_to_monitors(result: Reply) -> Reply:
         if node.account.monitors.clients:
@@ -54,18 +47,18 @@ def exec_once(connection: ReplySequencer, resolved: ResolvedCommand, run: Sessio
     return PENDING
 
 
-def exec_once_across_slots(connection: ReplySequencer, resolved: ResolvedCommand, slot: int) -> Reply:
+def exec_once_across_slots(connection: Connection, resolved: ResolvedCommand, slot: int) -> Reply:
     """Like :func:`exec_once`, for keys in any slots. The result is kept with ``slot``, so a retry must name the same."""
     client, settings = connection.client, connection.node.settings
-    _checked_queue(client)
+    _check_queue(client)
     _, name, fingerprint = resolved.argv
     digests = digests_of(client.user.encode(errors="surrogateescape"), name, fingerprint, client.db, client.proto)
     once = Once(*digests, settings.idempotency_window_s * 1000, settings.idempotency_max_bytes, slot)
     return exec_across_slots(connection, once=once)
 
 
-def _checked_queue(client: Client) -> list[ResolvedCommand]:
-    """Return the commands of the open transaction. If RAFT.ONCE cannot run them, discard it and raise CommandError."""
+def _check_queue(client: Client) -> None:
+    """If RAFT.ONCE cannot run the open transaction, discard it and raise CommandError."""
     queue = client.transaction
     if queue is None:
         raise CommandError("RAFT.ONCE without MULTI")
@@ -80,6 +73,6 @@ def _checked_queue(client: Client) -> list[ResolvedCommand]:
     elif any(item.command.scope != "data" or item.command.group == "scripting" for item in queue):
         error = CommandError("the transaction of RAFT.ONCE may hold data commands only, and no scripts")
     else:
-        return queue
+        return
     leave_transaction(client)
     raise error

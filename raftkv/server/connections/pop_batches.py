@@ -22,11 +22,11 @@ from raftkv.fast.plain import BATCH_BYTES, BATCH_COMMANDS, WRITE, Lane
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.blocking import PopBatch, Row
-from raftkv.server.client_state import SharedBatch
-from raftkv.server.connections.admission import is_batchable
+from raftkv.server.client_state import Client, SharedBatch
+from raftkv.server.connections.admission import admit_following
 from raftkv.server.connections.blocking import close_if_disconnected, has_hung_up
+from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost
-from raftkv.server.connections.reply_sequencer import ReplySequencer
 from raftkv.server.telemetry import containment
 
 ROW_COMMANDS_MAX: Final = 256
@@ -60,7 +60,7 @@ class PopBatcher:
             state = socket_states.get(socket)
             if data and state and state.owner.pops_at_once and (lane := state.lane) and not state.in_flight:
                 client = state.owner.client
-                named = known.get((data, client.rights)) or self._parse(data, client.rights)
+                named = known.get((data, client.rights)) or self._parse(data, client)
                 if named is not None and not client.eventual:
                     state.in_flight, state.last_command, state.last_interaction = True, named[1][-1], now
                     state.commands += len(named[1])
@@ -71,16 +71,16 @@ class PopBatcher:
             self._node.forwarder.before_entry(self._submit)
         return others
 
-    def _parse(self, data: bytes, rights: Rights | None) -> NamedRow | None:
+    def _parse(self, data: bytes, client: Client) -> NamedRow | None:
         commands, end = parse(data, 0, ROW_COMMANDS_MAX, len(data), self._node.settings.proto_max_bulk_len)
-        size, timeout_ms = _leading_row(self._node, rights, commands) if end == len(data) else (0, 0)
+        size, timeout_ms = _leading_row(self._node, client, commands) if end == len(data) else (0, 0)
         if not size or size < len(commands):
             return None
         named = Row(data, size, timeout_ms), tuple([argv[0] for argv in commands])
         if len(data) <= KNOWN_ROW_BYTES_MAX:
             if len(self._known) >= KNOWN_ROWS_MAX:
                 self._known.clear()
-            self._known[data, rights] = named
+            self._known[data, client.rights] = named
         return named
 
     def _submit(self) -> None:
@@ -102,22 +102,22 @@ class PopBatcher:
             _submit_batch(self._node, lane, rows)
 
 
-def row_at(connection: ReplySequencer, commands: list[Argv], at: int) -> NamedRow | None:
+def row_at(connection: Connection, commands: list[Argv], at: int) -> NamedRow | None:
     """Return the row that begins with the blocking command ``commands[at]``, or None if that must run by itself."""
     node, client = connection.node, connection.client
     if (
         not (connection.pops_at_once and connection.fast_path)
         or node.routing.slow_path_only
         or client.socket_state.owner is None
-        or connection.max_reply_bytes != node.settings.client_output_buffer_limit  # which a batch applies to each row
+        or connection.output.max_reply_bytes != node.settings.client_output_buffer_limit  # the limit of every row
     ):
         return None
-    size, timeout_ms = _leading_row(node, client.rights, commands[at : at + ROW_COMMANDS_MAX])
+    size, timeout_ms = _leading_row(node, client, commands[at : at + ROW_COMMANDS_MAX])
     taken = commands[at : at + size]
     return (Row(encode_commands(taken), size, timeout_ms), tuple([argv[0] for argv in taken])) if size else None
 
 
-def submit_row(connection: ReplySequencer, named: NamedRow) -> None:
+def submit_row(connection: Connection, named: NamedRow) -> None:
     """Submit a row of parsed input as a batch of its own. The connection must have nothing in flight."""
     node, client, state = connection.node, connection.client, connection.client.socket_state
     state.in_flight, state.last_command = True, named[1][-1]
@@ -125,7 +125,7 @@ def submit_row(connection: ReplySequencer, named: NamedRow) -> None:
     _submit_batch(node, (client.db, client.proto), [(named, [state])])
 
 
-def _leading_row(node: ConnectionHost, rights: Rights | None, commands: Sequence[Argv]) -> tuple[int, int]:
+def _leading_row(node: ConnectionHost, client: Client, commands: Sequence[Argv]) -> tuple[int, int]:
     """Return the size of the longest row with which ``commands`` begin, and the timeout of a blocking command in it.
     The size is 0 if there is no such command.
     """
@@ -135,10 +135,9 @@ def _leading_row(node: ConnectionHost, rights: Rights | None, commands: Sequence
             size += 1
             continue
         command = table.get(argv[0])
-        if command is None or (rights is not None and not is_batchable(rights, command, argv)):
+        if command is None or admit_following(node, client, command, argv) is not argv:
             break
         try:
-            command.check_arity(argv)
             if command.blocking is not None:
                 if (found := command.blocking.timeout_ms(argv)) is None:
                     break

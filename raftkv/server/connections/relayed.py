@@ -6,12 +6,11 @@ The opening node has authenticated the user. The other node trusts that, and app
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.consensus.transport.tunnels import Tunnels, TunnelTarget
 from raftkv.errors import AuthError
 from raftkv.server.client_state import Client
-from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost
 
 
@@ -25,26 +24,24 @@ async def connect_as(
 
 
 def identity_of(client: Client) -> dict[str, Any]:
-    """Return the request for a :class:`RelayedConnection`. Raises AuthError if the client is not authenticated."""
+    """Return the request for :func:`relay_of`. Raises AuthError if the client is not authenticated."""
     if not client.authenticated:
         raise AuthError("Authentication required.")
     return {"user": client.user, "address": client.address}
 
 
-class RelayedConnection(Connection):
-    """A connection whose user is already authenticated: the receiving end of :func:`connect_as`."""
+class Relay(NamedTuple):
+    """The client of a connection that another node, or the HTTP API, has authenticated."""
 
-    __slots__ = ("_address", "_stream", "_user")
+    address: str
+    user: str
+    stream: asyncio.StreamWriter | None
+    """The tunnel, which would close if it were freed."""
 
-    def __init__(
-        self, node: ConnectionHost, request: dict[str, Any], stream: asyncio.StreamWriter | None = None
-    ) -> None:
-        """Raises AuthError if this node does not know the user, who must not become the default user instead."""
-        self._user, self._address, self._stream = str(request.get("user")), str(request.get("address")), stream
-        if not node.access.effective_user(self._user).enabled:
-            raise AuthError("it does not know this user yet, or the user is disabled")
-        super().__init__(node)
-        self.redirects = False
 
-    def _identity(self) -> tuple[str, str]:
-        return self._address, self._user
+def relay_of(node: ConnectionHost, request: dict[str, Any], stream: asyncio.StreamWriter | None) -> Relay:
+    """Read a request. Raises AuthError if this node does not know the user, who must not become the default user."""
+    user = str(request.get("user"))
+    if not node.access.effective_user(user).enabled:
+        raise AuthError("it does not know this user yet, or the user is disabled")
+    return Relay(str(request.get("address")), user, stream)

@@ -7,34 +7,47 @@ keeps replies from exhausting the server's memory.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.machine.results import EncodedReplies
 from raftkv.server.client_state import Client
 from raftkv.server.connections.host import ConnectionHost
-from raftkv.server.connections.state import CLOSED, READY, ConnectionState
 from raftkv.server.telemetry import Where, contain, containment
 
 MAX_COALESCED_BYTES: Final = 1 << 16
 """Coalesced output is flushed as soon as it exceeds this size."""
 
 
-class ReplyWriter(asyncio.Protocol):
+class ReplyWriter:
     """The output half of a connection."""
 
-    __slots__ = ("_coalesced", "client", "is_over_limit", "node", "reply_limit", "state", "transport")
+    __slots__ = (
+        "_on_closed",
+        "client",
+        "coalesced",
+        "is_closed",
+        "is_over_limit",
+        "limit_floor",
+        "node",
+        "reply_limit",
+        "transport",
+    )
 
     transport: asyncio.Transport
     client: Client
 
-    def __init__(self, node: ConnectionHost) -> None:
+    def __init__(self, node: ConnectionHost, on_closed: Callable[[], None]) -> None:
         self.node = node
-        self.state: ConnectionState = READY
+        self._on_closed = on_closed
+        self.is_closed = False
         self.reply_limit: int | None = None
         """A limit below ``client_output_buffer_limit``, which a client within this process sets for itself."""
+        self.limit_floor = 0
+        """The size that replies may have even if that setting is lower, because they are for several clients."""
         self.is_over_limit = False
         """Whether the connection was closed because its replies were too large."""
-        self._coalesced: bytearray | None = None
+        self.coalesced: bytearray | None = None
         """Output being coalesced: slow-path replies, or this loop iteration's push messages and any output
         after them.
         """
@@ -43,7 +56,7 @@ class ReplyWriter(asyncio.Protocol):
         """Send bytes that are already RESP-encoded."""
         if not self.transport.is_closing():
             self.node.metrics.bytes_out += len(data)
-            self._send(data)
+            self.send(data)
 
     def push(self, data: bytes) -> None:
         """Send a push message, and disconnect the client if it leaves too many unread.
@@ -52,9 +65,9 @@ class ReplyWriter(asyncio.Protocol):
         dominate the cost.
         """
         try:
-            buffer = self._coalesced
+            buffer = self.coalesced
             if buffer is None:
-                buffer = self._coalesced = bytearray()
+                buffer = self.coalesced = bytearray()
                 asyncio.get_running_loop().call_soon(self._end_coalescing)
             buffer += data
             self.client.socket_state.drained = False
@@ -69,10 +82,10 @@ class ReplyWriter(asyncio.Protocol):
             self._flush_messages()
         except Exception as error:  # noqa: BLE001 -- ends this connection only
             self.abandon("pubsub", error)
-        self._coalesced = None
+        self.coalesced = None
 
     def _flush_messages(self) -> None:
-        self._flush()
+        self.flush()
         if not self.client.socket_state.drained and not self.transport.is_closing():
             size = self.transport.get_write_buffer_size()
             limit = self.node.settings.pubsub_output_buffer_limit
@@ -81,21 +94,22 @@ class ReplyWriter(asyncio.Protocol):
                     "client disconnected: its unread messages are above pubsub_output_buffer_limit", size, limit
                 )
 
-    def _send(self, data: bytes) -> None:
-        buffer = self._coalesced
+    def send(self, data: bytes) -> None:
+        """Like :meth:`write`, for bytes that the statistics have counted already."""
+        buffer = self.coalesced
         if buffer is None:
             self._write_to_transport(data)
         else:
             buffer += data
             self.client.socket_state.drained = False  # no reply may overtake the buffered data
             if len(buffer) > MAX_COALESCED_BYTES:
-                self._flush()
+                self.flush()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         """Send the coalesced output."""
-        if self._coalesced:
-            data = bytes(self._coalesced)
-            self._coalesced.clear()
+        if self.coalesced:
+            data = bytes(self.coalesced)
+            self.coalesced.clear()
             if not self.transport.is_closing():
                 self._write_to_transport(data)
 
@@ -103,15 +117,15 @@ class ReplyWriter(asyncio.Protocol):
         self.transport.write(data)
         self.client.socket_state.drained = not self.transport.get_write_buffer_size()
 
-    def _mark_closed(self) -> None:
-        self.state = CLOSED
-        self.client.closing = True
+    def mark_closed(self) -> None:
+        self.is_closed = self.client.closing = True
         self.client.socket_state.lane = None  # a shared batch would write to the socket, which is still open
+        self._on_closed()
 
     def close(self) -> None:
         """Flush what is buffered, then close."""
-        self._mark_closed()
-        self._flush()
+        self.mark_closed()
+        self.flush()
         self.node.batch_reader.remove(self.client.socket_state)  # stop reading now, even if flushing takes long
         self.transport.close()
 
@@ -130,7 +144,8 @@ class ReplyWriter(asyncio.Protocol):
     @property
     def max_reply_bytes(self) -> int:
         """The maximum size of the replies to one request, in bytes."""
-        return self.reply_limit or self.node.settings.client_output_buffer_limit
+        limit = self.reply_limit or self.node.settings.client_output_buffer_limit
+        return max(limit, self.limit_floor) if self.limit_floor else limit
 
     def check_replies(self, result: EncodedReplies) -> bytes:
         """Add the error replies in ``result`` to the statistics, and return the encoded replies.
@@ -142,19 +157,15 @@ class ReplyWriter(asyncio.Protocol):
                 self.node.account.record_errors(result.errors)
             if result.size <= self.max_reply_bytes:
                 return result.replies
-            self._disconnect_over_limit(result.size)
+            self.disconnect_over_limit(result.size)
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self.abandon("reply", error)
         return b""
 
-    def pause_writing(self) -> None:
-        """Disconnect the client. asyncio calls this when the write buffer exceeds the limit."""
-        self._disconnect_over_limit(self.transport.get_write_buffer_size())
-
-    def _disconnect_over_limit(self, size: int) -> None:
+    def disconnect_over_limit(self, size: int) -> None:
         self.is_over_limit = True
         if self.reply_limit:  # no setting is exceeded, and the client reports the error
-            self._mark_closed()
+            self.mark_closed()
             self.transport.abort()
             return
         self._disconnect(
@@ -171,7 +182,7 @@ class ReplyWriter(asyncio.Protocol):
             limit=limit,
             remedy="read replies faster, or request less data at once",
         )
-        self._mark_closed()
+        self.mark_closed()
         self.transport.abort()
 
 

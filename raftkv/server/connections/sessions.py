@@ -2,76 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import cast
-
 from raftkv.commands.args import parse_int
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 from raftkv.fast.plain import WRITE
-from raftkv.machine.batch import OPEN, PLAIN, SESSION_ID_BYTES, Group
-from raftkv.machine.batch import SessionRequest as Run
+from raftkv.machine.batch import OPEN, SESSION_ID_BYTES, Group, SessionRequest
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import session_signature
-from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand, error_of, slot_of_result
+from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand
+from raftkv.server.connections.admission import is_cluster_wide
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
-from raftkv.server.connections.cluster_wide import is_cluster_wide, run_cluster_wide
-from raftkv.server.connections.reply_sequencer import PENDING, PendingPipeline, ReplySequencer
-from raftkv.server.connections.transactions import exec_, is_completed_retry, run_reply
+from raftkv.server.connections.connection import PENDING, Connection
+from raftkv.server.connections.pipelined_groups import PipelinedGroup
+from raftkv.server.connections.transactions import exec_, is_completed_retry
 from raftkv.server.context import ServerContext
 
 
-@dataclass(frozen=True, slots=True)
-class SessionRequest:
-    """A write to be executed at most once, as parsed from a RAFT.SESSION RUN command.
-
-    The command's handler returns this object instead of a reply. The connection then submits the write without waiting
-    for the result, so that several such writes can be in flight at once.
-    """
-
-    inner: Argv
-    group: Group
-
-
-class PendingSessionRequest(PendingPipeline):
-    """A pending RAFT.SESSION RUN."""
-
-    __slots__ = ("_resolved", "_started", "group")
-
-    def __init__(
-        self, connection: ReplySequencer, resolved: ResolvedCommand, request: SessionRequest, *, mute: bool
-    ) -> None:
-        super().__init__(connection, [request.inner], 1, bytes(request.group.data), None, mute=mute)
-        self.group = request.group
-        self._resolved = resolved
-        self._started = connection.node.clock.monotonic()
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        connection = self._connection
-        try:
-            value = run_reply(connection, replies[0])
-            if slot_of_result(value) is not None:
-                connection.hold_replies()
-            else:
-                error = error_of(value)
-                connection.node.account.record_command(self._resolved, self._started, error or value, connection.client)
-                if error is not None:
-                    connection.node.metrics.error(error.code)
-            self._deliver(encode(value, connection.client.proto))
-        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
-            connection.abandon("reply", error)
-
-
-def session_open(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+def session_open(connection: Connection, resolved: ResolvedCommand) -> Reply:
     """RAFT.SESSION OPEN: create a session through the log."""
     ttl_ms = connection.node.settings.session_ttl_s * 1000
     group = Group(OPEN, 0, 0, b"", numbers=(ttl_ms,))
     done = connection.defer_reply(resolved, lambda identity: _signed(connection.client, identity))
-    connection.send(WRITE, PendingGroup(group, [], connection.client.proto, done))
+    connection.dispatcher.send(WRITE, PendingGroup(group, [], connection.client.proto, done))
     return PENDING
 
 
@@ -80,7 +35,7 @@ def _signed(client: Client, reply: bytes | Raw) -> bytes:
     return identity + session_signature(client, identity)
 
 
-def session_run(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+def session_run(connection: Connection, resolved: ResolvedCommand) -> Reply:
     """RAFT.SESSION RUN id sequence acknowledged command [arg ...]: run at most once; a retry gets the first reply."""
     client, node = connection.client, connection.node
     run = parse_run(resolved.argv)
@@ -99,13 +54,14 @@ def session_run(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     if inner.command.takes_session:
         return ServerContext(node, client, session=run).run(inner.command, inner.argv)
     if is_cluster_wide(node, client, inner.command):  # the session is in another log, but repeating these is harmless
-        return cast("Reply", run_cluster_wide(connection, inner))
+        return node.catalog.run(client.db, inner.authorized)
     timeout_ms = blocking_timeout_ms(client, inner)
     if timeout_ms is not None:
         run_blocking(connection, inner, timeout_ms, run)
         return PENDING
-    argv = inner.authorized
-    return SessionRequest(argv, Group(PLAIN, client.db, 1, encode_command(argv), run=run))
+    # The dispatcher starts this without suspending the connection, so that several can be in flight.
+    group = b"", encode_command(inner.authorized), 1, inner.argv[0], (run.session, run.sequence, run.acknowledged)
+    return PipelinedGroup(connection.replies, group, node.clock.monotonic(), resolved)
 
 
 def is_pipelined_session_request(client: Client, resolved: ResolvedCommand) -> bool:
@@ -120,7 +76,7 @@ def is_pipelined_session_request(client: Client, resolved: ResolvedCommand) -> b
     return blocking_timeout_ms(client, wrapped) is None and cluster_wide_handler(wrapped.command) is None
 
 
-def parse_run(argv: Argv) -> Run:
+def parse_run(argv: Argv) -> SessionRequest:
     """Return the session and sequence numbers of RAFT.SESSION RUN. Raises CommandError."""
     try:
         identity = bytes.fromhex(argv[2].decode())
@@ -132,4 +88,4 @@ def parse_run(argv: Argv) -> Run:
         raise CommandError(f"session id must be {2 * SESSION_ID_BYTES} hex digits, as RAFT.SESSION OPEN returns")
     sequence = parse_int(argv[3], "session sequence must be a positive integer", low=1)
     acknowledged = parse_int(argv[4], "acknowledged sequence must be below the sequence", low=0, high=sequence - 1)
-    return Run(identity, sequence, acknowledged)
+    return SessionRequest(identity, sequence, acknowledged)

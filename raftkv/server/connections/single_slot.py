@@ -11,15 +11,17 @@ from raftkv.fast.plain import WRITE
 from raftkv.machine.batch import WATCH, Group
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, is_stored, slot_of_result
+from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.redirector import Verdicts
-from raftkv.server.connections.reply_sequencer import ReplySequencer
 
 
-def submit_group(connection: ReplySequencer, group: Group, commands: list[Argv], done: Applied) -> None:
+def submit_group(connection: Connection, group: Group, commands: list[Argv], done: Applied) -> None:
     """Submit a group of commands for one slot. ``done`` receives its result, or the redirect."""
 
     def start(finished: Applied) -> None:
-        connection.send(WRITE, PendingGroup(group, commands, connection.client.proto, finished, connection.client))
+        connection.dispatcher.send(
+            WRITE, PendingGroup(group, commands, connection.client.proto, finished, connection.client)
+        )
 
     watched = [item.key for item in group.watches]
     SlotFollower(
@@ -34,7 +36,7 @@ class SlotFollower:
 
     def __init__(
         self,
-        connection: ReplySequencer,
+        connection: Connection,
         start: Callable[[Applied], None],
         done: Applied,
         commands: Sequence[Argv],

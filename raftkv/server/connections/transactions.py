@@ -20,12 +20,12 @@ from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
 from raftkv.replicator import Applied
 from raftkv.server.client_state import CHANNEL, SHARD, ResolvedCommand, atomic_read
-from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
-from raftkv.server.connections.authorization import authorize
+from raftkv.server.connections.admission import authorize, take_transaction
+from raftkv.server.connections.connection import PENDING, Connection
 from raftkv.server.connections.held_replies import keys_of
-from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer, track_reads
+from raftkv.server.connections.reply_queue import track_reads
 from raftkv.server.connections.single_slot import SlotFollower, submit_group
 from raftkv.server.context import ServerContext
 from raftkv.store.slots import key_slot
@@ -34,7 +34,7 @@ from raftkv.versions import LOGGED_PUBLISH
 _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
 
 
-def watch(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+def watch(connection: Connection, resolved: ResolvedCommand) -> Reply:
     """Handle WATCH by writing the keys to the Raft log. The keys are watched from that log entry on."""
     client = connection.client
     if client.transaction is not None:
@@ -52,12 +52,12 @@ def watch(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     return PENDING
 
 
-def _read_atomically(connection: ReplySequencer, commands: list[Argv], done: Applied) -> None:
+def _read_atomically(connection: Connection, commands: list[Argv], done: Applied) -> None:
     def start(finished: Applied) -> None:
         def read(replies: Any, error: RaftKVError | None) -> None:
             finished(replies, error or next((reply for reply in replies if isinstance(reply, SlotError)), None))
 
-        connection.send(READ, atomic_read(commands, connection.client.db, read))
+        connection.dispatcher.send(READ, atomic_read(commands, connection.client.db, read))
 
     SlotFollower(connection, start, done, commands).run()
 
@@ -67,7 +67,7 @@ def _spans_slots(queue: list[ResolvedCommand]) -> bool:
 
 
 def exec_(
-    connection: ReplySequencer,
+    connection: Connection,
     resolved: ResolvedCommand,
     run: SessionRequest | None = None,
     *,
@@ -81,16 +81,11 @@ def exec_(
     client = connection.client
     if client.transaction is None:
         return check_exec(connection.context, resolved.argv)
-    queue, failed = client.transaction, client.transaction_failed
     watches = tuple(WatchedKey(database, key, index) for (database, key), index in client.watches.items())
-    leave_transaction(client)
-    if failed:
-        raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
+    queue = take_transaction(connection.node, client)
     if not queue and not watches:
         return []
     commands = [item.command for item in queue]
-    for item in queue:  # the permissions may have changed since the commands were queued
-        authorize(connection.node, client, item)
     refusal = connection.node.routing.refusal(*commands)
     if refusal is not None and not is_completed_retry(connection, run):
         raise CommandError(f"Transaction discarded because of: {refusal}", code="EXECABORT")
@@ -124,7 +119,7 @@ def exec_(
         if result is not NIL_ARRAY:
             connection.node.account.record_transaction(client, client.db, data)
         if tracked:
-            track_reads(connection, compress(queue, replicated), local=reads_only)
+            track_reads(connection.node, client, compress(queue, replicated), local=reads_only)
         if run is not None:
             result = run_reply(connection, result)
             if is_relayed and any(command.scope != "data" for command in commands):
@@ -148,7 +143,7 @@ def exec_(
     return PENDING
 
 
-def _publishes_in_the_log(connection: ReplySequencer, commands: list[Command]) -> bool:
+def _publishes_in_the_log(connection: Connection, commands: list[Command]) -> bool:
     """Return whether a transaction's PUBLISH commands go into the transaction's log entry. If so, every node delivers
     the messages when applying that entry, in commit order.
 
@@ -164,7 +159,7 @@ def _publishes_in_the_log(connection: ReplySequencer, commands: list[Command]) -
     )
 
 
-def spans_eventual_database(connection: ReplySequencer, queue: list[ResolvedCommand]) -> bool:
+def spans_eventual_database(connection: Connection, queue: list[ResolvedCommand]) -> bool:
     """Return whether a transaction spans an eventual database and another database, which cannot be atomic."""
     eventual = connection.node.eventual
     selected = [item.argv[1] for item in queue if item.command.name == "SELECT"]
@@ -174,7 +169,7 @@ def spans_eventual_database(connection: ReplySequencer, queue: list[ResolvedComm
 
 
 def merge_replies(
-    connection: ReplySequencer, queue: list[ResolvedCommand], replicated: list[bool], results: Iterator[Reply]
+    connection: Connection, queue: list[ResolvedCommand], replicated: list[bool], results: Iterator[Reply]
 ) -> Reply:
     """Build the reply to EXEC, in queue order.
 
@@ -192,15 +187,13 @@ def merge_replies(
                 connection.client.published_index = ReplyParser().feed(encode(reply, 2))[0]
                 reply = connection.node.pubsub.receivers(_PUBLISHES[command.name], argv[1])
         else:
-            reply = _run_locally(connection, command, argv)
+            reply = _run_locally(connection, item)
             connection.confirm_if_muted(command, reply)
         replies.append(reply)
     return replies
 
 
-def _merge_stored(
-    connection: ReplySequencer, queue: list[ResolvedCommand], replicated: list[bool], stored: Raw
-) -> Reply:
+def _merge_stored(connection: Connection, queue: list[ResolvedCommand], replicated: list[bool], stored: Raw) -> Reply:
     """Like :func:`_merge`, for the encoded reply that a session has stored. That may also be nil or an error."""
     head, _, body = stored.partition(b"\r\n")
     if head != b"*%d" % sum(replicated):
@@ -208,10 +201,10 @@ def _merge_stored(
     return merge_replies(connection, queue, replicated, map(Raw, split_replies(body, [1] * sum(replicated)) or ()))
 
 
-def _run_locally(connection: ReplySequencer, command: Command, argv: Argv) -> Reply:
+def _run_locally(connection: Connection, item: ResolvedCommand) -> Reply:
+    command, argv = item.command, item.argv
     try:
-        # The permissions may have changed during replication.
-        connection.node.access.check(connection.client, command, argv)
+        authorize(connection.node, connection.client, item)  # the permissions may have changed during replication
         reply = ServerContext(connection.node, connection.client, may_block=False).run(command, argv)
     except RaftKVError as error:
         return error
@@ -226,14 +219,14 @@ def _run_locally(connection: ReplySequencer, command: Command, argv: Argv) -> Re
 
 
 # ---------------------------------------------------------------- sessions
-def is_completed_retry(connection: ReplySequencer, run: SessionRequest | None) -> bool:
+def is_completed_retry(connection: Connection, run: SessionRequest | None) -> bool:
     """Return whether ``run`` is a retry of a write whose reply is already cached in its client session. A retry only
     fetches that reply, so it may run even when the disk is full.
     """
     return run is not None and connection.node.machine.sessions.has_reply(run)
 
 
-def run_reply(connection: ReplySequencer, result: Any) -> Reply:
+def run_reply(connection: Connection, result: Any) -> Reply:
     """Return the reply to ``RAFT.SESSION RUN`` (a write deduplicated by a client session) in the connection's RESP
     version.
 

@@ -229,12 +229,12 @@ class LocalConnection(NodeConnection, asyncio.Transport):
 
     def _send(self, data: bytes, reply_limit: int | None, /) -> None:
         is_lower = reply_limit is not None and reply_limit < self.node.settings.client_output_buffer_limit
-        self._connection.reply_limit = reply_limit if is_lower else None
+        self._connection.output.reply_limit = reply_limit if is_lower else None
         self._connection.data_received(data)
 
     def _interrupted(self, *, writes: bool) -> ProblemError:
-        if self._connection.is_over_limit:
-            return too_large(f"the replies are above {self._connection.max_reply_bytes} bytes", writes=writes)
+        if self._connection.output.is_over_limit:
+            return too_large(f"the replies are above {self._connection.output.max_reply_bytes} bytes", writes=writes)
         return super()._interrupted(writes=writes)
 
     async def _receive(self) -> bytes:
@@ -252,7 +252,7 @@ class LocalConnection(NodeConnection, asyncio.Transport):
             self._unread += data
             self.index = self.node.machine.index
             self._readable.set()
-            if (limit := self._connection.reply_limit) and len(self._unread) > limit:
+            if (limit := self._connection.output.reply_limit) and len(self._unread) > limit:
                 self._connection.pause_writing()
 
     def close(self) -> None:

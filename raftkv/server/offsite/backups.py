@@ -16,7 +16,7 @@ from raftkv.errors import RaftKVError
 from raftkv.offline.repository import group_name
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.disk import BackupState
-from raftkv.server.offsite.connection import BackupConnection, relay
+from raftkv.server.offsite.connection import backup_connection, relay
 from raftkv.server.offsite.job import JobSlot
 
 RETRY_S: Final = 2.0
@@ -93,7 +93,7 @@ class ScheduledBackups:
         task: asyncio.Task[object] = loop.create_task(
             relay(stream, self._raft.links.tunnels, targets[shard][0])
             if shard
-            else loop.connect_accepted_socket(lambda: BackupConnection(self._node), stream)
+            else loop.connect_accepted_socket(lambda: backup_connection(self._node), stream)
         )
         self._connections.add(task)
         task.add_done_callback(self._connections.discard)

@@ -9,38 +9,31 @@ from typing import Final
 
 from raftkv.consensus.transport.tunnels import TunnelError, Tunnels, TunnelTarget
 from raftkv.protocol.encoder import encode
-from raftkv.server.connections import Connection, ConnectionHost
+from raftkv.server.connections import Connection, ConnectionHost, Dispatcher, Relay
 
 BACKUP_SERVICE: Final = {"service": "backup"}
 """The request with which these tunnels are opened."""
 _COPY_BYTES: Final = 256 * 1024
 
 
-class BackupConnection(Connection):
-    """A connection of the cluster itself, to which no user's ACL rules apply."""
+def backup_connection(node: ConnectionHost, stream: asyncio.StreamWriter | None = None) -> Connection:
+    """Return a connection of the cluster itself, to which no user's ACL rules apply."""
+    return Connection(node, _BackupDispatcher, relay=Relay("scheduled-backup:0", "", stream))
 
-    __slots__ = ("_stream",)
 
-    def __init__(self, node: ConnectionHost, stream: asyncio.StreamWriter | None = None) -> None:
-        self._stream = stream  # it would close a tunnel if it were freed
-        super().__init__(node)
-        self.redirects = False
-
-    def _identity(self) -> tuple[str, str]:
-        return "scheduled-backup:0", ""
-
-    def _accept(self) -> None:
-        super()._accept()
+class _BackupDispatcher(Dispatcher):
+    def __init__(self, connection: Connection) -> None:
+        super().__init__(connection)
         self.client.has_pending_replies = lambda: True  # a hold is idle while the backup is written
 
-    def data_received(self, data: bytes) -> None:
+    def commands_in(self, data: bytes) -> bytes:
         client = self.client  # each change of the users applies the rules of the default user again
         client.authenticated, client.rights = True, None
-        super().data_received(data)
+        return data
 
 
 async def relay(stream: socket.socket, tunnels: Tunnels, target: TunnelTarget) -> None:
-    """Connect ``stream`` to a :class:`BackupConnection` on another node, until either end closes."""
+    """Connect ``stream`` to a :func:`backup_connection` on another node, until either end closes."""
     reader, writer = await asyncio.open_unix_connection(sock=stream)
     with closing(writer):
         try:

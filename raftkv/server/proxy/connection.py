@@ -1,4 +1,4 @@
-"""Client connections that see all shards as one keyspace.
+"""The dispatcher of the connections that see all shards as one keyspace.
 
 Authentication, ACL checks, limits and the order of replies are those of any connection. Only the paths differ: commands
 with keys go to their shards. While the cluster is unsharded, nothing is relayed.
@@ -10,23 +10,26 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv
 from raftkv.commands.routing import EVENTUAL
-from raftkv.errors import AuthError, CommandError, RaftKVError
+from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import Raw, Reply
-from raftkv.server.client_state import CHANNEL, PATTERN, Client, ResolvedCommand, SubscriptionType
+from raftkv.server.client_state import CHANNEL, PATTERN, ResolvedCommand, SubscriptionType
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
+    NO_KIND,
     SUSPENDED,
     Connection,
+    Dispatcher,
     MovedError,
-    ReplySequencer,
+    Special,
+    authorize,
     blocking_timeout_ms,
     exec_across_slots,
     exec_once_across_slots,
@@ -38,7 +41,6 @@ from raftkv.server.connections import (
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.blocking_across_slots import BlockedAcrossSlots
 from raftkv.server.proxy.context import NILS, Sender, login_of, sender_of
-from raftkv.server.proxy.info import has_keyspace, with_all_keys
 from raftkv.server.proxy.paths import Lanes, ShardPaths
 from raftkv.server.proxy.refusals import is_refused, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
@@ -48,10 +50,6 @@ from raftkv.server.proxy.transactions import Transactions, check_portable, check
 from raftkv.store.slots import key_slot
 from raftkv.versions import CROSS_SHARD
 
-Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
-
-_NO_KIND: Final = -1
-"""A kind that no request has, so that every new request waits for those in flight."""
 _ENDS: Final = frozenset({"EXEC", "RAFT.ONCE"})
 _SCRIPT_LOAD: Final = "SCRIPT LOAD"
 _UNBLOCKED: Final = CommandError("client unblocked via CLIENT UNBLOCK", code="UNBLOCKED")
@@ -63,11 +61,11 @@ class Clients:
     def __init__(self, router: Router) -> None:
         self.router = router
         self.lanes = Lanes()
-        self.by_id: dict[int, ProxiedConnection] = {}
+        self.by_id: dict[int, ProxyDispatcher] = {}
 
 
-class ProxiedConnection(Connection):
-    """A connection with one keyspace. Server commands still describe the node that serves it."""
+class ProxyDispatcher(Dispatcher):
+    """Sends commands to their shards. Server commands still describe the node that serves the connection."""
 
     __slots__ = (
         "_blocked",
@@ -82,9 +80,10 @@ class ProxiedConnection(Connection):
 
     _transactions: Transactions
 
-    def __init__(self, clients: Clients, previous: Client | None = None) -> None:
-        super().__init__(clients.router.node, previous)
-        self.redirects = False
+    def __init__(self, clients: Clients, connection: Connection) -> None:
+        super().__init__(connection)
+        connection.redirects = False
+        clients.by_id[self.client.id] = self
         self._clients, self._router = clients, clients.router
         self._paths: ShardPaths | None = None
         """None until the cluster is sharded."""
@@ -106,14 +105,8 @@ class ProxiedConnection(Connection):
         return self._subscriptions
 
     # ------------------------------------------------------------ lifecycle
-    def _accept(self) -> None:
-        super()._accept()
-        if not self.transport.is_closing():
-            self._clients.by_id[self.client.id] = self
-
-    def connection_lost(self, exc: Exception | None) -> None:
+    def on_closed(self) -> None:
         self._clients.by_id.pop(self.client.id, None)
-        super().connection_lost(exc)
         if self._paths is not None:
             self._transactions.release()
         if self._blocked is not None:
@@ -123,7 +116,7 @@ class ProxiedConnection(Connection):
 
     def shards_changed(self) -> None:
         """Follow a change of the slot map, the list of shards or the eventual databases."""
-        self.refresh_dispatch()
+        self.connection.refresh_dispatch()
         if any(self.client.subscriptions or ()):
             self._remote_subscriptions.repair()
 
@@ -131,45 +124,42 @@ class ProxiedConnection(Connection):
         """Close the connection if a command that started before the cluster was sharded is still in flight. Call this
         when the shard first lacks slots: the command could now take this shard's keys for all keys.
         """
-        client = self.client
+        connection, state = self.connection, self.client.socket_state
         if self._paths is not None and self._paths.is_used:
             return
-        is_in_transaction = self.state is SUSPENDED and self._task is None and client.socket_state.last_command in _ENDS
-        if self._requests or client.socket_state.in_flight or is_in_transaction:
-            self.close()
+        is_in_transaction = connection.state is SUSPENDED and connection.task is None and state.last_command in _ENDS
+        if self.replies or state.in_flight or is_in_transaction:
+            connection.close()
 
-    def _select_paths(self) -> None:
-        super()._select_paths()
+    def select_paths(self) -> None:
+        connection, client = self.connection, self.client
+        if self._paths is not None and connection.reader is self._paths:
+            connection.reader = self._paths.local[0]  # the base class keeps a reader of the same consistency
+        super().select_paths()
         if not self.node.shards.enabled:
             return
         if not self._router.owners:
             self._router.reload()
-        client = self.client
         paths = self._paths or self._begin_relaying()
-        self.pops_at_once = False  # a pop batch would go to this shard's log
+        connection.pops_at_once = False  # a pop batch would go to this shard's log
         client.eventual = self._router.is_eventual(client.db)
-        sender = sender_of(client, self.reader.consistency)
+        sender = sender_of(client, connection.reader.consistency)
         if not self.node.access.up_to_date:
             sender = sender.but(login=login_of(client))
-        paths.configure(sender, self.reader, self.writer)
-        self.reader = self.writer = paths
-
-    def _select_raft_paths(self) -> None:
-        if self._paths is not None and self.reader is self._paths:
-            self.reader = self._paths.local[0]  # the base class keeps a reader of the same consistency
-        super()._select_raft_paths()
+        paths.configure(sender, connection.reader, connection.writer)
+        connection.reader = connection.writer = paths
 
     def _begin_relaying(self) -> ShardPaths:
         client = self.client
         self._paths = ShardPaths(self._router, self._clients.lanes)
         self._transactions = Transactions(self._router, client)
-        self._kind = _NO_KIND
+        self.replies.kind = NO_KIND
         self._pinned = self.node.blocked_clients.logged_command(client.id, self.node.machine.blocked.by_origin)
         for item in client.transaction or ():  # these were queued under the rules of an unsharded cluster
             if self._refusal(item) is not None or is_cluster_wide(self.node, client, item.command):
                 client.transaction_failed = True
         if client.is_monitor or client.is_watcher or client.replica is not None:
-            self.close()  # it would miss the other shards without noticing
+            self.connection.close()  # it would miss the other shards without noticing
         elif client.subscriptions is not None:
             self._remote_subscriptions.adopt_shard_channels()
         return self._paths
@@ -179,7 +169,7 @@ class ProxiedConnection(Connection):
         is_refused_here = isinstance(value, RaftKVError) and value.code == CrossSlotError.code
         if isinstance(value, MovedError) or (is_refused_here and resolved.command.blocking is not None):
             # It blocked before the cluster was sharded.
-            self._backlog.appendleft(([pinned], None, None) if pinned else ([resolved.argv], None, resolved))
+            self.connection.put_back([pinned or resolved.argv], None, None if pinned else resolved)
             return
         super().finish(resolved, started, value)
         if self._paths is not None and not self.client.watches:
@@ -229,35 +219,37 @@ class ProxiedConnection(Connection):
         timeout_ms = None if self._paths is None else blocking_timeout_ms(self.client, resolved)
         if timeout_ms is None:
             return super()._route_data(resolved, commands, at, raw)
-        if self._requests or self._routing.defer_if_paused(resolved.command, self.retry):
+        if self.replies or self._is_paused(resolved):
             return 0
         client = self.client
         client.socket_state.last_command = resolved.command.full_name
         slots = {*map(key_slot, keys_in(resolved.command, resolved.argv))}
         kind = BlockedAcrossSlots if len(slots) > 1 else BlockedCommand
         command = kind(self._router, self._sender, resolved, timeout_ms)
-        if self.is_half_closed or has_hung_up(self):  # the client may be gone, so it must not stay blocked
+        if self.connection.is_half_closed or has_hung_up(
+            self.connection
+        ):  # the client may be gone, so it must not block
             command.unblock()
         else:
             client.blocked, client.blocked_command = True, resolved.argv
-        self.suspend()
+        self.connection.suspend()
         self._blocked = command, self._router.spawn(self._block(resolved, command))
         return 1
 
     async def _block(self, resolved: ResolvedCommand, command: BlockedCommand) -> bytes:
         client, reply = self.client, await command.run()
-        is_gone = client.closing or (client.blocked and has_hung_up(self))
+        is_gone = client.closing or (client.blocked and has_hung_up(self.connection))
         error, self._unblocked_with = self._unblocked_with, None
         client.blocked, client.blocked_command, self._blocked = False, None, None
         if is_gone:
-            self.close()
+            self.connection.close()
             await command.undo(reply)
             return reply
         try:
             self.finish(resolved, self.node.clock.monotonic(), error if error and reply in NILS else Raw(reply))
         except Exception as failure:  # noqa: BLE001 -- ends this connection only
-            self.abandon("reply", failure)
-        self.resume()
+            self.connection.abandon("reply", failure)
+        self.connection.resume()
         return reply
 
     async def unblock(self, *, error: bool) -> int:
@@ -335,8 +327,8 @@ class ProxiedConnection(Connection):
             if queue:
                 transactions.last_slot = first_slot_in(queue)
             if is_once:
-                return exec_once_across_slots(self, resolved, transactions.last_slot or 0)
-            return exec_across_slots(self)
+                return exec_once_across_slots(self.connection, resolved, transactions.last_slot or 0)
+            return exec_across_slots(self.connection)
         try:
             prepared = transactions.prepare(queue)
         finally:
@@ -357,7 +349,7 @@ class ProxiedConnection(Connection):
         client = self.client
         if not client.eventual and (not client.watches or self._are_watches_coordinated()):
             try:
-                return await watch_across_slots(self, resolved)
+                return await watch_across_slots(self.connection, resolved)
             except RaftKVError as error:
                 if error.code != CrossSlotError.code or client.watches:
                     raise
@@ -369,21 +361,21 @@ class ProxiedConnection(Connection):
         with subscriptions.expecting([(kind, name) for name in resolved.argv[1:]]):
             with suppress(RaftKVError):  # a shard that is down has nothing to report
                 await subscriptions.synchronize()
-            self.node.access.check(self.client, resolved.command, resolved.argv)  # its permissions may have changed
-            reply = self.context.run(resolved.command, resolved.argv)
+            authorize(self.node, self.client, resolved)  # its permissions may have changed
+            reply = self.connection.context.run(resolved.command, resolved.argv)
             return await reply if isinstance(reply, Awaitable) else reply
 
     def _unblock_other(self, resolved: ResolvedCommand) -> Reply:
         argv = resolved.argv
         other, how = self._clients.by_id.get(parse_int(argv[2])), [*map(bytes.upper, argv[3:])]
         if other is None or how not in ([], [b"TIMEOUT"], [b"ERROR"]):
-            return self.context.run(resolved.command, argv)
+            return self.connection.context.run(resolved.command, argv)
         return other.unblock(error=how == [b"ERROR"])
 
     def _ask_shards(self, handler: Handler, resolved: ResolvedCommand) -> Reply:
         work = handler(self._router, self._sender, resolved.argv)
         is_wait = resolved.command.name.startswith("WAIT")
-        return while_blocked(self.context, work) if is_wait and self.context.may_block else work
+        return while_blocked(self.connection.context, work) if is_wait and self.connection.context.may_block else work
 
     async def _load_script(self, resolved: ResolvedCommand) -> Reply:
         """Leave SCRIPT LOAD to a shard with a leader, which can check the user's permissions. Repeating it is harmless."""
@@ -404,36 +396,3 @@ class ProxiedConnection(Connection):
 
 def _kind_of(resolved: ResolvedCommand) -> SubscriptionType:
     return CHANNEL if resolved.command.name == "SUBSCRIBE" else PATTERN
-
-
-class RelayedProxiedConnection(ProxiedConnection):
-    """A connection with one keyspace whose user another node, or the HTTP API, has authenticated."""
-
-    __slots__ = ("_identified", "_stream")
-
-    def __init__(self, clients: Clients, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> None:
-        """Raises AuthError if this node does not know the user."""
-        self._identified, self._stream = (str(request.get("address")), str(request.get("user"))), stream
-        if not clients.router.node.access.effective_user(self._identified[1]).enabled:
-            raise AuthError("it does not know this user yet, or the user is disabled")
-        super().__init__(clients)
-
-    def _identity(self) -> tuple[str, str]:
-        return self._identified
-
-
-class StandaloneConnection(ProxiedConnection):
-    """A connection on the proxy port, which also presents the server as a single Redis."""
-
-    __slots__ = ()
-
-    def _accept(self) -> None:
-        super()._accept()
-        self.client.standalone = True
-
-    def _handler_of(self, resolved: ResolvedCommand) -> Callable[[ResolvedCommand], Reply] | None:
-        return self._info if resolved.command.full_name == "INFO" else super()._handler_of(resolved)
-
-    def _info(self, resolved: ResolvedCommand) -> Reply:
-        info = self.context.run(resolved.command, resolved.argv)
-        return with_all_keys(self._router, self._sender, info) if has_keyspace(info) else info

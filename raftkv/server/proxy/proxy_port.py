@@ -1,21 +1,22 @@
-"""Connections on the proxy port, whose CLIENT TRACKING and RAFT.WATCH cover all shards."""
+"""The dispatcher of the proxy port, which presents a single Redis: INFO, CLIENT TRACKING and RAFT.WATCH cover all shards."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftkv.commands.registry import Argv, lookup
+from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import Client, ResolvedCommand
+from raftkv.server.client_state import ResolvedCommand
 from raftkv.server.commands.watch import check_may_watch, parse_watch
-from raftkv.server.connections import SUSPENDED, ConnectionState, PendingPipeline
-from raftkv.server.proxy.connection import Clients, Special, StandaloneConnection
+from raftkv.server.connections import SUSPENDED, Connection, Special, authorize
+from raftkv.server.proxy.connection import Clients, ProxyDispatcher
+from raftkv.server.proxy.info import has_keyspace, with_all_keys
 from raftkv.server.proxy.tracking import InFlight, ProxyTracking
 from raftkv.server.proxy.watches import MergedWatch
 
 
-class ProxyPortConnection(StandaloneConnection):
+class ProxyPortDispatcher(ProxyDispatcher):
     """Hands its tracking and its watch to the proxy as soon as the cluster is sharded.
 
     A tracking client has one batch of commands in flight at a time. Its keys are recorded around the routing, whichever
@@ -24,8 +25,9 @@ class ProxyPortConnection(StandaloneConnection):
 
     __slots__ = ("_follows_shards", "_in_flight", "_merged_watch", "_tracking")
 
-    def __init__(self, clients: Clients, tracking: ProxyTracking, previous: Client | None) -> None:
-        super().__init__(clients, previous)
+    def __init__(self, clients: Clients, tracking: ProxyTracking, connection: Connection) -> None:
+        super().__init__(clients, connection)
+        self.client.standalone = True
         self._tracking = tracking
         self._in_flight: InFlight | None = None
         self._merged_watch: MergedWatch | None = None
@@ -34,54 +36,52 @@ class ProxyPortConnection(StandaloneConnection):
         turns to the shards itself when its connection is closed.
         """
 
-    def _select_paths(self) -> None:
+    def select_paths(self) -> None:
         client = self.client
-        if (client.tracking is not None or self.is_tracked_by_proxy) and self.node.shards.enabled:
+        if (client.tracking is not None or self.connection.is_tracked_by_proxy) and self.node.shards.enabled:
             self._tracking.adopt(client, has_cache=self._paths is None)
-            self.is_tracked_by_proxy = client.tracking is not None
+            self.connection.is_tracked_by_proxy = client.tracking is not None
         is_handed_over = client.is_watcher and self.node.shards.enabled and not self._follows_shards
         watcher = self.node.watch_service.hand_over(client) if is_handed_over else None
-        super()._select_paths()
+        super().select_paths()
         if watcher is not None:
             self._deliver_watch(
                 MergedWatch(self._router, client, self._sender, watcher.interests, {0: watcher.sent_index})
             )
 
     def _handler_of(self, resolved: ResolvedCommand) -> Callable[[ResolvedCommand], Reply] | None:
-        if self._paths is not None:
-            match resolved.command.full_name:
-                case "CLIENT TRACKING" if resolved.argv[2].upper() == b"ON":
-                    return self._enable_tracking
-                case "RAFT.WATCH":
-                    return self._start_watch
-                case "RAFT.UNWATCH" if self._merged_watch is not None:
-                    return lambda _resolved: int(self._end_watch())
+        match resolved.command.full_name:
+            case "INFO":
+                return self._info
+            case "CLIENT TRACKING" if resolved.argv[2].upper() == b"ON":
+                return self._enable_tracking
+            case "RAFT.WATCH":
+                return self._start_watch
+            case "RAFT.UNWATCH" if self._merged_watch is not None:
+                return lambda _resolved: int(self._end_watch())
         return super()._handler_of(resolved)
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        self._on_replied()
+    def _info(self, resolved: ResolvedCommand) -> Reply:
+        info = self.connection.context.run(resolved.command, resolved.argv)
+        return with_all_keys(self._router, self._sender, info) if has_keyspace(info) else info
+
+    def on_closed(self) -> None:
+        super().on_closed()
+        self.on_replied()
 
     # ------------------------------------------------------------ CLIENT TRACKING
     async def _enable_tracking(self, resolved: ResolvedCommand) -> Reply:
         await self._tracking.connect(self.client.user)
-        self.node.access.check(self.client, resolved.command, resolved.argv)  # its permissions may have changed
-        return self.context.run(resolved.command, resolved.argv)
-
-    def _on_backlog_empty(self) -> None:
-        super()._on_backlog_empty()
-        if (
-            self.is_tracked_by_proxy and self.state is ConnectionState.FAST
-        ):  # which would start commands without routing them
-            self.state = ConnectionState.READY
+        authorize(self.node, self.client, resolved)  # its permissions may have changed
+        return self.connection.context.run(resolved.command, resolved.argv)
 
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
         client, options = self.client, self.client.tracking
-        if options is None or not self.is_tracked_by_proxy:
+        if options is None or not self.connection.is_tracked_by_proxy:
             return super()._route_data(resolved, commands, at, raw)
-        if self._requests:
+        if self.replies:
             return 0
-        self._on_replied()
+        self.on_replied()
         consumed = super()._route_data(resolved, commands, at, raw)
         keys: set[bytes] = set()
         for argv in commands[at : at + consumed]:
@@ -93,9 +93,9 @@ class ProxyPortConnection(StandaloneConnection):
         client, options, name = self.client, self.client.tracking, resolved.command.name
         if name == "RAFT.STATUS":
             self._follows_shards = True
-        if options is None or not self.is_tracked_by_proxy or name not in {"EXEC", "RAFT.ONCE"}:
+        if options is None or not self.connection.is_tracked_by_proxy or name not in {"EXEC", "RAFT.ONCE"}:
             return super()._execute(resolved, special)
-        self._on_replied()
+        self.on_replied()
         queue = [item.argv for item in client.transaction or () if item.command.scope == "data"]
         keys = self._tracking.cached_keys(client, queue, is_tracked=options.should_track_next())
         consumed = super()._execute(resolved, special)
@@ -106,23 +106,17 @@ class ProxyPortConnection(StandaloneConnection):
         self._in_flight = self._tracking.begin(self.client, keys)
         if may_be_old:
             self._in_flight.changed |= keys
-        if not self._requests and self.state is not SUSPENDED:
-            self._on_replied()
+        if not self.replies and self.connection.state is not SUSPENDED:
+            self.on_replied()
 
-    def _on_replied(self) -> None:
+    def on_replied(self) -> None:
         if self._in_flight is not None:
             commands, self._in_flight = self._in_flight, None
             self._tracking.end(commands)
 
-    def completed(self, request: PendingPipeline) -> None:
-        commands = self._in_flight
-        super().completed(request)  # may start the next commands
-        if commands is not None and commands is self._in_flight and request not in self._requests:
-            self._on_replied()
-
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
         super().finish(resolved, started, value)
-        self._on_replied()
+        self.on_replied()
 
     # ------------------------------------------------------------ RAFT.WATCH
     async def _start_watch(self, resolved: ResolvedCommand) -> Reply:
@@ -134,7 +128,7 @@ class ProxyPortConnection(StandaloneConnection):
         watch = MergedWatch(self._router, client, self._sender, interests, after)
         try:
             position = await watch.start()
-            self.node.access.check(client, lookup(argv), argv)  # its permissions may have changed meanwhile
+            authorize(self.node, client, resolved)  # its permissions may have changed meanwhile
         except BaseException:
             watch.close()
             raise

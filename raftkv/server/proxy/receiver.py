@@ -19,15 +19,16 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand, atomic_read, resolve
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
+    Connection,
     ConnectionHost,
-    ConnectionState,
+    Dispatcher,
     MovedError,
     PendingPipeline,
-    RelayedConnection,
     Resolution,
     blocking_timeout_ms,
     exec_,
     exec_once,
+    relay_of,
     run_blocking,
 )
 from raftkv.server.proxy.context import (
@@ -53,26 +54,29 @@ _DECLINED: Final = RaftKVError("the shard does not admit one of the commands")
 _NEVER_STORED: Final = frozenset({BusyError.code, NodeStoppedError.code, NoLeaderError.code, SessionError.code})
 
 
-class UpstreamReceiver(RelayedConnection):
+def accept_upstream(
+    node: ConnectionHost, heartbeats: Heartbeats, request: dict[str, Any], stream: asyncio.StreamWriter | None = None
+) -> Connection:
+    """Return the connection for a proxy. Raises RaftKVError to refuse it, which the proxy could later take for a reply."""
+    # The proxies of releases before cluster version 10 name neither the shard nor their run id.
+    node.shards.check_identity(ShardIdentity(*request["shard"]) if "shard" in request else None)
+    if node.clients.count >= node.clients_max:
+        raise BusyError("it has reached maxclients")
+    dispatcher = partial(UpstreamReceiver, heartbeats, request.get("run_id", ""))
+    return Connection(node, dispatcher, relay=relay_of(node, request, stream))
+
+
+class UpstreamReceiver(Dispatcher):
     """Runs the exchanges of a proxy, each in the context that the proxy announced for it."""
 
     __slots__ = ("_announced", "_frame", "_heartbeats", "_in_session", "_is_withdrawn", "_request", "_run_id")
 
-    def __init__(
-        self,
-        node: ConnectionHost,
-        heartbeats: Heartbeats,
-        request: dict[str, Any],
-        stream: asyncio.StreamWriter | None = None,
-    ) -> None:
-        """Raises RaftKVError to refuse the connection, which the proxy could not tell from a reply later on."""
-        # The proxies of releases before cluster version 10 name neither the shard nor their run id.
-        node.shards.check_identity(ShardIdentity(*request["shard"]) if "shard" in request else None)
-        if node.clients.count >= node.clients_max:
-            raise BusyError("it has reached maxclients")
-        super().__init__(node, request, stream)
+    def __init__(self, heartbeats: Heartbeats, run_id: str, connection: Connection) -> None:
+        super().__init__(connection)
+        # Only the proxy closes an idle connection. The idle timeout could cross a write, and leave its outcome unknown.
+        self.client.has_pending_replies = lambda: True
         self._heartbeats = heartbeats
-        self._run_id: str = request.get("run_id", "")
+        self._run_id = run_id
         """Identifies the proxy's process, if that sends heartbeats."""
         self._is_withdrawn = False
         self._frame = bytearray()
@@ -84,24 +88,10 @@ class UpstreamReceiver(RelayedConnection):
         self._announced = Context(0, 2, LINEARIZABLE, "", "")
         """The context of the last frame."""
 
-    def _accept(self) -> None:
-        super()._accept()
-        # Only the proxy closes an idle connection. The idle timeout could cross a write, and leave its outcome unknown.
-        self.client.has_pending_replies = lambda: True
-
-    def data_received(self, data: bytes) -> None:
-        if self._frame or not (self._parser.buffered or data.startswith(b"*")):
-            try:
-                data = self._take_control(data)
-            except Exception as error:  # noqa: BLE001 -- the caller reads other clients next
-                self.abandon("connection", error)
-                return
-        if data:
-            super().data_received(data)
-
-    def _take_control(self, data: bytes) -> bytes:
+    def commands_in(self, data: bytes) -> bytes:
         """Act on what precedes the commands in ``data``, and return the commands."""
-        self.client.socket_state.lane = None
+        if not self._frame and (self.connection.parser.buffered or data.startswith(b"*")):
+            return data
         if self._frame:
             self._frame += data
             if self._frame[0] == SESSION_MARK and decode_session_head(self._frame) is None:
@@ -141,15 +131,14 @@ class UpstreamReceiver(RelayedConnection):
             value = Raw(before + encode(value, self.client.proto))
         super().finish(resolved, started, value)
 
-    def connection_lost(self, exc: Exception | None) -> None:
+    def on_closed(self) -> None:
         self._heartbeats.unwatch(self._run_id, self._withdraw)
-        super().connection_lost(exc)
 
     def _enter_context(self, context: Context) -> None:
-        client = self.client
+        client, relay = self.client, self.connection.relay
         client.db, client.proto, client.name, client.address = context.db, context.proto, context.name, context.address
         # The index of "at least" belongs to the log of the proxy's own shard, which it reaches without a tunnel.
-        is_foreign = context.consistency.mode == "at least" and self._stream is not None
+        is_foreign = context.consistency.mode == "at least" and relay is not None and relay.stream is not None
         client.consistency = LINEARIZABLE if is_foreign or context.consistency == LINEARIZABLE else context.consistency
         if not context.watching:
             leave_transaction(client)
@@ -160,27 +149,26 @@ class UpstreamReceiver(RelayedConnection):
         elif self._announced.unrestricted:
             self.node.access.init_client(client)
             if not client.authenticated or client.user != client.certificate_user:
-                self.close()
+                self.connection.close()
         self._announced = context
-        self._select_paths()
+        self.connection.select_paths()
 
-    def _select_paths(self) -> None:
-        super()._select_paths()
-        if self._announced.survey or self._announced.upkeep is not None or self._is_login_outdated():
-            self.fast_path = False
-            if self.state is ConnectionState.FAST:
-                self.state = ConnectionState.READY
-
-    @property
-    def max_reply_bytes(self) -> int:
-        return self._announced.reply_bytes_max(self.node.settings.client_output_buffer_limit)
+    def select_paths(self) -> None:
+        super().select_paths()
+        connection, context, output = self.connection, self._announced, self.connection.output
+        if context.survey or context.upkeep is not None or self._is_login_outdated():
+            connection.fast_path = False
+        output.limit_floor = context.reply_bytes_max(0)
+        # A shared batch would bypass send(), and applies the usual limit to each row.
+        has_usual_limit = output.limit_floor <= self.node.settings.client_output_buffer_limit
+        connection.shares_batches = has_usual_limit and not context.scripts
 
     # ------------------------------------------------------------ sessions
-    def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
+    def run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
         if self._announced.upkeep is not None and self.node.machine.cluster_version in CROSS_SHARD:
             self._do_upkeep(self._announced.upkeep)
         elif self._request is None:
-            super()._run(commands, raw, first)
+            super().run(commands, raw, first)
         else:
             self._run_in_session(self._request, commands, raw)
 
@@ -191,10 +179,10 @@ class UpstreamReceiver(RelayedConnection):
             group = control_group(SESSIONS, CLOSE if upkeep.close else RENEW, *(upkeep.close or upkeep.renew))
 
         def done(reply: Reply, error: RaftKVError | None) -> None:
-            self.write(encode(reply, 2) if error is None else encode_failure(error))
-            self.resume()
+            self.connection.output.write(encode(reply, 2) if error is None else encode_failure(error))
+            self.connection.resume()
 
-        self.suspend()
+        self.connection.suspend()
         self.node.forwarder.submit(PendingGroup(group, [], 2, done))
 
     def _run_in_session(self, run: SessionRequest, commands: list[Argv], raw: bytes | None) -> None:
@@ -202,7 +190,7 @@ class UpstreamReceiver(RelayedConnection):
         client, admitted = self.client, list[ResolvedCommand]()
         for resolved in map(resolve, commands):
             if isinstance(resolved, ResolvedCommand) and self._must_wait(resolved, admitted):
-                self._hold(commands, raw, None)
+                self.connection.hold(commands, raw, None)
                 return
             if not isinstance(resolved, ResolvedCommand) or not self._may_log(resolved, run):
                 self._decline()
@@ -219,17 +207,18 @@ class UpstreamReceiver(RelayedConnection):
             self._execute(last, partial(exec_, run=run, is_relayed=True) if is_exec else partial(exec_once, run=run))
         elif (timeout_ms := blocking_timeout_ms(client, first)) is not None:
             self._request, self._in_session = None, b""
-            run_blocking(self, first, timeout_ms, run)
+            run_blocking(self.connection, first, timeout_ms, run)
             self._watch_proxy(first)
         else:
-            self._start_batch(WRITE if any(item.command.write for item in admitted) else READ, first, commands, raw)
+            kind = WRITE if any(item.command.write for item in admitted) else READ
+            self._start_batch(kind, first, commands, [item.authorized for item in admitted[1:]], raw)
 
     def _must_wait(self, resolved: ResolvedCommand, earlier: list[ResolvedCommand]) -> bool:
         if self.client.transaction is not None:
             self.client.transaction = earlier
         if not self.node.access.up_to_date and self._waits_for_acl(resolved):
             return True
-        return self._routing.defer_if_paused(resolved.command, self.retry)
+        return self._is_paused(resolved)
 
     def _may_log(self, resolved: ResolvedCommand, run: SessionRequest) -> bool:
         client, error = self.client, self._admit(resolved)
@@ -240,30 +229,20 @@ class UpstreamReceiver(RelayedConnection):
     def _decline(self) -> None:
         self._request = None
         leave_transaction(self.client)
-        self.write(encode_failure(self._catch_up_error or _DECLINED))
+        self.connection.output.write(encode_failure(self._catch_up_error or _DECLINED))
 
     def _submit(self, kind: int, request: PendingPipeline) -> None:
         run, self._request = self._request, None
         if run is not None and self.client.eventual:
             self._decline()
         else:
-            super()._submit(kind, request if run is None or kind == READ else SessionPipeline(self, request, run))
+            super()._submit(kind, request if run is None or kind == READ else SessionPipeline(request, run))
 
     # ------------------------------------------------------------ commands
     def send(self, kind: int, request: PendingRequest) -> None:
         if self._announced.scripts and self.node.machine.cluster_version in CROSS_SHARD and not self.client.eventual:
             _mark_scripts(request, restricted=self.client.rights is not None)
         super().send(kind, request)
-
-    def _enable_batching(self) -> None:
-        if self._announced.scripts:  # a shared batch would bypass send()
-            return
-        if self.max_reply_bytes == self.node.settings.client_output_buffer_limit:  # which a batch applies to each row
-            super()._enable_batching()
-
-    def pause_writing(self) -> None:
-        if self.transport.get_write_buffer_size() >= self.max_reply_bytes:
-            super().pause_writing()
 
     def _is_login_outdated(self) -> bool:
         context = self._announced
@@ -281,7 +260,9 @@ class UpstreamReceiver(RelayedConnection):
             consumed = super()._route_data(resolved, commands, at, raw)
             self._watch_proxy(resolved)
             return consumed
-        self.reader.add(atomic_read([resolved.argv], self.client.db, self.defer_reply(resolved, self._with_slots)))
+        self.connection.reader.add(
+            atomic_read([resolved.argv], self.client.db, self.connection.defer_reply(resolved, self._with_slots))
+        )
         return 1
 
     def _watch_proxy(self, resolved: ResolvedCommand) -> None:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Collection
+from functools import partial
 from typing import Any, Final, Protocol
 
-from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import LINEARIZABLE, Client, ResolvedCommand
-from raftkv.server.connections import Connection, ConnectionHost, ReplySequencer
+from raftkv.server.connections import Connection, ConnectionHost, Relay, Special, relay_of
 from raftkv.server.proxy import whole_keyspace
-from raftkv.server.proxy.connection import Clients, ProxiedConnection, RelayedProxiedConnection
+from raftkv.server.proxy.connection import Clients, ProxyDispatcher
 from raftkv.server.proxy.context import REQUEST_KEY, sender_of
-from raftkv.server.proxy.proxy_port import ProxyPortConnection
-from raftkv.server.proxy.receiver import UpstreamReceiver
+from raftkv.server.proxy.proxy_port import ProxyPortDispatcher
+from raftkv.server.proxy.receiver import accept_upstream
 from raftkv.server.proxy.router import Router, decode
 from raftkv.server.proxy.tracking import ProxyTracking
 from raftkv.server.runtime import Component
@@ -46,13 +46,13 @@ class Proxy(Component):
         """
         if self._node.shards.enabled and not self._is_sharded:
             self._is_sharded = True
-            for connection in list(self._clients.by_id.values()):
-                connection.refresh_dispatch()
+            for proxied in list(self._clients.by_id.values()):
+                proxied.connection.refresh_dispatch()
         if self._has_all_slots and FOREIGN in (self._node.machine.keyspace.slot_states or b""):
             self._has_all_slots = False
-            for connection in list(self._clients.by_id.values()):
-                connection.close_if_unrouted()
-                connection.refresh_dispatch()
+            for proxied in list(self._clients.by_id.values()):
+                proxied.close_if_unrouted()
+                proxied.connection.refresh_dispatch()
 
     def _mark_stale(self) -> None:
         if not self._is_stale:
@@ -71,8 +71,8 @@ class Proxy(Component):
         seen = router.shards(), node.machine.shards.directory.eventual
         if seen != self._seen:
             self._seen = seen
-            for connection in list(self._clients.by_id.values()):
-                connection.shards_changed()
+            for proxied in list(self._clients.by_id.values()):
+                proxied.shards_changed()
 
     def step(self) -> None:
         if self._clients.by_id:  # a change may have come between accepting the first connection and its start
@@ -82,9 +82,9 @@ class Proxy(Component):
         self.router.sessions.step()
 
     async def drain(self) -> None:
-        for connection in list(self._clients.by_id.values()):
-            if connection.client.blocked:
-                connection.close()
+        for proxied in list(self._clients.by_id.values()):
+            if proxied.client.blocked:
+                proxied.connection.close()
         await asyncio.sleep(0)
         await self.router.finish(FINISH_S)
         self.router.sessions.close_idle()
@@ -97,16 +97,14 @@ class Proxy(Component):
     def accept(self, previous: Client | None) -> Connection:
         """Return the protocol for a connection on the proxy port."""
         self._reload()
-        return ProxyPortConnection(self._clients, self._tracking, previous)
+        return Connection(self._node, partial(ProxyPortDispatcher, self._clients, self._tracking), previous)
 
-    def connect(self) -> Connection:
-        """Return the protocol for a connection with one keyspace that has yet to log in."""
+    def connect(self, relay: Relay | None = None) -> Connection:
+        """Return the protocol for a connection with one keyspace. Without a ``relay``, it has yet to log in."""
         self._reload()
-        return ProxiedConnection(self._clients)
+        return Connection(self._node, partial(ProxyDispatcher, self._clients), relay=relay)
 
-    def handler_of(
-        self, client: Client, resolved: ResolvedCommand
-    ) -> Callable[[ReplySequencer, ResolvedCommand], Reply] | None:
+    def handler_of(self, client: Client, resolved: ResolvedCommand) -> Special | None:
         """Implement :class:`raftkv.server.connections.host.OtherShards`."""
         if not self._node.shards.enabled:
             return None
@@ -126,9 +124,8 @@ class Proxy(Component):
     def serve(self, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> Connection:
         """Return the protocol for a connection on behalf of a user. Raises RaftKVError to refuse it."""
         if request.get(REQUEST_KEY):
-            return UpstreamReceiver(self._node, self.router.pool.heartbeats, request, stream)
-        self._reload()
-        return RelayedProxiedConnection(self._clients, request, stream)
+            return accept_upstream(self._node, self.router.pool.heartbeats, request, stream)
+        return self.connect(relay_of(self._node, request, stream))
 
 
 class ProxyHost(ConnectionHost, Protocol):

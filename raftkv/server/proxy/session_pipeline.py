@@ -9,7 +9,7 @@ from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import PLAIN, SessionRequest, new_group
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
-from raftkv.server.connections import PendingPipeline, ReplySequencer
+from raftkv.server.connections import PendingPipeline
 from raftkv.server.proxy.context import encode_failure
 
 _TOO_LARGE: Final = encode(
@@ -20,30 +20,22 @@ _TOO_LARGE: Final = encode(
 class SessionPipeline(PendingPipeline):
     """A pipeline whose replies come from the log, or not at all."""
 
-    __slots__ = ("_started", "first", "group")
+    __slots__ = ("_started", "group")
 
-    def __init__(self, connection: ReplySequencer, request: PendingPipeline, run: SessionRequest) -> None:
-        self.parsed, self.count, self.counts, self.first = request.parsed, request.count, request.counts, request.first
-        self.client, self.database, self.mute, self.reply = request.client, request.database, False, None
-        self.raw = raw = request.raw or encode_commands(request.commands)
-        self.group = new_group((PLAIN, self.database, self.count, raw, (), run, (connection.client.proto,)))
-        self._connection = connection
-        self._started = connection.node.clock.monotonic()
+    def __init__(self, request: PendingPipeline, run: SessionRequest) -> None:
+        raw = request.raw or encode_commands(request.commands)
+        super().__init__(request._queue, request.parsed, request.count, None, request.counts)
+        self.first, self.raw = request.first, raw  # its scripts carry their rights already
+        self.group = new_group((PLAIN, self.database, self.count, raw, (), run, (self.client.proto,)))
+        self._started = self._queue.output.node.clock.monotonic()
 
-    @property
-    def reply_count(self) -> int:
-        return self.count
-
-    def complete(self, replies: Sequence[Reply]) -> None:
-        connection, (result,) = self._connection, replies
+    def complete(self, results: Sequence[Reply]) -> None:
+        output, (result,) = self._queue.output, results
         if isinstance(result, RaftKVError):
-            self.fail(result)
+            self._queue.completed(self, encode_failure(result))
             return
-        encoded = result[connection.client.proto - 2] if type(result) is tuple else bytes(result)
-        connection.node.account.record_requests((self,), self._started)
-        if len(encoded) > connection.max_reply_bytes:  # a disconnect would only make the proxy ask again
+        encoded = result[self.client.proto - 2] if type(result) is tuple else bytes(result)
+        output.node.account.record_requests((self,), self._started)
+        if len(encoded) > output.max_reply_bytes:  # a disconnect would only make the proxy ask again
             encoded = _TOO_LARGE * self.count
         super().complete([self.with_errors(encoded)])
-
-    def fail(self, error: RaftKVError) -> None:
-        self._deliver(encode_failure(error))

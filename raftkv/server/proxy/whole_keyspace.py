@@ -7,7 +7,7 @@ transaction of a session request, and redirects one that has none of its keys.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
 
 from raftkv.errors import CommandError
@@ -16,7 +16,8 @@ from raftkv.server.client_state import LINEARIZABLE, Client, ResolvedCommand, sl
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
-    ReplySequencer,
+    Connection,
+    Special,
     blocking_timeout_ms,
     ends_transaction,
     exec_across_slots,
@@ -35,9 +36,7 @@ from raftkv.server.proxy.spanning import spanning_handler
 from raftkv.server.proxy.transactions import check_portable, check_queued, first_slot_in
 
 
-def handler_of(
-    router: Router, client: Client, resolved: ResolvedCommand
-) -> Callable[[ReplySequencer, ResolvedCommand], Reply] | None:
+def handler_of(router: Router, client: Client, resolved: ResolvedCommand) -> Special | None:
     """Return the handler of an admitted command, or None if it runs as on any connection."""
     inner = resolved.wrapped if isinstance(resolved.wrapped, ResolvedCommand) else resolved
     command, run = inner.command, None
@@ -58,13 +57,13 @@ def _spans_shards(client: Client, resolved: ResolvedCommand, *, eventual: bool) 
     return client.transaction is None and spanning_handler(resolved.command.full_name, eventual=eventual) is not None
 
 
-def _sender(connection: ReplySequencer) -> Sender:
+def _sender(connection: Connection) -> Sender:
     client = connection.client
     sender = sender_of(client, LINEARIZABLE if client.watches else client.consistency)
     return sender if connection.node.access.up_to_date else sender.but(login=login_of(client))
 
 
-def _ask_shards(router: Router, connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+def _ask_shards(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
     handler = spanning_handler(resolved.command.full_name, eventual=False)
     assert handler is not None
     return handler(router, _sender(connection), resolved.argv)
@@ -76,7 +75,7 @@ def _check_not_tracking(client: Client) -> None:
 
 
 # ---------------------------------------------------------------- commands
-async def _run(router: Router, connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+async def _run(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
     _check_not_tracking(connection.client)
     sender, timeout_ms = _sender(connection), blocking_timeout_ms(connection.client, resolved)
     if timeout_ms is None:
@@ -100,7 +99,7 @@ async def _run(router: Router, connection: ReplySequencer, resolved: ResolvedCom
         raise
 
 
-async def _run_in_session(router: Router, connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+async def _run_in_session(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
     """Run a command once. A blocking one waits first, and finds nothing if another client is faster: the session stores
     whatever its only attempt returns.
     """
@@ -125,7 +124,7 @@ def _redirected(router: Router, reply: Reply) -> Reply:
 
 
 # ---------------------------------------------------------------- transactions
-async def _exec(router: Router, connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
+async def _exec(router: Router, connection: Connection, resolved: ResolvedCommand) -> Reply:
     client = connection.client
     queue = client.transaction or []
     try:

@@ -174,7 +174,7 @@ def test_a_command_behind_a_write_runs_within_the_replicas_tick(node):
 
 def test_resuming_paused_clients(leader):
     bad, other = leader.connect(), leader.connect()
-    with leader.bug("connection", "server.connections.reply_sequencer:PendingPipeline.__init__", "poison"):
+    with leader.bug("connection", "server.connections.reply_queue:PendingPipeline.__init__", "poison"):
         assert leader.admin.do("CLIENT", "PAUSE", 60_000, "WRITE") == OK
         leader.together((bad, resp("SET", "poison", "v")), (other, resp("SET", "k", "v")))
         assert leader.admin.do("CLIENT", "UNPAUSE") == OK
@@ -268,10 +268,10 @@ def test_a_failed_read_leaves_blocked_clients_served(leader):
 @pytest.mark.parametrize(
     ("target", "request_bytes", "answered"),
     [
-        ("server.connections.reply_writer:ReplyWriter._send", resp(GENERAL, "k", "applied"), b""),
-        ("server.connections.reply_sequencer:encode", transaction((GENERAL, "k", "applied")), b"+OK\r\n+QUEUED\r\n"),
+        ("server.connections.reply_writer:ReplyWriter.send", resp(GENERAL, "k", "applied"), b""),
+        ("server.connections.connection:encode", transaction((GENERAL, "k", "applied")), b"+OK\r\n+QUEUED\r\n"),
         pytest.param(
-            "server.connections.scanned_groups:encode_short",
+            "server.connections.pipelined_groups:encode_short",
             transaction(("GETSET", "k", "applied")),
             b"",
             marks=pytest.mark.skipif(fast.FORM == "python", reason="only the C path scans transactions"),
@@ -290,7 +290,7 @@ def test_the_reply_to_an_applied_write_is_never_a_definite_error(node, target, r
 
 
 @pytest.mark.parametrize(
-    ("name", "target"), [(GENERAL, "sessions:encode"), ("GETSET", "reply_writer:ReplyWriter._send")]
+    ("name", "target"), [(GENERAL, "pipelined_groups:slot_of_result"), ("GETSET", "reply_writer:ReplyWriter.send")]
 )
 def test_the_reply_to_a_request_of_a_session(node, name, target):
     client = node.connect(("SET", "k", "poison"))

@@ -13,7 +13,7 @@ from raftkv.consensus.transport.addresses import AddressBook
 from raftkv.consensus.transport.handshake import HandshakeError, pack_message
 from raftkv.consensus.transport.proofs import Proofs
 from raftkv.consensus.transport.tunnels import TUNNEL_MAGIC, TunnelError, Tunnels, TunnelTarget
-from raftkv.server.connections import RelayedConnection
+from raftkv.server.connections import relay_of
 from raftkv.util.secret_files import RotatingSecret
 
 
@@ -23,9 +23,7 @@ from raftkv.util.secret_files import RotatingSecret
 )
 def test_refusals(secret, node, says):
     acceptor = Tunnels("c", "n2", Proofs(RotatingSecret(("s",))), AddressBook())
-    acceptor.serve = partial(
-        RelayedConnection, SimpleNamespace(access=SimpleNamespace(effective_user=lambda _: User()))
-    )
+    acceptor.serve = partial(relay_of, SimpleNamespace(access=SimpleNamespace(effective_user=lambda _: User())))
 
     async def accept(reader, writer):
         try:

@@ -11,7 +11,7 @@ from raftkv.config import Settings
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.client_state import LINEARIZABLE, Accounting
-from raftkv.server.connections import Connection, Routing
+from raftkv.server.connections import Connection, Dispatcher, Routing
 from raftkv.server.telemetry import Metrics
 from tests.unit.server.commands.conftest import PEERS, FakeNode
 
@@ -71,7 +71,7 @@ class Peer:
     """The client's end of one connection."""
 
     def __init__(self, node):
-        self.connection, self.transport = Connection(node), Transport()
+        self.connection, self.transport = Connection(node, Dispatcher), Transport()
         self.connection.connection_made(self.transport)
         self.client = self.connection.client
 

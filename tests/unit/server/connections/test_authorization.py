@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv.server.connections import authorization
+from raftkv.server.connections import admission
 from tests.unit.server.connections.harness import Host
 
 
@@ -21,7 +21,7 @@ from tests.unit.server.connections.harness import Host
     ],
 )
 def test_a_request_without_rights_is_not_submitted(tmp_path, monkeypatch, lines):
-    monkeypatch.setattr(authorization, "wrap_script", lambda argv, *_: argv)
+    monkeypatch.setattr(admission, "wrap_script", lambda argv, *_: argv)
     host = Host(tmp_path)
     host.catalog = Mock(enabled=False)
     host.restrict("~app:* +@all")

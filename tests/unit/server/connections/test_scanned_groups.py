@@ -12,7 +12,7 @@ from raftkv.errors import BusyError
 from raftkv.machine.batch import OPEN, Group, encode_group, header
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.access import session_signature
-from raftkv.server.connections.scanned_groups import PendingScannedGroup
+from raftkv.server.connections.pipelined_groups import PipelinedGroup
 from raftkv.server.connections.state import CLOSED
 from raftkv.versions import LATEST
 from tests.repetition import scaled, soak_after
@@ -48,7 +48,7 @@ class Server:
         self.peer.connection.data_received(data)
         while self.node.requests:
             request = self.node.requests.pop(0)
-            self.scanned += isinstance(request, PendingScannedGroup)
+            self.scanned += isinstance(request, PipelinedGroup) and request.parsed is None
             if error is not None or request.group is None:
                 request.fail(error or BusyError("only groups run"))
             else:

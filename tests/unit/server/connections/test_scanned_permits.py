@@ -17,8 +17,8 @@ from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.access import session_signature
-from raftkv.server.connections.reply_sequencer import PendingPipeline
-from raftkv.server.connections.scanned_groups import PendingScannedGroup
+from raftkv.server.connections.pipelined_groups import PipelinedGroup
+from raftkv.server.connections.reply_queue import PendingPipeline
 from tests.unit.fast.fast_twins import DATA_COMMANDS
 from tests.unit.server.connections.harness import Host, resp
 
@@ -161,11 +161,11 @@ def test_attached_rights_do_not_count_as_received(tmp_path):
 def test_an_unparsed_request_cannot_be_created_without_rights(tmp_path, name):
     host = Host(tmp_path)
     host.restrict("+@all ~app:*")
-    connection, raw = host.connect().connection, resp("GET app:k", f"{name.decode().lower()} x 0")
-    wrapped = PendingPipeline(connection, None, 2, raw, None, mute=False).raw
+    queue, raw = host.connect().connection.replies, resp("GET app:k", f"{name.decode().lower()} x 0")
+    wrapped = PendingPipeline(queue, None, 2, raw, None).raw
     assert [argv[0] for argv in parse_commands(wrapped)] == [b"GET", scripts.AS]
-    assert PendingPipeline(connection, None, 2, wrapped, None, mute=False).raw == wrapped
-    assert PendingScannedGroup(connection, (b"", raw, 2, None, None), 0.0).group.data == wrapped
+    assert PendingPipeline(queue, None, 2, wrapped, None).raw == wrapped
+    assert PipelinedGroup(queue, (b"", raw, 2, None, None), 0.0).group.data == wrapped
 
 
 def test_stream_reads_that_cannot_block_stay_in_their_pipeline(tmp_path):

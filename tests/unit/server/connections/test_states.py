@@ -9,7 +9,7 @@ import pytest
 from raftkv.config import Secret
 from raftkv.errors import BusyError, NoLeaderError
 from raftkv.protocol.replies import OK
-from raftkv.server.connections.reply_sequencer import MAX_PENDING
+from raftkv.server.connections.connection import MAX_PENDING
 from raftkv.server.connections.state import BATCHED, CLOSED, FAST, READY, RUNNING, SUSPENDED, WAITING
 from tests.unit.server.connections.harness import Host, resp
 
@@ -200,3 +200,12 @@ def test_input_above_the_limits_before_auth_runs_after_auth(tmp_path, slow):
         assert (peer.state, peer.transport.reading, len(node.requests)) == (FAST, True, 1)
 
     asyncio.run(scenario())
+
+
+def test_input_that_waited_for_a_write_is_parsed_if_the_proxy_tracks_its_keys(node, peer):
+    node.machine.transactions.locks.are_in_use = peer.connection.is_tracked_by_proxy = True
+    peer.connection.refresh_dispatch()
+    peer.send("SET a 1")
+    peer.send("GET b")
+    node.complete(1)
+    assert node.requests[0].parsed == [[b"GET", b"b"]]

@@ -1,0 +1,143 @@
+"""A connection's requests in flight, whose replies leave in the order in which they started.
+
+Replies are delivered by code that serves many connections, often inside the Raft tick. Completing a request therefore
+never raises: it closes this connection instead (:meth:`ReplyWriter.abandon`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import dropwhile, islice
+from typing import Final
+
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import Argv, lookup
+from raftkv.machine.results import RowResults
+from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand, has_refusal, slot_of_result
+from raftkv.server.connections.admission import attach_rights
+from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.connections.reply_writer import ReplyWriter
+
+NO_KIND: Final = -1
+"""A kind that no request has, so that every new request waits for those in flight."""
+
+
+class ReplyQueue(deque["PendingPipeline"]):
+    """The requests that have started and whose replies are not sent yet. They are all reads or all writes."""
+
+    __slots__ = ("_on_empty", "held", "kind", "on_refusal", "output")
+
+    def __init__(self, output: ReplyWriter, on_empty: Callable[[], None], on_refusal: Callable[[], None]) -> None:
+        """A request calls ``on_refusal`` before it completes with a command that was refused for its slot."""
+        super().__init__()
+        self.output, self._on_empty, self.on_refusal = output, on_empty, on_refusal
+        self.kind = NO_KIND
+        """Whether the requests are READ or WRITE."""
+        self.held: Callable[[], None] | None = None
+        """While the replies are held back, what to call instead of sending them."""
+
+    def completed(self, request: PendingPipeline, reply: bytes) -> None:
+        """Store a request's encoded replies, and send all that are now next in order."""
+        request.reply = reply
+        try:
+            if self.held is not None:
+                self.held()
+            elif self[0] is request:
+                self.send_ready()
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
+            self.output.abandon("reply", error)
+
+    def send_ready(self) -> None:
+        """Send the replies up to the first request that has none yet."""
+        output = self.output
+        while self:
+            reply = self[0].reply
+            if reply is None:
+                return
+            if not self.popleft().mute and not output.is_closed:
+                output.node.metrics.bytes_out += len(reply)
+                output.send(reply)
+        self._on_empty()
+
+
+class PendingPipeline(PendingRequest):
+    """A batch of one row: consecutive commands of one connection, whether they were scanned or parsed.
+
+    Commands that are not parsed have passed only the scan, which admits scripts. They get their user's rights here.
+    """
+
+    __slots__ = ("_queue", "client", "counts", "first", "is_tracked", "mute", "reply")
+
+    client: Client
+
+    def __init__(
+        self,
+        queue: ReplyQueue,
+        commands: list[Argv] | None,
+        count: int,
+        raw: bytes | None,
+        counts: dict[bytes, int] | None,
+    ) -> None:
+        # Hot path: set the base class fields directly to save a call.
+        self.client = client = queue.output.client
+        if client.rights is not None and commands is None and raw:
+            raw = attach_rights(queue.output.node, client, raw)
+        self.parsed, self.count, self.raw = commands, count, raw
+        self.database, self.counts, self.first = client.db, counts, None
+        self.mute = False
+        self.is_tracked = False
+        """Whether this is the read of a client with CLIENT TRACKING on. Such a read is never batched."""
+        self.reply: bytes | None = None
+        self._queue = queue
+
+    @property
+    def proto(self) -> int:
+        return self.client.proto
+
+    @property
+    def max_reply_bytes(self) -> int:
+        return self._queue.output.max_reply_bytes
+
+    @property
+    def reply_count(self) -> int:
+        """The number of replies. That of a transaction comes last."""
+        return self.count
+
+    def successors(self) -> Iterable[PendingRequest]:
+        return islice(dropwhile(lambda request: request is not self, self._queue), 1, None)
+
+    @property
+    def is_first(self) -> bool:
+        return self._queue[0] is self
+
+    def complete(self, results: RowResults) -> None:
+        queue, result = self._queue, results[0]
+        if self.is_tracked and self.first is not None:
+            try:
+                track_reads(queue.output.node, self.client, (self.first,))
+            except Exception as error:  # noqa: BLE001 -- the client must not cache a key that is not tracked
+                queue.output.abandon("reply", error)
+        if type(result) is not bytes:
+            if has_refusal(result):
+                queue.on_refusal()
+                result = result._replace(errors=[item for item in result.errors if slot_of_result(item[1]) is None])
+            result = queue.output.check_replies(result)
+        queue.completed(self, result)
+
+
+def track_reads(
+    node: ConnectionHost, client: Client, commands: Iterable[ResolvedCommand], *, local: bool = True
+) -> None:
+    """Register the keys that ``commands`` have just read for CLIENT TRACKING, so that the client is notified when they
+    change.
+
+    ``local`` is true if the keys were read from this node's state rather than on another node.
+    """
+    keys: list[bytes] = []
+    for resolved in commands:
+        argv = unwrap_script(resolved.argv)
+        command = resolved.command if argv is resolved.argv else lookup(argv)  # the client sent RAFT.AS itself
+        if not command.write:
+            keys += command.keys_of(argv)
+    (node.tracking.read if local and not client.eventual else node.tracking.read_elsewhere)(client, keys)
