@@ -68,6 +68,8 @@ TIERING: Final = since(V8)
 """Values may be on disk. Before, the policy ``tier`` means ``noeviction``."""
 TIMED_WAKEUPS: Final = since(V8)
 """The passing of time can serve a blocked command, as it does XREADGROUP with CLAIM."""
+STRICT_JSON_PATHS: Final = since(V8)
+"""Commands refuse the paths that RedisJSON refuses. Index definitions keep the earlier syntax in every version."""
 SNAPSHOT_CODECS: Final = since(V8)
 """Members read snapshots in other codecs than zstd."""
 EXTENSIONS: Final = since(V9)

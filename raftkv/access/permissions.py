@@ -226,8 +226,6 @@ class _SelectorChecker:
             return 0, _ANY
         if command.key_finder in _KEY_LAYOUTS:  # older versions find the same keys of a stream read, or none
             return (_KEY_LAYOUTS[command.key_finder], prefixes) if prefixes else None
-        if command.new_options is not None and command.new_options.old_key_finder is not None:
-            return None  # its keys depend on the cluster version
         if not (first or command.key_finder):
             return 0, _ANY
         is_regular = first == 1 and command.key_finder is None

@@ -195,7 +195,7 @@ def merge_branch(ctx: Context, argv: Argv) -> Reply:
     group="branches",
     since=_SINCE,
     version=V9,
-    new_options=NewOptions(V10, b"IFUNCHANGED", lambda argv: argv[2:], old_arity=2),
+    new_options=NewOptions(V10, b"IFUNCHANGED", lambda argv: argv[2:]),
     syntax="name [IFUNCHANGED]",
     complexity="O(N) for N keys that the branch does not share",
     summary="Discard a branch with its changes and rules, and leave its database empty. Returns 1 if the branch existed. "

@@ -18,6 +18,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, Growth, NewOptions
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.versions import V8
 
 CHUNK_BYTES: Final = 1 << 16
@@ -226,17 +227,18 @@ def _exactly_one(chunks: Iterator[int]) -> int:
     return seen & ~repeated
 
 
-_OPERATORS: Final[dict[bytes, _Operator]] = {
-    b"AND": partial(reduce, operator.and_),
-    b"OR": _any_of,
-    b"XOR": partial(reduce, operator.xor),
-}
 _FIRST_AGAINST_OTHERS: Final[dict[bytes, _Operator]] = {
     b"DIFF": lambda chunks: next(chunks) & ~_any_of(chunks),
     b"DIFF1": lambda chunks: ~next(chunks) & _any_of(chunks),
     b"ANDOR": lambda chunks: next(chunks) & _any_of(chunks),
 }
-_OPERATORS_V8: Final = _OPERATORS | _FIRST_AGAINST_OTHERS | {b"ONE": _exactly_one}
+_OPERATORS: Final[dict[bytes, _Operator]] = {
+    b"AND": partial(reduce, operator.and_),
+    b"OR": _any_of,
+    b"XOR": partial(reduce, operator.xor),
+    b"ONE": _exactly_one,
+    **_FIRST_AGAINST_OTHERS,
+}
 
 
 def _chunks(value: bytes) -> list[bytes]:
@@ -270,9 +272,10 @@ def _combine(values: list[bytes], join: _Operator) -> bytes:
     script_cost=costs.by_all_keys(500, 0.25),
     growth=Growth.AMPLIFYING,
 )
+@versioned
 def bitop(ctx: Context, argv: Argv) -> Reply:
     word, target = argv[1].upper(), argv[2]
-    if word != b"NOT" and word not in (_OPERATORS_V8 if ctx.version >= V8 else _OPERATORS):
+    if word != b"NOT" and word not in _OPERATORS:
         raise syntax_error()
     if word in _FIRST_AGAINST_OTHERS and len(argv) < 5:
         raise CommandError(f"BITOP {word.decode()} must be called with at least two source keys.")
@@ -282,7 +285,7 @@ def bitop(ctx: Context, argv: Argv) -> Reply:
     result = (
         b"".join(part.translate(_INVERSE) for part in _chunks(values[0]))
         if word == b"NOT"
-        else _combine(values, _OPERATORS_V8[word])
+        else _combine(values, _OPERATORS[word])
     )
     ctx.db.store(target, result)
     return len(result)

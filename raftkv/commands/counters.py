@@ -12,7 +12,7 @@ from raftkv.commands.registry import TABLE, Argv, Context, command
 from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.versions import V10
+from raftkv.rules import versioned
 
 
 def _add(ctx: Context, key: bytes, delta: int) -> int:
@@ -122,12 +122,10 @@ def incrbyfloat(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ Bolt-compatible CRDT counters
+@versioned
 def _require_eventual(ctx: Context, name: str, alternative: str) -> None:
-    if ctx.db.eventual:
-        return
-    if ctx.version < V10:  # a script or a session may have stored this text
-        raise CommandError(f"{name} is of eventual databases: select one, or use {alternative}")
-    raise CommandError(f"{name} needs an eventual database; use {alternative} here")
+    if not ctx.db.eventual:
+        raise CommandError(f"{name} needs an eventual database; use {alternative} here")
 
 
 def _register_crdt_alias(name: bytes) -> None:

@@ -11,12 +11,12 @@ from raftkv.commands.registry import Argv, Context, command, lookup
 from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import payloads, writer
 from raftkv.store.rdb.reader import UnsupportedError
 from raftkv.store.value_types.base import PayloadError, Replay
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.versions import V8, V10
 
 _FREQ_MAX: Final = 255
 
@@ -81,12 +81,17 @@ def _build(ctx: Context, replay: Replay) -> Any:
     return found
 
 
-def _decode(ctx: Context, payload: bytes) -> Any:
+@versioned
+def _read_payload(ctx: Context, payload: bytes) -> Any:
     def charge(items: int) -> None:
         ctx.examined += items
 
+    return payloads.decode_payload(payload, newer=True, charge=charge)
+
+
+def _decode(ctx: Context, payload: bytes) -> Any:
     try:
-        value = payloads.decode_payload(payload, newer=ctx.version >= V8, charge=charge if ctx.version >= V10 else None)
+        value = _read_payload(ctx, payload)
     except UnsupportedError as error:
         raise CommandError(f"Bad data format: RESTORE does not support a {error.kind}") from error
     except PayloadError as error:
@@ -94,8 +99,9 @@ def _decode(ctx: Context, payload: bytes) -> Any:
     return _build(ctx, value) if isinstance(value, Replay) else value
 
 
+@versioned
 def _restore_cost(run: ExecutedCommand) -> int:
-    return 2000 + sum(map(len, run.argv)) * 15 + (run.examined * 300 if run.version >= V10 else 0)
+    return 2000 + sum(map(len, run.argv)) * 15 + run.examined * 300
 
 
 @command(
@@ -123,12 +129,12 @@ def restore(ctx: Context, argv: Argv) -> Reply:
     at_ms = parse_int(argv[2])
     if at_ms < 0:
         raise CommandError("Invalid TTL value, must be >= 0")
-    if not payloads.has_valid_footer(payload, newer=ctx.version >= V8):
+    if not payloads.has_valid_footer(payload, newer=True):
         raise CommandError("DUMP payload version or checksum are wrong")
     value = _decode(ctx, payload)
     value_type = value_type_of(value)
     # Logs of older releases may restore a type in an entry below its ``restore_version``, if the keyspace may already
-    # hold that type (see raftkv.commands.json.compat).
+    # hold that type (see raftkv.legacy.version3.json).
     if ctx.version < value_type.restore_version and not ctx.keyspace.may_hold(value_type):
         raise CommandError("Bad data format")
     if ctx.db.eventual and value_type.eventual_refusal is not None:

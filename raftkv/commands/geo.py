@@ -21,7 +21,8 @@ from raftkv.geo import geohash
 from raftkv.geo.geohash import EXACT, FAST, WHOLE_MAP, Shape
 from raftkv.geo.polygons import VERTICES_MAX, Polygon
 from raftkv.protocol.replies import NIL_ARRAY, Coordinate, Reply
-from raftkv.versions import V8, V10
+from raftkv.rules import versioned
+from raftkv.versions import V8
 
 Location = tuple[float, float]
 """Longitude and latitude."""
@@ -67,7 +68,8 @@ def _parse_box(width: bytes, height: bytes, unit: bytes) -> tuple[float, float, 
     return _parse_unit(unit), *sides
 
 
-def _parse_polygon(args: Iterator[bytes]) -> Polygon:
+@versioned
+def _parse_polygon(_ctx: Context, args: Iterator[bytes]) -> Polygon:
     raw = next(args, None)
     if raw is None:
         raise syntax_error()
@@ -288,6 +290,7 @@ class _Search:
         return members[: self.count or None]
 
 
+@versioned
 def _matches_in_cells(
     ctx: Context,
     zset: ZSet,
@@ -298,8 +301,6 @@ def _matches_in_cells(
     """Yield the members that ``measure`` accepts. Those outside ``bounds``, usually most, are not even decoded."""
     for low, high in cells:
         start, stop = zset.count_before(low, b""), zset.count_before(high, b"")
-        if ctx.version < V10:  # all members of a cell were copied then
-            ctx.examined += (stop - start) // 64
         while start < stop:  # with ANY, the search stops before it reads most members
             rows = zset.slice(start, stop if stop - start < _READ_MEMBERS else start + _READ_MEMBERS)
             examined = ctx.examined
@@ -360,8 +361,8 @@ def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
         wanted = _AREA_ARGUMENTS.get(word, 0)
         if not wanted and search.parse_option(word, args):
             continue
-        if word == b"BYPOLYGON" and ctx.version >= V8 and not (search.center or search.area or search.polygon):
-            search.polygon = _parse_polygon(args)
+        if word == b"BYPOLYGON" and not (search.center or search.area or search.polygon):
+            search.polygon = _parse_polygon(ctx, args)
             ctx.examined += len(argv) * 4  # for the centroid
             continue
         given = list(islice(args, wanted))

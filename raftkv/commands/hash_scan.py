@@ -16,16 +16,15 @@ from typing import Final
 from raftkv.commands.registry import Context
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.fast import HashValue, Scores
+from raftkv.rules import versioned
 from raftkv.store.expiring_hash import LiveFields
-from raftkv.versions import V10
 
 SMALL_MAX: Final = 128
 """Collections up to this size are returned in one call regardless of COUNT, like the compact encodings of Redis."""
-_OLD_CALLS_MAX: Final = 64
-"""Below cluster version 10, a window is so wide that a full scan takes at most this many calls."""
 _SPACE: Final = 1 << 32
 
 
+@versioned
 def scan_page(ctx: Context, names: HashValue | LiveFields | Scores, cursor: int, count: int) -> tuple[int, list[bytes]]:
     """Return the next cursor (0 at the end) and about ``count`` names, possibly none, in byte order.
 
@@ -34,13 +33,10 @@ def scan_page(ctx: Context, names: HashValue | LiveFields | Scores, cursor: int,
     size = len(names)
     if size <= SMALL_MAX:
         return 0, list(names)
-    if ctx.version < V10:
-        count = max(count, -(-size // _OLD_CALLS_MAX))
     end = cursor + (_SPACE * count // size or 1)
     page = names.names_by_crc(cursor, end) if end < _SPACE else names.names_by_crc(min(cursor, _SPACE), _SPACE)
     page = sorted(page)
-    if ctx.version >= V10:
-        ctx.examined += len(page)
+    ctx.examined += len(page)
     return (end if end < _SPACE else 0), page
 
 
@@ -51,8 +47,9 @@ def alternated(names: list[bytes], values: Iterable[bytes]) -> list[bytes]:
     return page
 
 
+@versioned
 def scan_cost(run: ExecutedCommand) -> int:
-    """Charge a script for the names in the window, or below cluster version 10 for the whole collection."""
-    if run.version < V10 or run.size_before <= SMALL_MAX:
+    """Charge a script for the names in the window, or for the whole of a small collection."""
+    if run.size_before <= SMALL_MAX:
         return 500 + 12 * run.size_before
     return 1000 + 50 * run.examined

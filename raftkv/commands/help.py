@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.commands.logged_help import LOGGED_HELP
 from raftkv.commands.registry import TABLE, Context
 from raftkv.protocol.replies import Reply
-from raftkv.versions import V10
+from raftkv.rules import versioned
 
 
 def generated_help(parent: str) -> Reply:
@@ -18,11 +18,9 @@ def generated_help(parent: str) -> Reply:
     return lines
 
 
+@versioned
 def data_help(ctx: Context, parent: str) -> Reply:
     """Return the help of a data command. A log entry gets a fixed text, so that editing a summary cannot change what
     an old log replays to.
     """
-    if ctx.keyspace.local:
-        return generated_help(parent)
-    # From version 10, the fixed text is only the syntax of each subcommand.
-    return [line for line in LOGGED_HELP[parent] if ctx.version < V10 or not line.startswith(" ")]
+    return generated_help(parent) if ctx.keyspace.local else [*LOGGED_HELP[parent]]

@@ -7,10 +7,11 @@ from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
 from raftkv.indexes.collection import Collection
 from raftkv.indexes.definitions import JsonCollection
+from raftkv.rules import versioned
 from raftkv.store.index_builds import advance_build, finish_pending, is_pending
-from raftkv.versions import V10
 
 
+@versioned
 def require_complete(ctx: Context, collection: Collection) -> None:
     """Finish the build of ``collection``. Raise CommandError if it does not fit in memory, or if the caller will run
     the read again after the build.
@@ -21,7 +22,7 @@ def require_complete(ctx: Context, collection: Collection) -> None:
         if collection.build is not None:
             ctx.awaited_index = collection
             raise CommandError("the index is still being built")
-    elif ctx.version >= V10 and is_pending(ctx.keyspace, ctx.db_index, collection) and not finish_pending(ctx.keyspace):
+    elif is_pending(ctx.keyspace, ctx.db_index, collection) and not finish_pending(ctx.keyspace):
         raise CommandError(pause_reason(collection), code="OOM")
     advance_build(ctx.db, collection)
 

@@ -18,13 +18,13 @@ from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_op
 from raftkv.errors import CommandError
 from raftkv.indexes.definitions import definitions_of
 from raftkv.protocol.replies import OK, Reply
+from raftkv.rules import versioned
 from raftkv.store.extensions import check_may_flush, check_may_swap, extensions_of
 from raftkv.store.index_builds import drop_search_indexes
 from raftkv.store.keyspace import Database
 from raftkv.store.timeseries.compaction import Compactor
 from raftkv.store.timeseries.series import TimeSeries
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.versions import V8
 
 _INT32_MAX: Final = 2**31 - 1
 _INT32_MIN: Final = -(2**31)
@@ -355,13 +355,15 @@ def swapdb(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
+@versioned
 def check_swap(ctx: Context, first: int, second: int) -> None:
     """Raise CommandError if indexes or extensions keep two databases from being swapped."""
     if ctx.keyspace.slot_states is not None:
         one, other = (set(definitions_of(ctx.keyspace[number].collections)) for number in (first, second))
         if one != other:  # they would swap with the keys, on this shard alone
-            indexes = "JSON indexes and search indexes" if ctx.version >= V8 else "JSON indexes"
-            raise CommandError(f"a sharded cluster can swap only databases that have the same {indexes}")
+            raise CommandError(
+                "a sharded cluster can swap only databases that have the same JSON indexes and search indexes"
+            )
     for number in (first, second):
         check_may_swap(ctx.keyspace, number)
 

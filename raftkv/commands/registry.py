@@ -32,7 +32,8 @@ from raftkv.commands.unsupported import alternative_to
 from raftkv.errors import CommandError
 from raftkv.indexes.collection import Collection
 from raftkv.protocol.replies import Reply
-from raftkv.versions import LATEST, V1, V7
+from raftkv.rules import versioned
+from raftkv.versions import LATEST, V1
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Permit
@@ -145,7 +146,7 @@ class Context:
     handlers directly.
     """
     version: int = LATEST
-    """The cluster version of the entry being applied (:mod:`raftkv.versions`)."""
+    """The cluster version of the entry being applied, which selects its rules (:mod:`raftkv.rules`)."""
 
     publish: Publish | None = None
     """Delivers the messages that a script publishes to subscribers."""
@@ -155,7 +156,7 @@ class Context:
     """Whether the memory limit is reached, so that commands that may allocate are rejected."""
     native_locks: bool = False
     """Whether EVALSHA runs only the built-in equivalents of redis-py's lock scripts, as in cluster version 1
-    (:mod:`raftkv.commands.scripts.locks`).
+    (:mod:`raftkv.legacy.version1.scripts`).
     """
     monitor: Monitor | None = None
     examined: int = 0
@@ -367,18 +368,15 @@ class Command:
         """The name as COMMAND, INFO and ACL show it, such as ``cluster|info`` or ``get``."""
         return self.full_name.lower().replace(" ", "|")
 
-    def as_of(self, version: int) -> Command:
-        """Return the declaration with the arity and keys that the command has in cluster version ``version``."""
-        new = self.new_options
-        if new is None or version >= new.version or not (new.old_arity or new.old_key_finder):
-            return self
-        return replace(self, arity=new.old_arity or self.arity, key_finder=new.old_key_finder or self.key_finder)
+    @versioned
+    def as_of(self, _version: int) -> Command:
+        """Return the declaration with the arity and keys that the command has in a cluster version."""
+        return self
 
+    @versioned
     def is_unknown_in(self, version: int) -> bool:
-        """Return whether a log entry of cluster version ``version`` treats the command as unknown. Released builds run
-        the commands of versions up to 7 in any entry.
-        """
-        return self.version > version and self.version > V7
+        """Return whether a log entry of cluster version ``version`` treats the command as unknown."""
+        return self.version > version
 
     def check_arity(self, argv: Sequence[bytes]) -> None:
         """Raise the Redis arity error if ``argv``, which includes the name, has the wrong length."""

@@ -22,9 +22,9 @@ from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.fast import KeyTable, has_prefix
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.keyspace import type_name
 from raftkv.store.slots import SLOTS
-from raftkv.versions import V4
 
 _DRAWS: Final = 100
 """The number of expired keys that RANDOMKEY may draw before it falls back to the first live key."""
@@ -107,19 +107,26 @@ def scan(ctx: Context, argv: Argv) -> Reply:
     db = ctx.db
     if not db.size:
         return [b"0", []]
-    found: list[bytes] = []
-    visited = 0
-    while slot < SLOTS and visited < count:
-        if size := len(db.bucket(slot)):
-            found += db.keys_in_slot(slot)
-            # Count expired keys too. Otherwise one call could traverse every key that is awaiting removal.
-            visited = visited + size if ctx.version >= V4 else len(found)
-        slot += 1
+    slot, found = _walk_slots(ctx, slot, count)
     if match is not None:
         found = list(filter(match, found))
     if wanted is not None:
         found = [name for name in found if type_name(db.stored(name)).lower() == wanted]
     return [b"%d" % slot if slot < SLOTS else b"0", found]
+
+
+@versioned
+def _walk_slots(ctx: Context, slot: int, count: int) -> tuple[int, list[bytes]]:
+    """Return the next slot to visit, and the keys of as many slots as hold ``count`` keys."""
+    found: list[bytes] = []
+    db, visited = ctx.db, 0
+    while slot < SLOTS and visited < count:
+        if size := len(db.bucket(slot)):
+            found += db.keys_in_slot(slot)
+            # Count expired keys too. Otherwise one call could traverse every key that is awaiting removal.
+            visited += size
+        slot += 1
+    return slot, found
 
 
 @command(

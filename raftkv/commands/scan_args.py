@@ -12,7 +12,9 @@ from typing import Final
 
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.glob import compile_glob
+from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
+from raftkv.rules import versioned
 
 CURSOR_MAX: Final = 2**64 - 1
 COUNT_DEFAULT: Final = 10
@@ -48,7 +50,8 @@ def parse_cursor(raw: bytes) -> int:
     return value & CURSOR_MAX
 
 
-def parse_scan_options(args: list[bytes], flag: bytes | None = None) -> ScanOptions:
+@versioned
+def parse_scan_options(_ctx: Context, args: list[bytes], flag: bytes | None = None) -> ScanOptions:
     """Parse ``[MATCH pattern] [COUNT count]`` in any order. The last occurrence of an option wins. ``flag`` is
     the command's option for ``names_only``, such as NOSCORES.
 

@@ -207,7 +207,7 @@ def sscan(ctx: Context, argv: Argv) -> Reply:
     members: IndexedSet | None = ctx.db.typed(argv[1], IndexedSet)
     if members is None:
         return [b"0", []]
-    options = parse_scan_options(argv[3:])
+    options = parse_scan_options(ctx, argv[3:])
     cursor, page = scan(members, cursor, options.count)
     return [b"%d" % cursor, page if options.match is None else list(filter(options.match, page))]
 

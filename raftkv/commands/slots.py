@@ -10,7 +10,7 @@ from raftkv.commands.routing import ANY_SHARD, Route
 from raftkv.errors import CommandError
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, OWNED, key_slot
-from raftkv.versions import LATEST, V10
+from raftkv.versions import CROSS_SHARD, LATEST
 
 _GLOB_SYNTAX: Final = re.compile(rb"[*?[\\]")
 HASH_TAG_ADVICE: Final = "give them a common hash tag, as in {user:1}:name and {user:1}:email"
@@ -75,7 +75,7 @@ def writes_prefix(command: Command | None, argv: Argv) -> bool:
 
 def check_prefix(command: Command | None, argv: Argv, version: int) -> None:
     """Refuse a write to a key prefix that would run on this shard alone."""
-    if version >= V10 and writes_prefix(command, argv):
+    if version in CROSS_SHARD and writes_prefix(command, argv):
         raise CommandError(
             f"{argv[0].upper().decode()} with a prefix needs every shard, so send it to the proxy port, outside "
             "transactions and scripts"

@@ -23,6 +23,7 @@ from raftkv.commands.write_sets import KeyWrite, check_writes
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.fast import ListValue
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.cold import is_cold
 from raftkv.store.database.loads import too_much_cold_data
 from raftkv.store.keyspace import type_name
@@ -30,7 +31,6 @@ from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.strings import STRING
 from raftkv.util.chunking import sorted_in_chunks
-from raftkv.versions import V4, V8
 
 LOOKUPS_MAX: Final = 1 << 23
 """The maximum of elements times GET patterns. With several patterns, a short command could otherwise exhaust memory."""
@@ -189,6 +189,7 @@ def _sort_tuples(elements: Iterable[bytes], by: Lookup | None, *, alpha: bool) -
     return ((_number(by(element) or b""), element, at) for at, element in enumerate(elements))
 
 
+@versioned
 def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool) -> Sequence[bytes]:
     """Return the elements that LIMIT selects, in sorted order. ``orders_sets`` sorts a set even under BY nosort."""
     kind, (start, stop) = type_name(value), options.span(len(value))
@@ -209,6 +210,18 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
     return [item[column] for item in islice(ordered, start, stop)]
 
 
+@versioned
+def _check_lookups(_ctx: Context, elements: int, patterns: int) -> None:
+    if patterns > 1 and elements * patterns > LOOKUPS_MAX:
+        raise CommandError(f"SORT would return more than {LOOKUPS_MAX} values and was not run; use LIMIT or fewer GETs")
+
+
+@versioned
+def _check_stored_bytes(_ctx: Context, found: Sequence[bytes | None]) -> None:
+    if sum(map(len, filter(None, found))) > STRING_BYTES_MAX:
+        raise CommandError(f"SORT with GET would store more than {STRING_BYTES_MAX} bytes and was not run; use LIMIT")
+
+
 def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     options = _parse(argv[2:], may_store=may_store)
     if ctx.keyspace.slot_states is not None:
@@ -218,19 +231,17 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     value = ctx.db.get(argv[1])
     if value is not None and type_name(value) not in ("list", "set", "zset"):
         raise WrongTypeError
-    orders_sets = options.target is not None or (ctx.in_script and ctx.version >= V8)
+    orders_sets = options.target is not None or ctx.in_script
     elements = [] if value is None else _elements(ctx, value, options, orders_sets=orders_sets)
     found: Sequence[bytes | None] = elements
-    is_bounded = bool(options.get) and ctx.version >= V4
-    if is_bounded and len(options.get) > 1 and len(found) * len(options.get) > LOOKUPS_MAX:
-        raise CommandError(f"SORT would return more than {LOOKUPS_MAX} values and was not run; use LIMIT or fewer GETs")
     if options.get:
+        _check_lookups(ctx, len(elements), len(options.get))
         lookups = [_lookup(ctx, pattern, elements) for pattern in options.get]
         found = [find(element) for element in elements for find in lookups]
     if options.target is None:
         return list(found)
-    if is_bounded and sum(map(len, filter(None, found))) > STRING_BYTES_MAX:  # GET may find one value many times
-        raise CommandError(f"SORT with GET would store more than {STRING_BYTES_MAX} bytes and was not run; use LIMIT")
+    if options.get:  # it may find one value many times
+        _check_stored_bytes(ctx, found)
     result = ListValue(item or b"" for item in found)
     check_writes(ctx, ctx.db_index, [KeyWrite(options.target, result or None)])
     ctx.db.store(options.target, result)

@@ -19,6 +19,7 @@ from raftkv.commands.routing import Merge, multi_shard
 from raftkv.commands.traits import Condition, Event, Growth, NewOptions, Write, always
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import OK, Reply
+from raftkv.rules import versioned
 from raftkv.store.keyspace import Database
 from raftkv.versions import V8
 
@@ -90,8 +91,7 @@ def _parse_options(args: list[bytes], *, allowed_flags: frozenset[bytes]) -> _Op
     return _Options(condition, get_old, time_option, time_raw, operand)
 
 
-_SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
-_SET_FLAGS_V8: Final = _SET_FLAGS.union(COMPARISONS)
+_SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL", *COMPARISONS))
 
 
 def _set_options(argv: Argv) -> list[bytes]:
@@ -150,8 +150,9 @@ def set_(ctx: Context, argv: Argv) -> Reply:
     return _set_with_options(ctx, argv)
 
 
+@versioned
 def _set_with_options(ctx: Context, argv: Argv) -> Reply:
-    options = _parse_options(argv[3:], allowed_flags=_SET_FLAGS_V8 if ctx.version >= V8 else _SET_FLAGS)
+    options = _parse_options(argv[3:], allowed_flags=_SET_FLAGS)
     at_ms = None
     if options.time_raw is not None:
         at_ms = parse_expiry(options.time_raw, options.time_option, ctx.now_ms, "set")
@@ -436,7 +437,7 @@ def _msetex_events(write: Write) -> Iterator[Event]:
 )
 def msetex(ctx: Context, argv: Argv) -> Reply:
     db, end = ctx.db, _end_of_pairs(argv)
-    options = _parse_options(argv[end:], allowed_flags=_SET_FLAGS - {b"GET"})
+    options = _parse_options(argv[end:], allowed_flags=frozenset((b"NX", b"XX", b"KEEPTTL")))
     at_ms = None
     if options.time_raw is not None:
         at_ms = parse_expiry(options.time_raw, options.time_option, ctx.now_ms, "msetex")

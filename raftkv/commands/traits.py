@@ -37,7 +37,7 @@ def has_option(option: bytes, start: int, stop: int | None = None) -> Condition:
 class NewOptions(NamedTuple):
     """Options that a command gained in a later cluster version. A call that uses one needs that version in the log.
 
-    Scripts and old logs can still pass them in earlier entries, so the handler must check the context's ``version``.
+    Scripts and old logs can still pass them in earlier entries, so :mod:`raftkv.legacy` must reject them there.
     """
 
     version: int
@@ -45,10 +45,6 @@ class NewOptions(NamedTuple):
     """The options in upper case, separated by spaces."""
     words: Callable[[list[bytes]], Iterable[bytes]]
     """Given the arguments of a call, returns those that are in the position of an option, without keys or values."""
-    old_arity: int | None = None
-    """The command's arity in earlier versions, if the options changed it."""
-    old_key_finder: Callable[[list[bytes]], list[bytes]] | None = None
-    """The command's key finder in earlier versions, if the options changed it."""
 
     def used_by(self, argv: list[bytes]) -> bytes | None:
         """Return the first of the options that the call uses, or None."""

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import Context
+from raftkv.rules import versioned
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import total_bytes
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.versions import V10
 
 
 class KeyWrite(NamedTuple):
@@ -47,6 +47,7 @@ def check_writes(ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> Non
         ctx.keyspace.write_gate.check_writes(ctx, db_index, writes)
 
 
+@versioned
 def write_all(ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
     """Apply ``writes`` to a database, in order. The values that they replace are loaded if they are cold.
 
@@ -54,10 +55,10 @@ def write_all(ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
     """
     check_writes(ctx, db_index, writes)
     db = ctx.keyspace.databases[db_index]
-    if ctx.in_script and ctx.version >= V10:
+    if ctx.in_script:
         ctx.examined += sum([_index_steps(db, write) for write in writes])
     # A script has paid for its index updates. Those of an atomic merge or revert could block the node for many seconds.
-    with deferred_indexing(db) if ctx.version >= V10 and not ctx.in_script else nullcontext():
+    with nullcontext() if ctx.in_script else deferred_indexing(db):
         _store(ctx, db, writes)
 
 

@@ -10,7 +10,7 @@ from raftkv.documents.budget import WorkBudget
 from raftkv.documents.evaluator import Expression, Location, Operation, PathEvaluator, Query, Segment, Segments
 from raftkv.documents.patterns import COMPILE_STEPS
 from raftkv.errors import CommandError
-from raftkv.versions import V3, V8
+from raftkv.versions import STRICT_JSON_PATHS, V3
 
 PATH_BYTES_MAX: Final = 4096
 _CACHED_BYTES_MAX: Final = 256
@@ -55,14 +55,14 @@ def _decoded(raw: bytes) -> str:
 def _parse(text: str, given: str, version: int) -> Segments:
     from raftkv.documents import syntax  # the library takes a while to import
 
-    return syntax.parse(text, given, strict=version >= V8)
+    return syntax.parse(text, given, strict=version in STRICT_JSON_PATHS)
 
 
 def _path(raw: bytes, version: int) -> Path:
     text = given = _decoded(raw)
     legacy = given[:2] not in ("$", "$.", "$[")
-    if version >= V8 and given[:2] in ("$\t", "$\n", "$\r"):  # RedisJSON reads "$ " as a legacy path, and rejects these
-        legacy = False
+    if version in STRICT_JSON_PATHS and given[:2] in ("$\t", "$\n", "$\r"):
+        legacy = False  # RedisJSON reads "$ " as a legacy path, and rejects these
     if legacy:
         text = "$" if given == "." else f"${given}" if given.startswith(".") else f"$.{given}"
     if _SIMPLE.fullmatch(text):

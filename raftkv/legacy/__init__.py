@@ -39,6 +39,8 @@ def _override(rules: tuple[Rule, ...], old: F, *, takes_newer: bool) -> F:
     for rule in rules:
         if rule not in CURRENT:
             raise TypeError(f"{rule.__qualname__} is not marked @versioned")
+        if rule in overrides:
+            raise TypeError(f"{rule.__qualname__} is overridden twice in one version")
         overrides[rule] = old, takes_newer
     return old
 

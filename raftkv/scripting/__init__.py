@@ -6,12 +6,10 @@ from raftkv.scripting.engine import Engine
 from raftkv.scripting.engine_v6 import EngineV6
 from raftkv.scripting.program import SEED, Program
 from raftkv.scripting.shebang import Shebang, parse_library_shebang, parse_script_shebang
-from raftkv.scripting.v3 import Engine as EngineV3
 
 __all__ = [
     "SEED",
     "Engine",
-    "EngineV3",
     "EngineV6",
     "Program",
     "Shebang",

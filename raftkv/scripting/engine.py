@@ -26,6 +26,7 @@ from lupa.lua51 import LuaRuntime
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK as OK_REPLY
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.scripting.bytecode import instrument
 from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, SEED, AclCheck, Call, Declaration, Log, Program
 from raftkv.scripting.values import (
@@ -42,7 +43,7 @@ from raftkv.scripting.values import (
     to_integer,
     to_lua,
 )
-from raftkv.versions import V5, V6, V8, redis_version
+from raftkv.versions import redis_version
 
 
 class Limits(NamedTuple):
@@ -59,6 +60,7 @@ class Limits(NamedTuple):
 
 LIMITS: Final = Limits()
 _FILES: Final = (
+    "core",
     "sampling",
     "holes",
     "base",
@@ -70,6 +72,7 @@ _FILES: Final = (
     "msgpack",
     "redis",
     "run",
+    "version5",
 )
 _EXTENDED_IN_V6: Final = frozenset({"core", "json", "msgpack", "redis", "run"})
 _COMPILED_MAX: Final = 1000
@@ -102,11 +105,20 @@ def _source(name: str) -> bytes:
     return Path(__file__).with_name("lua").joinpath(f"{name}.lua").read_bytes()
 
 
-def _source_in(name: str, version: int) -> bytes:
-    """Return a file of the library with the additions that a cluster version makes to it."""
-    if version < V6 or name not in _EXTENDED_IN_V6:
-        return _source(name)
-    return _source(name).removesuffix(b"return core\n") + _source(f"version6/{name}")
+@versioned
+def _library(_version: int) -> list[bytes]:
+    """Return the Lua sources of the library, in the order in which they run."""
+    sources = {name: _source(name) for name in _FILES}
+    for name in _EXTENDED_IN_V6:
+        sources[name] = sources[name].removesuffix(b"return core\n") + _source(f"version6/{name}")
+    return [*sources.values()]
+
+
+@versioned
+def _set_redis_version(core: Any, version: int) -> None:
+    reported = redis_version(version)
+    core[b"redis"][b"REDIS_VERSION"] = reported.encode()
+    core[b"redis"][b"REDIS_VERSION_NUM"] = int.from_bytes(map(int, reported.split(".")))
 
 
 @cache
@@ -137,13 +149,11 @@ class State:
         self.table = lua.table_from
         services = lua.table_from({**host, b"instrument": instrument, b"sha1": _sha1})
         services[b"and_table"] = lua.table_from(_and_table())
-        core = lua.execute(_source_in("core", version), services, *limits, private, name=b"=prelude")
-        for name in (*_FILES, "version5") if version >= V5 else _FILES:
-            lua.execute(_source_in(name, version), core, name=b"=prelude")
-        if version >= V8:
-            reported = redis_version(version)
-            core[b"redis"][b"REDIS_VERSION"] = reported.encode()
-            core[b"redis"][b"REDIS_VERSION_NUM"] = int.from_bytes(map(int, reported.split(".")))
+        first, *others = _library(version)
+        core = lua.execute(first, services, *limits, private, name=b"=prelude")
+        for source in others:
+            lua.execute(source, core, name=b"=prelude")
+        _set_redis_version(core, version)
         core[b"seal"]()
         self.lua, self.core, self.limits = lua, core, limits
         self._run, self._run_tables, self._examine = core[b"run"], core[b"run_tables"], core[b"examine"]

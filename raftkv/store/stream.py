@@ -147,29 +147,26 @@ class Block(NamedTuple):
         _, size, taken, _ = _HEAD.unpack_from(self.rows)
         return bool(taken >= BLOCK_ENTRIES or size + sum(map(len, pairs)) >= BLOCK_BYTES)
 
-    def append(self, entry_id: Id, pairs: Sequence[bytes], *, legacy: bool = False) -> None:
+    def append(self, entry_id: Id, pairs: Sequence[bytes]) -> None:
         """Append an entry to the block."""
         own = tuple(pairs[::2]) != self.fields
         self.data.extend(encode_command(pairs if own else pairs[1::2]))
         _, size, taken, gone = _HEAD.unpack_from(self.rows)
-        size += self._redis_bytes(entry_id, pairs, own=own, legacy=legacy)
+        size += self._redis_bytes(entry_id, pairs, own=own)
         _HEAD.pack_into(self.rows, 0, entry_id, size, taken + 1, gone)
         self.rows.extend(_ROW.pack(entry_id, gone + len(self.data) + own * _OWN_FIELDS))
 
-    def _redis_bytes(self, entry_id: Id, pairs: Sequence[bytes], *, own: bool, legacy: bool) -> int:
+    def _redis_bytes(self, entry_id: Id, pairs: Sequence[bytes], *, own: bool) -> int:
         """Return the size that an entry would have in a Redis listpack: flags, ID delta, fields and values, and element
         count.
 
         ``own`` means that the entry's field names differ from those of the block's first entry, and so are stored too.
-        ``legacy`` is explained in :meth:`Stream.append`.
         """
         (ms, sequence), (first_ms, first_sequence) = _ID.unpack(entry_id), _ID.unpack(self.first)
         count = len(pairs) // 2
         numbers = [0, _signed(ms - first_ms), _signed(sequence - first_sequence), 2 * count + 4 if own else count + 3]
         if own:
             numbers.append(count)
-        if legacy and ms - first_ms >= 1 << 63:
-            del numbers[1:]
         return sum(map(listpack.integer_bytes, numbers)) + sum(
             map(listpack.element_bytes, pairs if own else pairs[1::2])
         )
@@ -448,28 +445,25 @@ class Stream:
                 return block.readable().id_at(block.live - 1)
         return ID_MIN
 
-    def has_deleted_from(self, entry_id: Id, *, legacy: bool = False) -> bool:
+    def has_deleted_from(self, entry_id: Id) -> bool:
         """Return whether XDEL left a gap at or after ``entry_id``. If so, the number of entries from that ID on cannot
         be derived from the stream's counters.
-
-        ``legacy`` selects the rule of Redis 7.0 and cluster versions before 8, which ignores gaps before the first entry.
         """
-        if legacy:
-            return len(self) > 0 and self.deleted_id >= max(entry_id, self.first_entry_id)
         return len(self) > 0 and self.deleted_id != ID_MIN and self.deleted_id >= entry_id
 
-    def position_of(self, entry_id: Id, *, legacy: bool = False) -> int:
+    def position_of(self, entry_id: Id) -> int:
         """Return the number of entries ever added up to and including ``entry_id``, or UNKNOWN if it cannot be
-        determined. ``legacy`` is as in :meth:`has_deleted_from`.
+        determined.
         """
+        if ID_MIN < entry_id < self.deleted_id and self.added and (len(self) or entry_id > self.last_id):
+            return UNKNOWN
+        return self._position_by_counts(entry_id)
+
+    def _position_by_counts(self, entry_id: Id) -> int:
         last_id, length, added = _COUNTS.unpack_from(self._counts)
         if not added:
             return 0
-        if not length and entry_id <= last_id:
-            return int(added)
-        if not legacy and ID_MIN < entry_id < self.deleted_id:
-            return UNKNOWN
-        if entry_id == last_id:
+        if entry_id == last_id or (not length and entry_id < last_id):
             return int(added)
         first_id = self.first_entry_id
         if entry_id < last_id and entry_id <= first_id and self.deleted_id < first_id:
@@ -491,12 +485,8 @@ class Stream:
         return sum([group.acknowledge(entry_id) for group in self.groups.values()]) > 0
 
     # ------------------------------------------------------------ change
-    def append(self, entry_id: Id, pairs: Sequence[bytes], *, legacy: bool = False) -> None:
-        """Append an entry, whose ID must be greater than :attr:`last_id`.
-
-        ``legacy`` reproduces a bug of cluster versions before 4 that affects block boundaries: the size of an entry is
-        undercounted if its ID is 2**63 ms or more after the block's first ID.
-        """
+    def append(self, entry_id: Id, pairs: Sequence[bytes]) -> None:
+        """Append an entry, whose ID must be greater than :attr:`last_id`."""
         blocks, fields = self.blocks, tuple(pairs[::2])
         if not blocks:
             blocks.append(block := Block.begin(entry_id, fields))
@@ -505,7 +495,7 @@ class Stream:
             blocks.append(block := Block.begin(entry_id, block.fields if fields == block.fields else fields))
         else:
             blocks[-1] = block
-        block.append(entry_id, pairs, legacy=legacy)
+        block.append(entry_id, pairs)
         _, length, added = _COUNTS.unpack_from(self._counts)
         _COUNTS.pack_into(self._counts, 0, entry_id, length + 1, added + 1)
 

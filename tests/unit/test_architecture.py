@@ -56,7 +56,7 @@ MAY_IMPORT: Final = {
     "raftkv.operator": "errors util config tls client admin",
     "raftkv.backups": "errors util protocol machine offline admin",
     "raftkv.migration": "errors util fast tls protocol store commands machine offline client admin",
-    "raftkv.server": "errors revision grpc util config tls fast replicator protocol routing vectors indexes store commands access branches hooks machine eventual consensus offline backups",
+    "raftkv.server": "errors revision grpc util config tls fast replicator protocol routing vectors indexes store commands access branches hooks machine legacy eventual consensus offline backups",
     "raftkv.local": "errors util config client admin server",
     "raftkv.cli": "errors revision util config tls protocol store commands access client admin offline backups migration operator server",
     "persistence": "",

@@ -17,8 +17,9 @@ from raftkv.commands.traits import NewOptions, always
 from raftkv.errors import CommandError
 from raftkv.fast import HashValue
 from raftkv.protocol.replies import OK, Pairs, Reply
+from raftkv.rules import versioned
 from raftkv.store.expiring_hash import LiveFields
-from raftkv.versions import V8, V10
+from raftkv.versions import V8
 
 _DRAW_COST: Final = 16
 """Drawing a field takes at most as long as visiting this many."""
@@ -304,9 +305,10 @@ def hstrlen(ctx: Context, argv: Argv) -> Reply:
     return len(fields_at(ctx, argv[1]).get(argv[2], b""))
 
 
+@versioned
 def _random_fields(ctx: Context, fields: HashValue | LiveFields, count: int) -> list[bytes]:
     """Draw ``count`` distinct fields, or ``-count`` with replacement."""
-    if type(fields) is not LiveFields or ctx.version < V10:
+    if type(fields) is not LiveFields:
         return fields.names_at([draw(ctx.rng, len(fields))] if count == -1 else positions(ctx.rng, len(fields), count))
     stored, live = fields.stored, len(fields)
     # A position among the live fields can be found only by visiting all. So draw among all fields, and skip the expired.
@@ -369,7 +371,7 @@ def hscan(ctx: Context, argv: Argv) -> Reply:
     fields = fields_at(ctx, argv[1])
     if not fields:
         return [b"0", []]
-    options = parse_scan_options(argv[3:], flag=b"NOVALUES" if ctx.version >= V8 else None)
+    options = parse_scan_options(ctx, argv[3:], b"NOVALUES")
     cursor, page = scan_page(ctx, fields, cursor, options.count)
     if options.match is not None:
         page = list(filter(options.match, page))

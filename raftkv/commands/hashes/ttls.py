@@ -14,8 +14,9 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Event, ExecutedCommand, Write
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
-from raftkv.versions import V8, V10
+from raftkv.versions import V8
 
 _NO_FIELD, _NO_TTL, _SKIPPED, _CHANGED, _DELETED = range(-2, 3)
 """The reply for one field."""
@@ -23,19 +24,15 @@ _FIELDS: Final = "FIELDS numfields field [field ...]"
 _TIMES: Final = "EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds"
 _COMPLEXITY: Final = "O(N) for N fields named"
 _COST: Final = costs.fixed(1000, per_arg=150)
-_SHIFTS_PER_STEP: Final = 32
-_SHIFTED_FIELDS_MAX: Final = 512
 _NO_ROOM: Final = (
     "a hash with field TTLs cannot move to the disk tier, and maxmemory has no room for another. Raise maxmemory, "
     "send fewer at once, or set a TTL on the whole key"
 )
 
 
+@versioned
 def _write_cost(run: ExecutedCommand) -> int:
-    """Below cluster version 10, charge also by the size of the hash, whose deadlines were shifted in a list then."""
-    if run.version >= V10:
-        return _COST(run)
-    return _COST(run) + min(len(run.argv), _SHIFTED_FIELDS_MAX) * run.size_before // _SHIFTS_PER_STEP
+    return _COST(run)
 
 
 def _check_supported(ctx: Context, options: Options) -> None:

@@ -13,7 +13,7 @@ from raftkv.documents.document import Document, Edit
 from raftkv.documents.evaluator import Location
 from raftkv.documents.paths import Path, parse_path
 from raftkv.errors import CommandError
-from raftkv.versions import V8
+from raftkv.rules import versioned
 
 _FORMAT_OPTIONS: Final = frozenset((b"FORMAT", name) for name in b"STRING STRINGS JSON EXPAND EXPAND1".split())
 
@@ -41,11 +41,10 @@ def arity_error(argv: Argv) -> CommandError:
     return CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
 
 
-def refuse_format(ctx: Context, args: Argv) -> None:
-    """Raise CommandError if ``args`` has the FORMAT option. Without the name of a format after it, and before cluster
-    version 8, the word is a legacy path.
-    """
-    if len(args) > 1 and ctx.version >= V8 and not _FORMAT_OPTIONS.isdisjoint(pairwise(map(bytes.upper, args))):
+@versioned
+def refuse_format(_ctx: Context, args: Argv) -> None:
+    """Raise CommandError if ``args`` has the FORMAT option. Without a format's name after it, the word is a path."""
+    if len(args) > 1 and not _FORMAT_OPTIONS.isdisjoint(pairwise(map(bytes.upper, args))):
         raise CommandError("FORMAT is not supported: values are always JSON text. Leave it out, or use JSON.RESP")
 
 

@@ -25,11 +25,11 @@ from raftkv.errors import CommandError
 from raftkv.indexes.definitions import Collections, Definition
 from raftkv.indexes.planner import candidates, plan
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.cold import is_cold
-from raftkv.store.index_builds import add_index, finish_builds
+from raftkv.store.index_builds import add_index
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.json import JSON
-from raftkv.versions import V8
 
 
 def _collections(ctx: Context) -> Collections:
@@ -51,16 +51,14 @@ def _collections(ctx: Context) -> Collections:
     growth=Growth.AMPLIFYING,
     routing=CATALOG,
 )
+@versioned
 def json_index_add(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4 and (len(argv) != 6 or argv[4].upper() != b"PREFIX"):
         raise syntax_error()
     collections, name = _collections(ctx), argv[2]
     known = collections.by_name.get(name)
     prefix = argv[5] if len(argv) > 4 else name + b":" if known is None else known.prefix
-    added = add_index(ctx.keyspace, ctx.db, Definition(name, prefix, argv[3]))
-    if ctx.version < V8:
-        finish_builds(ctx.db)
-    return int(added)
+    return int(add_index(ctx.keyspace, ctx.db, Definition(name, prefix, argv[3])))
 
 
 @command(

@@ -29,8 +29,9 @@ from raftkv.documents.evaluator import PathEvaluator, is_definite, outermost
 from raftkv.documents.paths import Path, parse_path, parse_paths
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
+from raftkv.rules import versioned
 from raftkv.store.value_types.json import JSON
-from raftkv.versions import V9, V10
+from raftkv.versions import V9
 
 _MOVES_PER_STEP: Final = 4096
 """The number of array elements that a deletion can shift for one step of work."""
@@ -92,6 +93,7 @@ def _set(ctx: Context, assignment: _Assignment, work: WorkBudget, only: bytes = 
     return True
 
 
+@versioned
 def _replace(ctx: Context, argv: Argv) -> Reply:
     """Do what DEL, JSON.SET and PEXPIRE would, but as one command, so that a refusal leaves the old value in place."""
     at_ms = None
@@ -131,7 +133,7 @@ def json_set(ctx: Context, argv: Argv) -> Reply:
     refuse_format(ctx, options)
     if b"FPHA" in options:
         raise CommandError("FPHA is not supported: numbers are always kept with 64 bits. Leave it out")
-    if options[:1] == [b"REPLACE"] and ctx.version >= V9:
+    if options[:1] == [b"REPLACE"]:
         return _replace(ctx, argv)
     if options not in ([], [b"NX"], [b"XX"]):
         raise syntax_error()
@@ -228,19 +230,18 @@ def _merge_edits(at: Edit) -> Iterator[Edit]:
     summary="Apply a JSON merge patch (RFC 7396). A null member deletes; others are merged or replace. A new key or path gets the value as it is.",
     growth=Growth.AMPLIFYING,
 )
+@versioned
 def json_merge(ctx: Context, argv: Argv) -> Reply:
     assignment = _Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], text.parse(argv[3]))
-    as_redis = ctx.version >= V10
     if assignment.key not in ctx.db:
-        value = assignment.value if as_redis else _without_nulls(assignment.value)
-        _set(ctx, assignment._replace(value=value), WorkBudget())
+        _set(ctx, assignment, WorkBudget())
         return OK
     editor = DocumentEditor(ctx, assignment.key)
     targets = assignment.edits(editor.box, WorkBudget())
     edits: list[Edit] = []
     for target in targets:
         # Only the members of a patch delete, and only a value that exists is patched. Anything else is stored as it is.
-        is_stored = as_redis and (target.value is None or target.current_value() is ABSENT)
+        is_stored = target.value is None or target.current_value() is ABSENT
         edits += [target] if is_stored else _merge_edits(target)
     editor.apply(edits)
     return OK if targets else None

@@ -7,15 +7,15 @@ from __future__ import annotations
 from raftkv.commands import costs
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
-from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
-from raftkv.commands.scripts.locks import LOCK_SCRIPTS, is_built_in, run_natively
+from raftkv.commands.scripts.locks import LOCK_SCRIPTS
 from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.versions import LATEST, V10
+from raftkv.rules import versioned
+from raftkv.versions import LATEST
 
 _WRITES = "logged noscript stale skip_monitor no_mandatory_keys"
 _READS = "readonly noscript stale skip_monitor no_mandatory_keys"
@@ -32,16 +32,12 @@ def not_busy_error() -> CommandError:
     return CommandError("No scripts in execution right now.", code="NOTBUSY")
 
 
-def no_debugger_error(version: int = LATEST) -> CommandError:
+@versioned
+def no_debugger_error(_version: int = LATEST) -> CommandError:
     """Return the error that says that there is no Lua debugger.
 
     It is the reply to SCRIPT DEBUG, and to every EVAL on that connection until SCRIPT DEBUG NO.
     """
-    if version < V10:  # a session may have stored this text in the reply to a transaction
-        return CommandError(
-            "the debugger is not there: every replica runs a script, and none can wait for a person. Use redis.log, or "
-            "try the script on a Redis. This connection runs no EVAL until SCRIPT DEBUG NO"
-        )
     return CommandError(
         "the Lua debugger is not supported, because scripts run on every replica and cannot pause. Use redis.log, or "
         "debug the script on Redis. This connection refuses EVAL until you send SCRIPT DEBUG NO"
@@ -75,6 +71,7 @@ def _is_read_only(script: Script, *, read_only: bool) -> bool:
     events=no_events,
     growth=Growth.SCRIPT,
 )
+@versioned
 def eval_(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     library = ctx.keyspace.library
@@ -82,7 +79,6 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
     script = runtime.scripts[argv[1]]
     if script.program.digest not in library.scripts:
         library.cache_transient(script.program.digest, argv[1])
-    record_json_use(ctx, argv[1])
     reads = script.flags is not None and b"no-writes" in script.flags
     return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
 
@@ -121,11 +117,10 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
     events=no_events,
     growth=Growth.SCRIPT,
 )
+@versioned
 def evalsha(ctx: Context, argv: Argv, *, read_only: bool = False) -> Reply:
     name = argv[1] if len(argv[1]) == _SHA_LENGTH else b""
     count = number_of_keys(argv) if name else 0
-    if ctx.native_locks:
-        return run_natively(ctx, name, argv[3 : 3 + count], argv[3 + count :])
     library = ctx.keyspace.library
     text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
     if text is None:
@@ -165,15 +160,12 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
     summary="Load a script into the cache of all nodes. Returns its SHA-1.",
     routing=CATALOG,
 )
+@versioned
 def script_load(ctx: Context, argv: Argv) -> Reply:
     library = ctx.keyspace.library
     name = digest_of(argv[2])
-    if ctx.native_locks and not is_built_in(name):
-        raise CommandError("scripting is not supported yet: only the scripts of redis-py's Lock are known")
-    if ctx.version > 1:
-        get_runtime(library, ctx.version).scripts[argv[2]]
-        library.load(name, argv[2])
-        record_json_use(ctx, argv[2])
+    get_runtime(library, ctx.version).scripts[argv[2]]  # raises if it does not compile
+    library.load(name, argv[2])
     return name
 
 
@@ -189,9 +181,8 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
     summary="Check whether scripts are in the cache. Returns 1 or 0 for each SHA-1.",
     routing=Routing(Route.SCRIPT_CACHE),
 )
+@versioned
 def script_exists(ctx: Context, argv: Argv) -> Reply:
-    if ctx.native_locks:
-        return [int(is_built_in(name)) for name in argv[2:]]
     return [int(name.lower() in ctx.keyspace.library.scripts) for name in argv[2:]]
 
 

@@ -11,9 +11,10 @@ from dataclasses import dataclass
 
 from raftkv.commands.scripts.runtime import ScriptRuntime, get_runtime
 from raftkv.errors import CommandError
+from raftkv.rules import versioned
 from raftkv.scripting import Program, parse_library_shebang
 from raftkv.store.library import Library
-from raftkv.versions import V3, V4
+from raftkv.versions import V3
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +35,16 @@ class FunctionIndex:
         self.libraries = libraries
         self.by_code = by_code
         self.by_name = {function.program.digest: function for functions in by_code.values() for function in functions}
-        self._by_lower_name = {
-            name.lower(): function for name, function in reversed(self.by_name.items()) if version >= V4
-        }
+        self._by_lower_name = self._lower_names(version)
+
+    @versioned
+    def _lower_names(self, _version: int) -> dict[bytes, Function]:
+        return {name.lower(): function for name, function in reversed(self.by_name.items())}
 
     def find(self, name: bytes) -> Function | None:
-        """Return the Lua function called ``name``, or None. From cluster version 4 on, the lookup ignores case.
+        """Return the Lua function called ``name``, or None. The lookup ignores case.
 
-        Earlier versions allowed function names that differ only in case, so several functions may match. An exact match
+        Old libraries may have function names that differ only in case, so several functions may match. An exact match
         is preferred. Without one, the matching function that was loaded first is returned.
         """
         return self.by_name.get(name) or self._by_lower_name.get(name.lower())
@@ -57,30 +60,20 @@ def get_function_index(library: Library, version: int) -> FunctionIndex:
     return index
 
 
+@versioned
 def set_libraries(library: Library, libraries: dict[bytes, bytes], version: int) -> None:
     """Replace all libraries. Raises CommandError if a new library fails to load or a function name is already
     in use.
     """
     runtime = get_runtime(library, version)
-    by_code: dict[bytes, list[Function]] = {}
-    if version >= V4:
-        stored = get_function_index(library, version).by_code
-        by_code = {code: stored[code] if code in stored else _run_library(runtime, code) for code in libraries.values()}
-        for code, functions in by_code.items():
-            if code not in stored:
-                others = {
-                    function.program.digest.lower()
-                    for other in by_code
-                    if other is not code
-                    for function in by_code[other]
-                }
-                _reject_duplicates(function for function in functions if function.program.digest.lower() in others)
-    else:
-        names: set[bytes] = set()
-        for code in libraries.values():
-            by_code[code] = _run_library(runtime, code)
-            _reject_duplicates(function for function in by_code[code] if function.program.digest in names)
-            names.update(function.program.digest for function in by_code[code])
+    stored = get_function_index(library, version).by_code
+    by_code = {code: stored[code] if code in stored else _run_library(runtime, code) for code in libraries.values()}
+    for code, functions in by_code.items():
+        if code not in stored:
+            others = {
+                function.program.digest.lower() for other in by_code if other is not code for function in by_code[other]
+            }
+            _reject_duplicates(function for function in functions if function.program.digest.lower() in others)
     library.set_functions(libraries)
     runtime.functions = FunctionIndex(libraries, by_code, version)
 
@@ -90,6 +83,7 @@ def _reject_duplicates(taken: Iterable[Function]) -> None:
         raise CommandError(f"Function {function.program.digest.decode()} already exists")
 
 
+@versioned
 def _load_stored(library: Library, code: bytes, version: int) -> list[Function]:
     """Return the functions that the stored function library with source ``code`` registers.
 
@@ -97,8 +91,6 @@ def _load_stored(library: Library, code: bytes, version: int) -> list[Function]:
     that libraries accepted before version 4 keep working. If that fails too, the result is empty.
     """
     runtime = get_runtime(library, version)
-    if version < V4:
-        return _run_library(runtime, code)
     if runtime.functions is not None and code in runtime.functions.by_code:
         known: list[Function] = runtime.functions.by_code[code]
         return known

@@ -12,7 +12,6 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.help import data_help
-from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
@@ -21,11 +20,11 @@ from raftkv.commands.scripts.runtime import keys_of_script, number_of_keys
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply, SetReply
+from raftkv.rules import versioned
 from raftkv.scripting import parse_library_shebang
 from raftkv.store.extensions import check_may_set_libraries
 from raftkv.store.library import Library
 from raftkv.store.rdb.functions import dump_functions, load_functions
-from raftkv.versions import V8
 
 _WRITES: Final = "logged noscript stale skip_monitor no_mandatory_keys"
 _READS: Final = "readonly noscript stale skip_monitor no_mandatory_keys"
@@ -93,13 +92,22 @@ def fcall_ro(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ libraries
-def _too_many_arguments(argv: Argv) -> CommandError:
+@versioned
+def _too_many_arguments(_ctx: Context, argv: Argv) -> CommandError:
     return CommandError(f"unknown subcommand or wrong number of arguments for '{argv[1].decode()}'. Try FUNCTION HELP.")
 
 
-def _listed_flags(flags: list[bytes], version: int) -> Reply:
+@versioned
+def _listed_flags(_ctx: Context, flags: list[bytes]) -> Reply:
     """Return a function's flags as Redis lists them: each once, as simple strings in a fixed order."""
-    return SetReply([flag for flag in _FLAG_ORDER if flag.encode() in flags] if version >= V8 else flags)
+    return SetReply([flag for flag in _FLAG_ORDER if flag.encode() in flags])
+
+
+@versioned
+def _library_name(_ctx: Context, code: bytes) -> bytes:
+    name = parse_library_shebang(code).name
+    assert name is not None
+    return name
 
 
 @command(
@@ -114,20 +122,19 @@ def _listed_flags(flags: list[bytes], version: int) -> Reply:
     summary="Load a function library on all nodes. Returns the library name.",
     routing=CATALOG,
 )
+@versioned
 def function_load(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     for word in argv[2:-1]:
         if word.upper() != b"REPLACE":
             raise CommandError(f"Unknown option given: {word[:100].decode('utf-8', 'backslashreplace')}")
-    name = parse_library_shebang(argv[-1], unquotes=ctx.version >= V8).name
-    assert name is not None
+    name = _library_name(ctx, argv[-1])
     if name in library.functions and len(argv) == 3:
         raise CommandError(f"Library '{name.decode()}' already exists")
     others = {item: code for item, code in library.functions.items() if item != name}
     libraries = {**others, name: argv[-1]}
     check_may_set_libraries(ctx.keyspace, libraries)
     set_libraries(library, libraries, ctx.version)
-    record_json_use(ctx, argv[-1])
     return name
 
 
@@ -165,8 +172,8 @@ def function_delete(ctx: Context, argv: Argv) -> Reply:
     routing=CATALOG,
 )
 def function_flush(ctx: Context, argv: Argv) -> Reply:
-    if len(argv) > 3 and ctx.version >= V8:
-        raise _too_many_arguments(argv)
+    if len(argv) > 3:
+        raise _too_many_arguments(ctx, argv)
     check_flush(argv, "FUNCTION FLUSH only supports SYNC|ASYNC option")
     check_may_set_libraries(ctx.keyspace, {})
     _require_library(ctx).set_functions({})
@@ -203,7 +210,7 @@ def function_list(ctx: Context, argv: Argv) -> Reply:
         if not matches(name):
             continue
         functions: Reply = [
-            {b"name": item, b"description": function.description, b"flags": _listed_flags(function.flags, ctx.version)}
+            {b"name": item, b"description": function.description, b"flags": _listed_flags(ctx, function.flags)}
             for item, function in get_function_index(library, ctx.version).by_name.items()
             if function.library == name
         ]
@@ -270,26 +277,23 @@ def function_dump(ctx: Context, _argv: Argv) -> Reply:
     summary="Load libraries from a FUNCTION DUMP payload of raftkv or Redis.",
     routing=CATALOG,
 )
+@versioned
 def function_restore(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     if len(argv) > 4:
-        if ctx.version >= V8:
-            raise _too_many_arguments(argv)
-        raise CommandError("wrong number of arguments for 'function|restore' command")
+        raise _too_many_arguments(ctx, argv)
     policy = argv[3].upper() if len(argv) > 3 else b"APPEND"
     if policy not in _POLICIES:
         raise CommandError("Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
     libraries = {} if policy == b"FLUSH" else dict(library.functions)
     for code in load_functions(argv[2]):
-        name = parse_library_shebang(code, unquotes=ctx.version >= V8).name
-        assert name is not None
+        name = _library_name(ctx, code)
         if name in libraries and policy != b"REPLACE":
             raise CommandError(f"Library {name.decode()} already exists")
         libraries.pop(name, None)
         libraries[name] = code
     check_may_set_libraries(ctx.keyspace, libraries)
     set_libraries(library, libraries, ctx.version)
-    record_json_use(ctx, b" ".join(libraries.values()))
     return OK
 
 

@@ -1,21 +1,14 @@
-"""Python equivalents of the three Lua scripts of redis-py's Lock. Old log entries call these scripts by SHA-1 without
-having loaded them.
+"""Equivalents of the three Lua scripts of redis-py's Lock, which EVALSHA runs even if they were never loaded.
 
-Before raftkv had Lua, it implemented these scripts natively, in Python. To replay logs from that time, EVALSHA falls
-back to this module when the script cache has no match. redis-py 8.2 changed two of the scripts, so those two have a
-second SHA-1.
-
-A cluster that ran a release without Lua keeps using the native functions until the cluster version rises above 1
-(``Context.native_locks``).
+They were built in before raftkv had Lua (:mod:`raftkv.legacy.version1.scripts`). redis-py 8.2 changed two of them, so
+those have a second SHA-1.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from raftkv.commands.args import INT64_MAX, INT64_MIN, invalid_expire, parse_int
-from raftkv.commands.registry import Argv, Context
-from raftkv.errors import CommandError
+from raftkv.commands.registry import Argv
 
 _CHECK_OWNER: Final = b"if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end "
 _EXTENDED_TTL: Final = b"""
@@ -63,29 +56,3 @@ def is_built_in(name: bytes) -> bool:
     it had Lua (release 7ed8c9e).
     """
     return name.lower() in _VERSION_1_ARGUMENTS
-
-
-def run_natively(ctx: Context, name: bytes, keys: list[bytes], args: list[bytes]) -> int:
-    """Run the Python implementation of the redis-py lock script whose SHA-1 is ``name``, exactly as EVALSHA did in
-    release 7ed8c9e, which had no Lua. Raises CommandError.
-    """
-    name = name.lower()
-    wanted = _VERSION_1_ARGUMENTS.get(name)
-    if wanted is None:
-        raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
-    if not keys or len(args) < wanted:
-        raise CommandError(f"this script needs a key and {wanted} argument(s)")
-    key, db = keys[0], ctx.db
-    at_ms = db.expire_at(key)
-    if db.typed(key, bytes) != args[0] or (name == _EXTEND and at_ms is None):
-        return 0
-    if name == _RELEASE:
-        db.delete(key)
-        return 1
-    ttl_ms = parse_int(args[1])
-    if name == _EXTEND and args[2] == b"0" and at_ms is not None:
-        ttl_ms += at_ms - ctx.now_ms
-    if not INT64_MIN <= ttl_ms <= INT64_MAX - ctx.now_ms:
-        raise invalid_expire("pexpire")
-    db.set_expiry(key, ctx.now_ms + ttl_ms)
-    return 1

@@ -13,7 +13,6 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
 from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
-from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import TABLE, Argv, Command, Context
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
@@ -21,12 +20,12 @@ from raftkv.commands.write_gate import WriteGate
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.scripting import SEED, Engine, EngineV3, EngineV6, Program, parse_script_shebang
+from raftkv.rules import versioned
+from raftkv.scripting import SEED, Engine, EngineV6, Program, parse_script_shebang
 from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, FastCosts, OpenedDatabase
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
 from raftkv.util.bounded_cache import BoundedCache
-from raftkv.versions import V3, V4, V6
 
 PROGRAMS_MAX: Final = 1000
 _DECLARED_ARGS_MAX: Final = 32
@@ -55,16 +54,12 @@ def digest_of(text: bytes) -> bytes:
 class ScriptRuntime:
     """Runs the scripts of one :class:`Library` with the interpreter of one cluster version."""
 
+    legacy = False
+    """Whether this is the first interpreter (:mod:`raftkv.legacy.version3.scripts`), in which no hook can run."""
+
     def __init__(self, version: int, steps_max: int | None = None) -> None:
-        """``steps_max`` replaces the usual step limit, from cluster version 6 on."""
-        self.legacy = version < V4
-        """Whether this is the older interpreter, which runs the scripts of entries from before cluster version 4."""
-        host = self._call, self._acl_check, _log_from_script
-        self.engine: Engine | EngineV3
-        if version >= V6:
-            self.engine = EngineV6(*host, version, self._open_database, _fast_costs(), steps_max)
-        else:
-            self.engine = EngineV3(*host) if self.legacy else Engine(*host, version)
+        """``steps_max`` replaces the usual step limit."""
+        self.engine = self._new_engine(version, steps_max)
         self.scripts = BoundedCache(self._compile, len, entries_max=PROGRAMS_MAX, bytes_max=CACHED_CODE_BYTES_MAX)
         """The compiled form of any text. A lookup raises CommandError if the text is not a valid script."""
         self._direct = {
@@ -73,7 +68,6 @@ class ScriptRuntime:
             if command.scope == "data"
             and not command.subcommands
             and "noscript" not in command.flags
-            and command.group != "json"
             and _exists_in(command, version)
         }
         """Dispatch table by upper-case and lower-case name, so that most commands need a single lookup."""
@@ -92,8 +86,13 @@ class ScriptRuntime:
         self.functions: Any = None
         """The cached index of loaded functions, maintained by :mod:`raftkv.commands.scripts.function_index`."""
 
+    @versioned
+    def _new_engine(self, version: int, steps_max: int | None) -> Engine:
+        host = self._call, self._acl_check, _log_from_script
+        return EngineV6(*host, version, self._open_database, _fast_costs(version), steps_max)
+
     def _cost_of(self, command: Command) -> Cost | None:
-        return None if self.legacy or command.script_cost is no_cost else command.script_cost or DEFAULT_COST
+        return None if command.script_cost is no_cost else command.script_cost or DEFAULT_COST
 
     def _compile(self, text: bytes) -> Script:
         head = parse_script_shebang(text)
@@ -198,19 +197,17 @@ class ScriptRuntime:
             self._slot.check(ctx.keyspace, argv, ctx.version)
         found = self._direct.get(argv[0])
         if found is None:
-            special = _SPECIAL.get(argv[0].upper())
-            if special is not None:
-                if special is _publish and self._read_only:
-                    raise CommandError(WRITES_REFUSED)
-                if special is _time and not self.legacy:
-                    _check_arg_count(argv, 1, 1)
-                    return [b"%d" % part for part in divmod(self._time_us or self._next_time_us(), 1_000_000)]
-                if special is _publish and isinstance(self.engine, Engine):
+            name = argv[0].upper()
+            if name == b"TIME":
+                _check_arg_count(argv, 1, 1)
+                return [b"%d" % part for part in divmod(self._time_us or self._next_time_us(), 1_000_000)]
+            if (special := _SPECIAL.get(name)) is not None:
+                if special is _publish:
+                    if self._read_only:
+                        raise CommandError(WRITES_REFUSED)
                     self.engine.charge(PUBLISH_STEPS)
                 return special(ctx, argv)
-            if _is_too_new(ctx, argv[0]):
-                raise CommandError("Unknown Redis command called from script")
-            command = _find(argv, ctx.version)
+            command = self._command(argv)
             found = command.function, command.arity, command.write, self._cost_of(command)
         function, arity, writes, cost = found
         count = len(argv)
@@ -224,13 +221,20 @@ class ScriptRuntime:
             ctx.out_of_memory = False  # as in Redis: a script that has begun to write is not stopped halfway
         if ctx.keyspace.sharing_databases:
             ctx.keyspace.reads_only = not writes
-        if writes and has_search_indexes(ctx.db) and isinstance(self.engine, Engine):
-            indexing = IndexCost(ctx.db, _find(argv, ctx.version).keys_of(argv))
-            try:
-                return self._execute(function, argv, cost, writes=True)
-            finally:
-                self.engine.charge(indexing.steps(ctx.db.raw))
+        if writes and has_search_indexes(ctx.db):
+            return self._execute_indexed(function, argv, cost)
         return self._execute(function, argv, cost, writes=writes)
+
+    def _command(self, argv: Argv) -> Command:
+        return _find(argv, self._ctx.version)
+
+    def _execute_indexed(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost | None) -> Reply:
+        """Execute a write, and charge for the updates of search indexes too."""
+        indexing = IndexCost(self._ctx.db, self._command(argv).keys_of(argv))
+        try:
+            return self._execute(function, argv, cost, writes=True)
+        finally:
+            self.engine.charge(indexing.steps(self._ctx.db.raw))
 
     def _execute(
         self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost | None, *, writes: bool
@@ -251,8 +255,7 @@ class ScriptRuntime:
         ctx = self._ctx
         steps_before = ctx.gate_steps
         reply = _reply_of(gate.run, ctx, argv) if cost is None else self._call_and_charge(gate.run, argv, cost)
-        if isinstance(self.engine, Engine):
-            self.engine.charge(ctx.gate_steps - steps_before)
+        self.engine.charge(ctx.gate_steps - steps_before)
         return reply
 
     def _call_and_charge(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost) -> Reply:
@@ -265,7 +268,6 @@ class ScriptRuntime:
             steps = JSON_WORK_STEPS * sum(work.spent for work in budgets)
         else:
             reply, steps = _reply_of(function, ctx, argv), 0
-        assert isinstance(self.engine, Engine)
         self.engine.charge(steps + cost(ExecutedCommand(ctx.db, argv, reply, size_before, ctx.examined, ctx.version)))
         return reply
 
@@ -287,7 +289,7 @@ class ScriptRuntime:
     def _acl_check(self, argv: Argv) -> int | None:
         """Implement ``redis.acl_check_cmd``: return 1 or 0, or None for an unknown command."""
         ctx = self._ctx
-        if not _known(argv[0], ctx.version) or _is_too_new(ctx, argv[0]):
+        if not _known(argv[0], ctx.version):
             return None
         caller = ctx.caller
         try:
@@ -306,13 +308,13 @@ terms of :data:`FastCosts`.
 """
 
 
-def _fast_costs() -> FastCosts:
+def _fast_costs(version: int) -> FastCosts:
     db = Database(Keyspace())
     costs = {}
     for name in FAST_COMMANDS:
         cost = TABLE[name].script_cost or DEFAULT_COST
         base, *others = (
-            cost(ExecutedCommand(db, [name] * args, [b""] * items, change, 0, V4))
+            cost(ExecutedCommand(db, [name] * args, [b""] * items, change, 0, version))
             for args, items, change in ((2, 0, 0), (3, 0, 0), (2, 1, 0), (2, 0, 1))
         )
         per_arg, per_item, per_change = (steps - base for steps in others)
@@ -329,11 +331,15 @@ def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Ar
 
 def get_runtime(library: Library, version: int) -> ScriptRuntime:
     """Return the script runtime for log entries of cluster version ``version``, creating it on first use."""
-    version = max(version, V3)  # scripts behave the same in all earlier versions
     runtime: ScriptRuntime | None = library.runtimes.get(version)
     if runtime is None:
-        runtime = library.runtimes[version] = ScriptRuntime(version)
+        runtime = library.runtimes[version] = _new_runtime(library, version)
     return runtime
+
+
+@versioned
+def _new_runtime(_library: Library, version: int) -> ScriptRuntime:
+    return ScriptRuntime(version)
 
 
 def number_of_keys(argv: Argv) -> int:
@@ -382,24 +388,20 @@ does on an older node.
 """
 
 
-def _is_too_new(ctx: Context, name: bytes) -> bool:
-    return name.upper().startswith(b"JSON.") and not documents_allowed(ctx)
-
-
+@versioned
 def _exists_in(command: Command, version: int) -> bool:
     """Return whether a script may see ``command`` when its log entry has cluster version ``version``.
 
-    A command from a later version must appear unknown, as it would on a node that has not been upgraded. Commands from
-    versions 1 to 3 always pass this check. They are restricted separately, by :data:`_UNKNOWN` and :func:`_is_too_new`.
+    A command from a later version must appear unknown, as it would on a node that has not been upgraded.
     """
-    return command.version <= max(version, V3)
+    return command.version <= version
 
 
 def _known(name: bytes, version: int) -> bool:
     name = name.upper()
     if name in _UNKNOWN:
         return False
-    if name in _REFUSED or name in _SPECIAL:
+    if name in _REFUSED or name in STUB_COMMANDS or name == SEED:
         return True
     command = TABLE.get(name)
     return command is not None and command.scope == "data" and _exists_in(command, version)
@@ -451,16 +453,10 @@ def _select(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-def _time(ctx: Context, argv: Argv) -> Reply:
-    _check_arg_count(argv, 1, 1)
-    seconds, milliseconds = divmod(ctx.now_ms, 1000)
-    return [b"%d" % seconds, b"%d" % (milliseconds * 1000)]
-
-
-def _ping(ctx: Context, argv: Argv) -> Reply:
-    if len(argv) > 2 and ctx.version >= V4:
+@versioned
+def _ping(_ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 2:
         raise CommandError("wrong number of arguments for 'ping' command")
-    _check_arg_count(argv, 1, 2)
     return argv[1] if len(argv) > 1 else "PONG"
 
 
@@ -481,16 +477,13 @@ _SPECIAL: Final = {
     b"PUBLISH": _publish,
     b"SPUBLISH": _publish,
     b"SELECT": _select,
-    b"TIME": _time,
     b"PING": _ping,
     b"ECHO": _echo,
     SEED: _seed,
 }
-"""Handlers for the connection and node commands that scripts may call. ``_time`` serves only cluster versions
-below 4.
-"""
+"""Handlers for the connection and node commands that scripts may call, except TIME, which needs the runtime."""
 STUB_COMMANDS: Final = {
-    name.encode(): Command(name, _SPECIAL[name.encode()], -1, frozenset(flags.split()), (0, 0, 0), group, "", "")
+    name.encode(): Command(name, lambda: None, -1, frozenset(flags.split()), (0, 0, 0), group, "", "")
     for names, flags, group in (
         ("PUBLISH SPUBLISH", "pubsub fast", "pubsub"),
         ("SELECT PING ECHO", "fast", "connection"),

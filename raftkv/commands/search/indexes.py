@@ -18,6 +18,7 @@ from raftkv.errors import CommandError, module_error
 from raftkv.indexes.schema_syntax import SKIP_SCAN
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.protocol.replies import OK, Reply
+from raftkv.rules import versioned
 from raftkv.store.index_builds import add_index, drop_search_indexes, redefine_index
 from raftkv.versions import V8, V10
 
@@ -44,10 +45,11 @@ _FIELD_SYNTAX: Final = "field [AS alias] (TAG | TEXT | NUMERIC | GEO | GEOSHAPE 
     growth=Growth.AMPLIFYING,
     routing=CATALOG,
 )
+@versioned
 def ft_create(ctx: Context, argv: Argv) -> Reply:
     if argv[1] in search_indexes(ctx):
-        raise (module_error if ctx.version >= V10 else CommandError)("Index already exists")
-    definition = SearchDefinition(argv[1], tuple(argv[2:]), 2 if ctx.version >= V10 else 1)
+        raise module_error("Index already exists")
+    definition = SearchDefinition(argv[1], tuple(argv[2:]), 2)
     if SKIP_SCAN in (schema := definition.parse()).options:
         check_nothing_to_skip(ctx, schema.prefixes)
     add_index(ctx.keyspace, ctx.db, definition)
@@ -153,9 +155,14 @@ def _drop(ctx: Context, name: bytes, *, deletes_documents: bool) -> Reply:
             )
         with open_index(ctx, name) as index:
             keys = list(index.keys)
-        if ctx.keyspace.write_gate is not None and ctx.version >= V10:
-            keys.sort()  # hooks see the order, and that of an index differs between replicas
-            check_writes(ctx, ctx.db_index, [*map(KeyWrite, keys)])
+        _check_deletions(ctx, keys)
     drop_search_indexes(ctx.db, [name])
     ctx.db.delete_all(keys)
     return OK
+
+
+@versioned
+def _check_deletions(ctx: Context, keys: list[bytes]) -> None:
+    if ctx.keyspace.write_gate is not None:
+        keys.sort()  # hooks see the order, and that of an index differs between replicas
+        check_writes(ctx, ctx.db_index, [*map(KeyWrite, keys)])

@@ -14,7 +14,6 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, all_shards
 from raftkv.commands.search.lookup import find_index, open_index, search_indexes
 from raftkv.commands.search.matching import SearchBudget
-from raftkv.commands.search.version9.info import describe_as_version_9
 from raftkv.commands.traits import always
 from raftkv.documents.budget import BYTES_PER_STEP
 from raftkv.errors import module_error
@@ -23,6 +22,7 @@ from raftkv.indexes.schema import FLAGS, GEO, GEOSHAPE, NUMERIC, TAG, TEXT, VECT
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import DEFAULT_STOPWORDS
 from raftkv.protocol.replies import ByProtocol, Reply, SetReply
+from raftkv.rules import versioned
 from raftkv.store.index_builds import advance_build
 from raftkv.versions import V8, V10
 
@@ -136,7 +136,7 @@ def ft_info(ctx: Context, argv: Argv) -> Reply:
     elif index.build is not None and not index.is_paused and index.build.examined < _INFO_BUILD_KEYS:
         advance_build(ctx.db, index, _INFO_BUILD_KEYS)
     progress = 1.0 if index.build is None else min(0.99, index.build.examined / max(ctx.db.size, 1))
-    info = (_describe if ctx.version >= V10 else describe_as_version_9)(index, progress)
+    info = _describe(ctx, index, progress)
     return {**info, b"attributes": [*map(_attribute_reply, info[b"attributes"])]}
 
 
@@ -146,7 +146,8 @@ def _attribute_reply(attribute: Info) -> Reply:
     return ByProtocol([*pairs, *attribute[b"flags"]], attribute)
 
 
-def _describe(index: SearchIndex, progress: float) -> Info:
+@versioned
+def _describe(_ctx: Context, index: SearchIndex, progress: float) -> Info:
     """Return all fields of Redis in its order, because some clients read them by position."""
     schema = index.schema
     counts = Counter(field for field, _ in index.failures.values())

@@ -15,8 +15,8 @@ from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError, module_error
 from raftkv.fast import HashValue
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.rules import versioned
 from raftkv.store.expiring_hash import ExpiringHash
-from raftkv.versions import V10
 
 OUTDATED_BYTES_MAX: Final = 2 * 1024 * 1024
 """The most that a query reindexes in order to hide expired fields. Like the next two, it affects how the log replays."""
@@ -38,10 +38,14 @@ def find_index(ctx: Context, name: bytes) -> SearchIndex:
     """Return the index that has a name, or else that alias. It may be incomplete. Raises CommandError."""
     index = search_indexes(ctx).get(name) or index_with_alias(ctx, name)
     if index is None:
-        # Clients and the proxy act on an error's first word, so only a plain name may take the place of ERR.
-        is_plain = ctx.version >= V10 and _PLAIN_NAME.fullmatch(name)
-        raise (module_error if is_plain else CommandError)(f"{printable_arg(name)}: no such index")
+        raise _no_such_index(ctx, name)
     return index
+
+
+@versioned
+def _no_such_index(_ctx: Context, name: bytes) -> CommandError:
+    # Clients and the proxy act on an error's first word, so only a plain name may take the place of ERR.
+    return (module_error if _PLAIN_NAME.fullmatch(name) else CommandError)(f"{printable_arg(name)}: no such index")
 
 
 def index_with_alias(ctx: Context, alias: bytes) -> SearchIndex | None:
@@ -70,7 +74,8 @@ def _is_outdated(index: SearchIndex, value: ExpiringHash, now_ms: int) -> bool:
     return any(at_ms is not None and at_ms <= now_ms for at_ms in deadlines) or not value.has_live_fields(now_ms)
 
 
-def _charge_reindexing(index: SearchIndex, hashes: list[tuple[bytes, ExpiringHash]]) -> None:
+@versioned
+def _charge_reindexing(_ctx: Context, index: SearchIndex, hashes: list[tuple[bytes, ExpiringHash]]) -> None:
     """Raise CommandError if hiding the expired fields of ``hashes`` would stall the node."""
     size = 0
     for _, value in hashes:
@@ -99,8 +104,8 @@ def open_index(ctx: Context, name: bytes) -> Iterator[SearchIndex]:
     stale = [] if index.on_json else database.keys_with_expired_fields()
     hashes = [(key, database.stored(key)) for key in stale if key.startswith(index.prefixes)]
     hashes = [(key, value) for key, value in hashes if _is_outdated(index, value, database.now_ms)]
-    if hashes and ctx.version >= V10:
-        _charge_reindexing(index, hashes)
+    if hashes:
+        _charge_reindexing(ctx, index, hashes)
     try:
         for key, value in hashes:
             index.update_key(key, HashValue(database.live_fields(value)) or None)

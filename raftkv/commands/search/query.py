@@ -9,20 +9,19 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Route, Routing
 from raftkv.commands.search.highlighting import highlighter
 from raftkv.commands.search.matches import Matches
-from raftkv.commands.search.pipeline.execution import SHARD_ROWS_MAX, Found, Request, Run, execute
+from raftkv.commands.search.pipeline.execution import PARTIAL, SHARD_ROWS_MAX, Found, Request, Run, execute
 from raftkv.commands.search.pipeline.plan import Plan
 from raftkv.commands.search.pipeline.rows import ROW_STEPS, Batch, Row
 from raftkv.commands.search.pipeline.steps import sort_rows
 from raftkv.commands.search.request import Arguments, Options, parse_options
 from raftkv.commands.search.results import Result, reply_of
-from raftkv.commands.search.version9 import query as version9
-from raftkv.commands.search.version9.request import PARTIAL
 from raftkv.commands.traits import always
 from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
-from raftkv.versions import V8, V10
+from raftkv.rules import rules_of, versioned
+from raftkv.versions import V8, V9
 
 
 class Search(Request):
@@ -125,7 +124,8 @@ class Search(Request):
     reads_any_key=always,
     routing=Routing(Route.QUERY, parse=Search),
 )
+@versioned
 def ft_search(ctx: Context, argv: Argv) -> Reply:
-    if ctx.version < V10 or argv[3:][-1:] == [PARTIAL]:  # a proxy of an earlier release expects its own protocol
-        return version9.ft_search(ctx, argv)
+    if argv[3:][-1:] == [PARTIAL]:  # a proxy of an earlier release expects its own protocol
+        return rules_of(V9)[ft_search](ctx, argv)
     return execute(ctx, argv, Search)

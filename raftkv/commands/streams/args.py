@@ -12,9 +12,10 @@ from typing import Final
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, printable_arg, syntax_error
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
+from raftkv.rules import versioned
 from raftkv.store.consumers import EXTENDED_VERSION, NEVER, Consumer, Group
 from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_after, id_before, id_of
-from raftkv.versions import LATEST, V4, V8
+from raftkv.versions import LATEST
 
 _U64_MAX: Final = 2**64 - 1
 _ID_TEXT_BYTES_MAX: Final = 127
@@ -143,22 +144,30 @@ def parse_trim(argv: Argv, *, adds: bool, version: int = LATEST) -> TrimOptions:
             found.limit = parse_int(argv[at])
             if found.limit < 0:
                 raise CommandError("The LIMIT argument must be >= 0.")
-        elif adds and word == b"NOMKSTREAM":
-            found.create = False
-        elif word in POLICIES and not found.policy and version >= V8:
-            found.policy = word
-        elif adds and word in _IDEMPOTENT and version >= V8:
-            raise CommandError(
-                f"XADD {word.decode()} is not supported, and nothing was added; to retry safely, give the entry an "
-                "explicit ID or use a client session"
-            )
-        elif adds:
-            break
-        else:
+        elif not _parse_flag(version, word, found, adds=adds):
+            if adds:
+                break
             raise syntax_error()
         at += 1
     found.end = at
     return found
+
+
+@versioned
+def _parse_flag(_version: int, word: bytes, found: TrimOptions, *, adds: bool) -> bool:
+    """Parse an option without arguments into ``found``. Return False if ``word`` is not one."""
+    if adds and word == b"NOMKSTREAM":
+        found.create = False
+    elif word in POLICIES and not found.policy:
+        found.policy = word
+    elif adds and word in _IDEMPOTENT:
+        raise CommandError(
+            f"XADD {word.decode()} is not supported, and nothing was added; to retry safely, give the entry an "
+            "explicit ID or use a client session"
+        )
+    else:
+        return False
+    return True
 
 
 def _parse_strategy(argv: Argv, at: int, word: bytes, found: TrimOptions) -> int:
@@ -196,13 +205,13 @@ def check_trim(trim: TrimOptions, *, adds: bool) -> None:
 
 
 # ------------------------------------------------------------------ groups
-def counter_reply(ctx: Context, count: int) -> int:
+@versioned
+def counter_reply(_ctx: Context, count: int) -> int:
     """Clamp a stream counter, such as the number of entries ever added, to a signed 64-bit integer for a reply.
 
-    A counter can grow beyond that range, and clients could not parse it. Below cluster version 4, the counter is
-    returned unchanged.
+    A counter can grow beyond that range, and clients could not parse it.
     """
-    return max(INT64_MIN, min(count, INT64_MAX)) if ctx.version >= V4 else count
+    return max(INT64_MIN, min(count, INT64_MAX))
 
 
 def use_extended_groups(ctx: Context) -> None:
@@ -210,10 +219,9 @@ def use_extended_groups(ctx: Context) -> None:
     ctx.keyspace.snapshot_version = max(ctx.keyspace.snapshot_version, EXTENDED_VERSION)
 
 
+@versioned
 def seen_consumer(ctx: Context, group: Group, name: bytes) -> Consumer:
     """Return the named consumer, creating it if needed, and set its last-seen time."""
-    if ctx.version < V8:
-        return group.consumer(name, ctx.now_ms)
     known = group.consumers.get(name)
     if known is not None and known.active_ms is not None and ctx.keyspace.snapshot_version >= EXTENDED_VERSION:
         known.seen_ms = ctx.now_ms
@@ -225,11 +233,11 @@ def seen_consumer(ctx: Context, group: Group, name: bytes) -> Consumer:
     return consumer
 
 
+@versioned
 def active_consumer(ctx: Context, group: Group, name: bytes) -> Consumer:
     """Like :func:`seen_consumer`, for a consumer that is about to be given entries."""
     consumer = seen_consumer(ctx, group, name)
-    if ctx.version >= V8:
-        consumer.active_ms = consumer.seen_ms
+    consumer.active_ms = consumer.seen_ms
     return consumer
 
 

@@ -26,9 +26,10 @@ from raftkv.commands.streams.args import (
 from raftkv.commands.traits import Cost, NewOptions
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
+from raftkv.rules import versioned
 from raftkv.store.stream import ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_of, id_text
 from raftkv.store.value_types.streams import STREAM
-from raftkv.versions import V4, V8
+from raftkv.versions import V8
 
 _ENTRY_BYTES_MAX: Final = 1 << 30
 _POLICY_OPTIONS: Final = NewOptions(V8, b" ".join(POLICIES), trim_option_words)
@@ -89,10 +90,15 @@ def xadd(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("Elements are too large to be stored")
     if stream is None:
         stream = create_stream(ctx, argv[1])
-    stream.append(entry_id, fields, legacy=ctx.version < V4)
+    _append(ctx, stream, entry_id, fields)
     trim(ctx, stream)
     ctx.db.touch(argv[1])
     return id_text(entry_id)
+
+
+@versioned
+def _append(_ctx: Context, stream: Stream, entry_id: Id, fields: Argv) -> None:
+    stream.append(entry_id, fields)
 
 
 def _new_id(ctx: Context, last_id: Id, given: tuple[Id, bool] | None) -> Id:
@@ -262,8 +268,7 @@ def xsetid(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
     if stream is None:
         raise CommandError("no such key")
-    if ctx.version >= V8 and last_id < stream.deleted_id:
-        raise CommandError("The ID specified in XSETID is smaller than current max_deleted_entry_id")
+    _check_above_deleted(ctx, stream, last_id)
     if len(stream):
         if last_id < stream.last_entry_id:
             raise CommandError("The ID specified in XSETID is smaller than the target stream top item")
@@ -277,3 +282,9 @@ def xsetid(ctx: Context, argv: Argv) -> Reply:
         stream.deleted_id = deleted_id
     ctx.db.touch(argv[1])
     return OK
+
+
+@versioned
+def _check_above_deleted(_ctx: Context, stream: Stream, last_id: Id) -> None:
+    if last_id < stream.deleted_id:
+        raise CommandError("The ID specified in XSETID is smaller than current max_deleted_entry_id")

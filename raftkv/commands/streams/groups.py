@@ -31,9 +31,9 @@ from raftkv.commands.streams.args import (
 from raftkv.commands.streams.entries import create_stream
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
+from raftkv.rules import versioned
 from raftkv.store.consumers import UNKNOWN, Group, PendingEntry
 from raftkv.store.stream import ID_MIN, Id, Stream, id_text
-from raftkv.versions import V8
 
 _ATTEMPTS_FACTOR: Final = 10
 """The number of pending entries that XAUTOCLAIM scans per entry that it may claim."""
@@ -78,15 +78,17 @@ def _parse_options(argv: Argv, *, creating: bool) -> tuple[bool, int]:
     return mkstream, read
 
 
-def _check_length(ctx: Context, argv: Argv, length_max: int) -> None:
+@versioned
+def _check_length(_ctx: Context, argv: Argv, length_max: int) -> None:
     """Refuse surplus options. Redis does so only after it has looked up the key."""
-    if len(argv) > length_max and ctx.version >= V8:
+    if len(argv) > length_max:
         raise subcommand_error(argv)
 
 
-def _entries_read(ctx: Context, stream: Stream, given: int) -> int:
+@versioned
+def _entries_read(_ctx: Context, stream: Stream, given: int) -> int:
     """Limit an ENTRIESREAD value to the number of entries ever added."""
-    return min(given, stream.added) if ctx.version >= V8 else given
+    return min(given, stream.added)
 
 
 def _start(raw: bytes, stream: Stream | None, *, strict: bool) -> Id:
@@ -342,6 +344,12 @@ def _parse_claim(options: list[bytes], now_ms: int) -> _Claim:
     return found
 
 
+@versioned
+def _begin_claim(ctx: Context, group: Group, consumer: bytes) -> None:
+    """Create the consumer and mark it as seen, even if it will get no entry."""
+    seen_consumer(ctx, group, consumer)
+
+
 def _parse_ids(args: list[bytes]) -> list[Id]:
     """Parse leading arguments as IDs, stopping at the first that is not an ID."""
     ids: list[Id] = []
@@ -375,8 +383,7 @@ def xclaim(ctx: Context, argv: Argv) -> Reply:
     ids = _parse_ids(argv[5:])
     options = _parse_claim(argv[5 + len(ids) :], ctx.now_ms)
     group.last_id = max(group.last_id, options.last_id)
-    if ctx.version >= V8:
-        seen_consumer(ctx, group, argv[3])
+    _begin_claim(ctx, group, argv[3])
     ctx.db.touch(argv[1])
     claimed: list[Reply] = []
     for entry_id in ids:
@@ -431,8 +438,7 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     count, ids_only = _parse_autoclaim(argv[6:])
     stream, group = group_at(ctx, argv[1], argv[2])
     ctx.db.touch(argv[1])
-    if ctx.version >= V8:
-        seen_consumer(ctx, group, argv[3])
+    _begin_claim(ctx, group, argv[3])
     seen, next_id = _candidates(ctx, stream, group, start, count, max(idle_ms, 0))
     claimed: list[Reply] = []
     deleted: list[Reply] = []

@@ -1,6 +1,6 @@
 """XINFO: introspection of streams, consumer groups and consumers.
 
-Source: https://redis.io/docs/latest/commands/xinfo-stream/, version 8.8 (7.0 before cluster version 8).
+Source: https://redis.io/docs/latest/commands/xinfo-stream/, version 8.8.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from raftkv.commands.streams.args import counter_reply, printable_name, subcomma
 from raftkv.commands.streams.entries import entries_reply
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.consumers import NEVER, UNKNOWN, Consumer, Group
 from raftkv.store.stream import ID_MAX, ID_MIN, Stream, id_text
-from raftkv.versions import V8, V10
 
 _BLOCKS_COUNTED: Final = 32
 _FULL_COUNT: Final = 10
@@ -32,10 +32,6 @@ _NO_PRODUCERS: Final[dict[bytes, Reply]] = {
 """What Redis reports for a stream that has never had an idempotent producer, which is every stream here."""
 
 
-def _since_v8(ctx: Context, fields: dict[bytes, Reply]) -> dict[bytes, Reply]:
-    return fields if ctx.version >= V8 else {}
-
-
 def _stream(ctx: Context, argv: Argv) -> Stream:
     found: Stream | None = ctx.db.typed(argv[2], Stream)
     if found is None:
@@ -43,16 +39,16 @@ def _stream(ctx: Context, argv: Argv) -> Stream:
     return found
 
 
+@versioned
 def _lag(ctx: Context, stream: Stream, group: Group) -> int | None:
     """Return the number of entries that the group has not read yet, or None if deletions make that unknown."""
-    legacy = ctx.version < V8
     if not stream.added:
         return 0
-    if not legacy and (not len(stream) or max(group.last_id, stream.deleted_id) < stream.first_entry_id):
+    if not len(stream) or max(group.last_id, stream.deleted_id) < stream.first_entry_id:
         return len(stream)
     read = group.read
-    if read == UNKNOWN or stream.has_deleted_from(group.last_id, legacy=legacy):
-        read = stream.position_of(group.last_id, legacy=legacy)
+    if read == UNKNOWN or stream.has_deleted_from(group.last_id):
+        read = stream.position_of(group.last_id)
     return None if read == UNKNOWN else counter_reply(ctx, stream.added - read)
 
 
@@ -73,6 +69,7 @@ def _entries_read(ctx: Context, group: Group) -> int | None:
     summary="Get the length, IDs and first and last entries of a stream. FULL adds its groups and consumers.",
     script_cost=costs.fixed(2500, per_item=100),
 )
+@versioned
 def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     stream, options, count = _stream(ctx, argv), argv[3:], _FULL_COUNT
     if options:
@@ -91,7 +88,7 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
         b"max-deleted-entry-id": id_text(stream.deleted_id),
         b"entries-added": counter_reply(ctx, stream.added),
         b"recorded-first-entry-id": id_text(stream.first_entry_id),
-        **_since_v8(ctx, _NO_PRODUCERS),
+        **_NO_PRODUCERS,
     }
     if options:
         limit = count or None
@@ -102,9 +99,10 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     return info | {b"groups": len(stream.groups), b"first-entry": first, b"last-entry": last}
 
 
-def _estimate_tree_nodes(ctx: Context, stream: Stream) -> int:
-    """Return the size of Redis' radix tree. From cluster version 10, that of a long stream is extrapolated."""
-    counted = stream.blocks[:_BLOCKS_COUNTED] if ctx.version >= V10 else stream.blocks
+@versioned
+def _estimate_tree_nodes(_ctx: Context, stream: Stream) -> int:
+    """Return the size of Redis' radix tree. That of a long stream is extrapolated."""
+    counted = stream.blocks[:_BLOCKS_COUNTED]
     nodes = _tree_nodes([block.first for block in counted], 0)
     return nodes * len(stream.blocks) // len(counted) if counted else nodes
 
@@ -130,7 +128,7 @@ def _full_group(ctx: Context, stream: Stream, name: bytes, limit: int | None) ->
         b"entries-read": _entries_read(ctx, group),
         b"lag": _lag(ctx, stream, group),
         b"pel-count": len(group),
-        **_since_v8(ctx, {b"nacked-count": group.released}),
+        b"nacked-count": group.released,
         b"pending": [
             [id_text(entry.entry_id), entry.owner, entry.delivered_ms, counter_reply(ctx, entry.delivery_count)]
             for entry in islice(group.pending(), limit)
@@ -139,7 +137,7 @@ def _full_group(ctx: Context, stream: Stream, name: bytes, limit: int | None) ->
             {
                 b"name": consumer.name,
                 b"seen-time": consumer.seen_ms,
-                **_since_v8(ctx, {b"active-time": consumer.last_active_ms}),
+                b"active-time": consumer.last_active_ms,
                 b"pel-count": len(consumer.pending),
                 b"pending": [
                     [id_text(entry.entry_id), entry.delivered_ms, counter_reply(ctx, entry.delivery_count)]
@@ -192,6 +190,7 @@ def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
     summary="List the consumers of a group, with their idle times.",
     script_cost=costs.fixed(2500, per_item=100),
 )
+@versioned
 def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
     group = _stream(ctx, argv).groups.get(argv[3])
     if group is None:
@@ -208,7 +207,7 @@ def _consumer_info(ctx: Context, consumer: Consumer) -> Reply:
         b"name": consumer.name,
         b"pending": len(consumer.pending),
         b"idle": max(ctx.now_ms - consumer.seen_ms, 0),
-        **_since_v8(ctx, {b"inactive": NEVER if active_ms == NEVER else max(ctx.now_ms - active_ms, 0)}),
+        b"inactive": NEVER if active_ms == NEVER else max(ctx.now_ms - active_ms, 0),
     }
 
 

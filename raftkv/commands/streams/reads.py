@@ -2,8 +2,7 @@
 
 The state machine implements BLOCK (:mod:`raftkv.machine.blocked_clients`). The handlers here always return immediately.
 
-Semantics and error messages follow Redis 8.8 (7.0 before cluster version 8):
-https://redis.io/docs/latest/commands/xreadgroup/
+Semantics and error messages follow Redis 8.8: https://redis.io/docs/latest/commands/xreadgroup/
 """
 
 from __future__ import annotations
@@ -22,9 +21,10 @@ from raftkv.commands.streams.entries import entries_reply
 from raftkv.commands.traits import Growth, KeywordKeys, NewOptions
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
+from raftkv.rules import versioned
 from raftkv.store.consumers import UNKNOWN, Consumer, Group
-from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_after, id_before, id_text
-from raftkv.versions import LATEST, V4, V8
+from raftkv.store.stream import ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_before, id_text
+from raftkv.versions import LATEST, V8
 
 REPEATED_BYTES_MAX: Final = 16 << 20
 """The limit on the extra data that one XREAD or XREADGROUP can request by naming a stream more than once. Each mention
@@ -47,11 +47,6 @@ def stream_keys(argv: Argv) -> list[bytes]:
             break
         at += _LENGTHS[word]
     return []
-
-
-def _keys_before_claim(argv: Argv) -> list[bytes]:
-    """Return the keys as cluster versions before 8 find them, in which CLAIM makes the arguments invalid."""
-    return [] if b"CLAIM" in _option_names(argv) else stream_keys(argv)
 
 
 def _option_names(argv: Argv) -> Argv:
@@ -89,7 +84,8 @@ def _parse_block(raw: bytes) -> int:
     return millis
 
 
-def _parse_claim(raw: bytes, *, grouped: bool) -> int:
+@versioned
+def _parse_claim(raw: bytes, _version: int, *, grouped: bool) -> int:
     if not grouped:
         raise CommandError("The CLAIM option is only supported by XREADGROUP. You called XREAD instead.")
     millis = parse_int(raw, "min-idle-time is not an integer or out of range")
@@ -98,10 +94,9 @@ def _parse_claim(raw: bytes, *, grouped: bool) -> int:
     return millis
 
 
-def _unbalanced_error(version: int, *, grouped: bool) -> CommandError:
+@versioned
+def _unbalanced_error(_version: int, *, grouped: bool) -> CommandError:
     name, ids = ("'xreadgroup'", "ID or '>'") if grouped else ("'xread'", "ID, '+', or '$'")
-    if version < V8:
-        name, ids = "XREAD", "ID or '$'"
     return CommandError(f"Unbalanced {name} list of streams: for each stream key an {ids} must be specified.")
 
 
@@ -117,8 +112,8 @@ def _parse(argv: Argv, version: int = LATEST, *, grouped: bool) -> _Options:
             break
         if word == b"BLOCK" and at < last:
             found.block_ms = _parse_block(argv[at + 1])
-        elif word == b"CLAIM" and at < last and version >= V8:
-            found.claim_ms = _parse_claim(argv[at + 1], grouped=grouped)
+        elif word == b"CLAIM" and at < last:
+            found.claim_ms = _parse_claim(argv[at + 1], version, grouped=grouped)
         elif word == b"COUNT" and at < last:
             found.count = max(parse_int(argv[at + 1]), 0) or None
         elif (word == b"GROUP" and at + 1 < last) or word == b"NOACK":
@@ -148,11 +143,12 @@ def group_name(argv: Argv) -> bytes:
         return b""
 
 
+@versioned
 def _check_repeats(ctx: Context, keys: list[bytes]) -> None:
     """Raise CommandError if large streams are named repeatedly, since each mention may copy a whole stream into the
     reply.
     """
-    if ctx.version < V4 or len(keys) == 1:
+    if len(keys) == 1:
         return
     repeated = [(ctx.db.peek(key), mentions - 1) for key, mentions in Counter(keys).items() if mentions > 1]
     if sum(value.memory() * repeats for value, repeats in repeated if isinstance(value, Stream)) > REPEATED_BYTES_MAX:
@@ -179,17 +175,14 @@ def _group_to_read(ctx: Context, key: bytes, name: bytes) -> tuple[Stream, Group
     return group_at(ctx, key, name, " in XREADGROUP with GROUP option")
 
 
+@versioned
 def _group_deleted_error(ctx: Context, argv: Argv, key: bytes) -> CommandError | None:
     name = _parse(argv, grouped=True).group
     assert name is not None
     try:
         _group_to_read(ctx, key, name)
     except CommandError as error:
-        if ctx.version >= V8:
-            return error
-        if isinstance(ctx.db.get(key), Stream):
-            return CommandError("the consumer group this client was blocked on no longer exists", code="NOGROUP")
-        return CommandError("the stream key no longer exists", code="UNBLOCKED")
+        return error
     return None
 
 
@@ -244,7 +237,7 @@ def _blocking_spec(*, grouped: bool) -> Blocking:
     keyword_keys=(KeywordKeys("RO access", "STREAMS", start=1, last=-1, limit=2),),
     script_cost=costs.fixed(2500, per_item=100),
     blocking=_blocking_spec(grouped=False),
-    new_options=NewOptions(V8, b"+", _ids, old_key_finder=_keys_before_claim),
+    new_options=NewOptions(V8, b"+", _ids),
 )
 def xread(ctx: Context, argv: Argv) -> Reply:
     options = _parse(argv, ctx.version, grouped=False)
@@ -265,11 +258,12 @@ def xread(ctx: Context, argv: Argv) -> Reply:
     return found or NIL_ARRAY
 
 
-def _read_after(ctx: Context, stream: Stream | None, raw: bytes) -> Id:
+@versioned
+def _read_after(_ctx: Context, stream: Stream | None, raw: bytes) -> Id:
     """Return the ID after which XREAD starts. Raises CommandError."""
     if raw == b"$":
         return ID_MIN if stream is None else stream.last_id
-    if raw == b"+" and ctx.version >= V8:
+    if raw == b"+":
         return ID_MIN if stream is None else id_before(stream.last_entry_id) or ID_MIN
     return parse_id(raw)
 
@@ -293,7 +287,7 @@ def _read_after(ctx: Context, stream: Stream | None, raw: bytes) -> Id:
     script_cost=costs.fixed(2500, per_item=100),
     growth=Growth.AMPLIFYING,
     blocking=_blocking_spec(grouped=True),
-    new_options=NewOptions(V8, b"CLAIM", _option_names, old_key_finder=_keys_before_claim),
+    new_options=NewOptions(V8, b"CLAIM", _option_names),
 )
 def xreadgroup(ctx: Context, argv: Argv) -> Reply:
     options = _parse(argv, ctx.version, grouped=True)
@@ -301,29 +295,38 @@ def xreadgroup(ctx: Context, argv: Argv) -> Reply:
     wanted: list[tuple[bytes, Stream, Group, Id]] = []
     for key, raw in zip(options.keys, options.ids, strict=True):
         stream, group = _group_to_read(ctx, key, options.group)
-        if raw == b"$" or (raw == b"+" and ctx.version >= V8):
-            sign = raw.decode()
-            raise CommandError(
-                f"The {sign} ID is meaningless in the context of XREADGROUP: you want to read the history of this "
-                f"consumer by specifying a proper ID, or use the > ID to get new messages. The {sign} ID would just "
-                "return an empty result set."
-            )
-        wanted.append((key, stream, group, _NEW if raw == b">" else parse_id(raw)))
+        wanted.append((key, stream, group, _NEW if raw == b">" else _history_after(ctx, raw)))
     _check_repeats(ctx, options.keys)
     found = NamedPairs()
     for key, stream, group, after in wanted:
-        if ctx.version < V8 and after == _NEW and stream.last_entry_id <= group.last_id:
-            continue
-        consumer = seen_consumer(ctx, group, options.consumer)
-        ctx.db.touch(key)
-        if after != _NEW:
-            found.append((key, _history(ctx, stream, group, consumer, after, options.count)))
-            continue
-        entries = [] if options.claim_ms is None else _claim(ctx, stream, group, options, options.claim_ms)
-        entries += _deliver_new(ctx, stream, group, options, options.count and options.count - len(entries))
-        if entries:
+        entries = _read_as_consumer(ctx, key, stream, group, after, options)
+        if entries or after != _NEW:
             found.append((key, entries))
     return found or NIL_ARRAY
+
+
+@versioned
+def _history_after(_ctx: Context, raw: bytes) -> Id:
+    if raw in {b"$", b"+"}:
+        sign = raw.decode()
+        raise CommandError(
+            f"The {sign} ID is meaningless in the context of XREADGROUP: you want to read the history of this "
+            f"consumer by specifying a proper ID, or use the > ID to get new messages. The {sign} ID would just "
+            "return an empty result set."
+        )
+    return parse_id(raw)
+
+
+@versioned
+def _read_as_consumer(
+    ctx: Context, key: bytes, stream: Stream, group: Group, after: Id, options: _Options
+) -> list[Reply]:
+    consumer = seen_consumer(ctx, group, options.consumer)
+    ctx.db.touch(key)
+    if after != _NEW:
+        return _history(ctx, stream, group, consumer, after, options.count)
+    entries = [] if options.claim_ms is None else _claim(ctx, stream, group, options, options.claim_ms)
+    return entries + _deliver_new(ctx, stream, group, options, options.count and options.count - len(entries))
 
 
 def _claim(ctx: Context, stream: Stream, group: Group, options: _Options, idle_ms: int) -> list[Reply]:
@@ -347,24 +350,27 @@ def _deliver_new(ctx: Context, stream: Stream, group: Group, options: _Options, 
     if stream.last_entry_id <= group.last_id:
         return []
     entries = stream.between(id_after(group.last_id) or ID_MAX, ID_MAX, count)
-    consumer = active_consumer(ctx, group, options.consumer) if entries and not options.no_ack else None
-    legacy, first_id = ctx.version < V8, stream.first_entry_id
-    for entry_id, _ in entries:
-        has_gap = (
-            stream.has_deleted_from(entry_id, legacy=True)
-            if legacy
-            else group.last_id < first_id or stream.has_deleted_from(group.last_id)
-        )
-        if group.read != UNKNOWN and not has_gap:
-            group.read += 1
-        elif stream.added:
-            group.read = stream.position_of(entry_id, legacy=legacy)
-        group.last_id = entry_id
-        if consumer is not None:
+    _advance(ctx, stream, group, entries)
+    if entries and not options.no_ack:
+        consumer = active_consumer(ctx, group, options.consumer)
+        for entry_id, _ in entries:
             group.deliver(entry_id, consumer, ctx.now_ms, 1)
     if options.claim_ms is None:
         return entries_reply(entries)
     return [[id_text(entry_id), fields, 0, 0] for entry_id, fields in entries]
+
+
+@versioned
+def _advance(_ctx: Context, stream: Stream, group: Group, entries: list[Entry]) -> None:
+    """Move the group past ``entries``, and count them as read."""
+    first_id = stream.first_entry_id
+    for entry_id, _ in entries:
+        has_gap = group.last_id < first_id or stream.has_deleted_from(group.last_id)
+        if group.read != UNKNOWN and not has_gap:
+            group.read += 1
+        elif stream.added:
+            group.read = stream.position_of(entry_id)
+        group.last_id = entry_id
 
 
 def _history(

@@ -28,11 +28,12 @@ from raftkv.commands.timeseries.args import (
 from raftkv.commands.traits import Event, EventRule, ExecutedCommand, Growth, Write, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
+from raftkv.rules import versioned
 from raftkv.store.timeseries.compaction import Compactor
 from raftkv.store.timeseries.samples import CHUNK_SAMPLES
 from raftkv.store.timeseries.series import RULES_MAX, Rule, Settings, TimeSeries
 from raftkv.store.value_types.timeseries import TIME_SERIES
-from raftkv.versions import V8, V10
+from raftkv.versions import V8
 
 _COMMON: Final[dict[str, Any]] = {"group": "timeseries", "since": "RedisTimeSeries 1.0.0", "version": V8}
 _ADD_COMPLEXITY: Final = "O(log N), plus the samples of each compaction bucket that closes or changes"
@@ -122,9 +123,8 @@ class _Writer:
 
     def add(self, key: bytes, series: TimeSeries, timestamp: int, value: float, policy: str | None = None) -> int:
         """Add a sample and return the reply. Raises CommandError, with nothing changed."""
-        # IGNORE applies under the policy in force for the sample. Below version 10, the series had to have it too.
-        may_ignore = series.settings.duplicate_policy == "last" or self._ctx.version >= V10
-        if series.tail is not None and not (policy == "last" and may_ignore and series.settings.ignore_ms):
+        # IGNORE applies under the policy in force for the sample.
+        if series.tail is not None and not (policy == "last" and series.settings.ignore_ms):
             times, values, limit = series.tail
             if times[-1] < timestamp <= limit and len(times) < CHUNK_SAMPLES:
                 times.append(timestamp)
@@ -133,7 +133,7 @@ class _Writer:
                 return timestamp
         newest, policy = series.samples.newest(), policy or series.settings.duplicate_policy
         if newest is not None:
-            if policy == "last" and may_ignore and _is_close(series.settings, timestamp - newest[0], value - newest[1]):
+            if policy == "last" and _is_close(self._ctx, series.settings, timestamp - newest[0], value - newest[1]):
                 return newest[0]
             if timestamp < series.oldest_visible:
                 raise error("Timestamp is older than retention")
@@ -161,7 +161,8 @@ class _Writer:
                 series.finish_write()
 
 
-def _is_close(settings: Settings, elapsed_ms: int, difference: float) -> bool:
+@versioned
+def _is_close(_ctx: Context, settings: Settings, elapsed_ms: int, difference: float) -> bool:
     return 0 <= elapsed_ms <= settings.ignore_ms and abs(difference) <= settings.ignore_difference
 
 

@@ -25,6 +25,7 @@ from raftkv.commands.zsets.members import members_reply
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.fast import IndexedSet, ZSet
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.util.chunking import sorted_in_chunks
 from raftkv.versions import V8
 
@@ -122,22 +123,21 @@ def _parse(ctx: Context, argv: Argv, at: int, form: Form, *, weighted: bool) -> 
     if numkeys > len(args):
         raise syntax_error()
     inputs = [_scores_at(ctx, key) for key in args[:numkeys]]
-    return _parse_options(inputs, args[numkeys:], form, ctx.version, weighted=weighted)
+    return _parse_options(ctx, inputs, args[numkeys:], form, weighted=weighted)
 
 
 def _parse_options(
-    inputs: list[Mapping[bytes, float]], args: list[bytes], form: Form, version: int, *, weighted: bool
+    ctx: Context, inputs: list[Mapping[bytes, float]], args: list[bytes], form: Form, *, weighted: bool
 ) -> Request:
     weights, with_scores, limit = [1.0] * len(inputs), False, 0
     aggregate = b"SUM"
-    aggregates = (*_AGGREGATES, b"COUNT") if version >= V8 else _AGGREGATES
     at = 0
     while at < len(args):
         word, left = args[at].upper(), len(args) - at - 1
         if word == b"WEIGHTS" and weighted and left >= len(inputs):
             weights = [parse_float(raw, "weight value is not a float") for raw in args[at + 1 : at + 1 + len(inputs)]]
             at += len(inputs)
-        elif word == b"AGGREGATE" and weighted and left and args[at + 1].upper() in aggregates:
+        elif word == b"AGGREGATE" and weighted and left and _is_aggregate(ctx, args[at + 1].upper()):
             aggregate = args[at + 1].upper()
             at += 1
         elif word == b"WITHSCORES" and form is Form.REPLY:
@@ -151,6 +151,11 @@ def _parse_options(
     if aggregate == b"COUNT":
         inputs, aggregate = list(map(_Unscored, inputs)), b"SUM"
     return Request(inputs, weights, _AGGREGATES[aggregate], with_scores, limit)
+
+
+@versioned
+def _is_aggregate(_ctx: Context, word: bytes) -> bool:
+    return word in _AGGREGATES or word == b"COUNT"
 
 
 # -------------------------------------------------------------------- folding

@@ -27,6 +27,7 @@ from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
 from raftkv.errors import CommandError
 from raftkv.fast import ZSet
 from raftkv.protocol.replies import NIL_ARRAY, Pairs, Reply
+from raftkv.rules import versioned
 from raftkv.store.zset import span_of_members, span_of_scores
 from raftkv.versions import V8
 
@@ -259,11 +260,12 @@ def zcard(ctx: Context, argv: Argv) -> Reply:
     return 0 if zset is None else len(zset)
 
 
-_WITHSCORE: Final = NewOptions(V8, b"WITHSCORE", lambda argv: argv[3:], old_arity=3)
+_WITHSCORE: Final = NewOptions(V8, b"WITHSCORE", lambda argv: argv[3:])
 
 
+@versioned
 def _rank(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
-    if len(argv) > (4 if ctx.version >= V8 else 3):
+    if len(argv) > 4:
         raise CommandError(f"wrong number of arguments for '{argv[0].lower().decode()}' command")
     with_score = len(argv) == 4
     if with_score and argv[3].upper() != b"WITHSCORE":
@@ -500,7 +502,7 @@ def zscan(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     if zset is None:
         return [b"0", []]
-    options = parse_scan_options(argv[3:], b"NOSCORES" if ctx.version >= V8 else None)
+    options = parse_scan_options(ctx, argv[3:], b"NOSCORES")
     scores = zset.scores
     if len(scores) <= SMALL_MAX:
         cursor, page = 0, list(zset)

@@ -16,9 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.commands.registry import Argv, Command, all_commands
 from raftkv.commands.routing import Merge, Route, Routing
-from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
-from raftkv.commands.search.version9 import request as version9_request
-from raftkv.commands.search.version9 import results as version9_results
+from raftkv.commands.search.pipeline.execution import PARTIAL, SHARD_ROWS, Run, merge
 from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.tokens import format_token, parse_token
@@ -163,9 +161,11 @@ async def _query_of_any_version(routing: Routing, router: Router, sender: Sender
         except RaftKVError as error:
             if SHARD_ROWS.decode() not in error.message:
                 raise
-    query, options = version9_request.parse_request(argv)
-    parts = await _read_all_slots(router, sender, [*argv, version9_request.PARTIAL])
-    return version9_results.merge([*parts.values()], query, options)
+    from raftkv.legacy.version9.search import request, results
+
+    query, options = request.parse_request(argv)
+    parts = await _read_all_slots(router, sender, [*argv, PARTIAL])
+    return results.merge([*parts.values()], query, options)
 
 
 # ------------------------------------------------------------------ scripts

@@ -11,10 +11,10 @@ from operator import neg
 from typing import Any, Final, TypeAlias
 
 from raftkv.errors import CommandError
+from raftkv.rules import versioned
 from raftkv.store.timeseries.aggregation import aggregate, bucket_start, fill_empty, reduce_values
 from raftkv.store.timeseries.samples import CHUNK_SAMPLES, TIMESTAMP_MAX, Columns, Sample, Samples
 from raftkv.store.timeseries.series import TimeSeries
-from raftkv.versions import V10
 
 Row: TypeAlias = tuple[Any, ...]
 """A timestamp, followed by a sample's value or by one value per aggregator."""
@@ -82,8 +82,8 @@ def run_query(
         budget.examine(len(samples) // CHUNK_SAMPLES)
         samples = samples.followed_by(latest)
     uses_neighbours = query.empty or "twa" in query.aggregators
-    if uses_neighbours and version >= V10:
-        samples = _with_neighbours(query, samples, visible, budget)
+    if uses_neighbours:
+        samples = _with_neighbours(query, samples, visible, budget, version)
     else:
         samples = _filtered(query, samples, first, query.last, budget)
     if query.aggregators:
@@ -130,7 +130,8 @@ def _filtered(query: RangeQuery, samples: Samples, first: int, last: int, budget
     return Samples((kept_times, kept_values))
 
 
-def _with_neighbours(query: RangeQuery, samples: Samples, visible: int, budget: QueryBudget) -> Samples:
+@versioned
+def _with_neighbours(query: RangeQuery, samples: Samples, visible: int, budget: QueryBudget, _version: int) -> Samples:
     """Return the visible samples that pass the filters: at least those in the range, and the nearest on each side."""
     if query.timestamps is not None:
         return _filtered(query, samples, visible, TIMESTAMP_MAX, budget)
@@ -233,8 +234,12 @@ def _all_starts(query: RangeQuery, samples: Samples, visible: int, budget: Query
     oldest, newest = samples.after(visible - 1), samples.newest()
     if oldest is None or newest is None or max(query.first, visible) > query.last:
         return range(0)
-    first, last = max(query.first, oldest[0]), min(query.last, newest[0])
-    if first > last and version >= V10:  # the range lies beyond the samples, even if it shares a bucket with one
+    return _starts_between(query, max(query.first, oldest[0]), min(query.last, newest[0]), budget, version)
+
+
+@versioned
+def _starts_between(query: RangeQuery, first: int, last: int, budget: QueryBudget, _version: int) -> range:
+    if first > last:  # the range lies beyond the samples, even if it shares a bucket with one
         return range(0)
     low, high = (bucket_start(timestamp, query.duration, query.alignment) for timestamp in (first, last))
     count = min(max((high - low) // query.duration + 1, 0), query.count)

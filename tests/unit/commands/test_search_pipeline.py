@@ -13,10 +13,10 @@ from raftkv.commands.search.aggregate import Aggregation
 from raftkv.commands.search.hybrid import Hybrid
 from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
 from raftkv.commands.search.query import Search
-from raftkv.commands.search.version9 import request as version9_request
-from raftkv.commands.search.version9 import results as version9_results
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError
+from raftkv.legacy.version9.search import request as version9_request
+from raftkv.legacy.version9.search import results as version9_results
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode
 from raftkv.versions import V9

@@ -34,7 +34,7 @@ def replay(case: dict[str, Any], machine: StateMachine) -> tuple[list[str], str]
 
 def main() -> None:
     engine: Any = sys.modules["raftkv.scripting.engine"]
-    assert "raftkv.scripting.v3" not in sys.modules, "run this with the release on PYTHONPATH"
+    assert "raftkv.scripting.bytecode" not in sys.modules, "run this with the release on PYTHONPATH"
     cases = json.loads(RECORDING.read_text())
     for case in cases.values():
         engine.LIMITS = engine.Limits(**case.get("limits", {}))

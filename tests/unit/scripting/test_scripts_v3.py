@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.errors import CommandError
+from raftkv.legacy.version3.interpreter import engine
 from raftkv.machine.machine import StateMachine
-from raftkv.scripting.v3 import engine
 from raftkv.versions import V3, V4
 from tests.unit.scripting.record_scripts_v3 import RECORDING, replay
 from tests.unit.scripting.script_replica import Replica

@@ -33,6 +33,8 @@ from raftkv.serialization import encode_msgpack
 
 SHARD_ROWS: Final = b"_SHARD_ROWS"
 """The last argument of a command with which the proxy asks a shard for its part."""
+PARTIAL: Final = b"_PARTIAL"
+"""The same for a proxy of cluster version 9 (:mod:`raftkv.legacy.version9.search.results`)."""
 _PARAMETER_BYTES_PER_STEP: Final = 4
 SHARD_ROWS_MAX: Final = 10_000
 """The most ranked documents that the proxy asks of each shard."""

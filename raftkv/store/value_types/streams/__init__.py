@@ -8,6 +8,7 @@ from typing import ClassVar, Final
 
 from raftkv.fast import weigh
 from raftkv.fast.plain_accounting import measure_objects
+from raftkv.rules import versioned
 from raftkv.store.consumers import EXTENDED_VERSION
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.store.stream import Stream
@@ -26,16 +27,17 @@ from raftkv.store.value_types.streams.commands import (
     with_key,
     within_limits,
 )
-from raftkv.versions import V2, V4, V8
+from raftkv.versions import V2, V8
 
 _PENDING_BYTES: Final = 56
 _SAMPLED_BLOCKS_MAX: Final = 16
 """Blocks are similar in size, so more samples would add time rather than accuracy."""
 
 
-def _restore_commands(steps: list[KeylessCommand], key: bytes, version: int) -> Iterator[list[bytes]]:
+@versioned
+def _restore_commands(steps: list[KeylessCommand], key: bytes, _version: int) -> Iterator[list[bytes]]:
     for step in steps:
-        yield with_key(within_limits(step) if version >= V4 else step, key)
+        yield with_key(within_limits(step), key)
 
 
 class StreamType(ValueType[Stream]):

@@ -11,7 +11,12 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftkv.commands.registry import TABLE, Context
+from raftkv.commands.registry import TABLE, Argv, Context
+from raftkv.commands.scripts import evaluation, functions
+from raftkv.commands.scripts.runtime import get_runtime, number_of_keys
+from raftkv.legacy import amends
+from raftkv.protocol.replies import Reply
+from raftkv.rules import Rule
 from raftkv.store.value_types.json import JSON
 from raftkv.versions import V3
 
@@ -34,7 +39,7 @@ def documents_allowed(ctx: Context) -> bool:
     return ctx.version >= V3 or ctx.keyspace.may_hold(JSON)
 
 
-def record_json_use(ctx: Context, text: bytes) -> None:
+def _record_json_use(ctx: Context, text: bytes) -> None:
     """Mark the keyspace as using JSON if the script source ``text`` mentions a JSON command. This applies only while
     the log entry being applied has cluster version 3.
 
@@ -45,3 +50,25 @@ def record_json_use(ctx: Context, text: bytes) -> None:
     """
     if ctx.version == V3 and _mentions_json_command(text):
         ctx.keyspace.mark_used(JSON)
+
+
+@amends(evaluation.eval_)
+def _eval(newer: Rule, ctx: Context, argv: Argv) -> Reply:
+    number_of_keys(argv)  # an invalid call or script leaves no mark
+    get_runtime(ctx.keyspace.library, ctx.version).scripts[argv[1]]
+    _record_json_use(ctx, argv[1])
+    return newer(ctx, argv)
+
+
+@amends(evaluation.script_load, functions.function_load)
+def _load(newer: Rule, ctx: Context, argv: Argv) -> Reply:
+    reply = newer(ctx, argv)
+    _record_json_use(ctx, argv[-1])
+    return reply
+
+
+@amends(functions.function_restore)
+def _function_restore(newer: Rule, ctx: Context, argv: Argv) -> Reply:
+    reply = newer(ctx, argv)
+    _record_json_use(ctx, b" ".join(ctx.keyspace.library.functions.values()))
+    return reply

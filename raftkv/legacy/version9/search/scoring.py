@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from decimal import Context
 from typing import Final
 
-from raftkv.commands.search.version9.frequencies import Frequencies
-from raftkv.commands.search.version9.matching import ScoredTerm
 from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.legacy.version9.search.frequencies import Frequencies
+from raftkv.legacy.version9.search.matching import ScoredTerm
 
 K1: Final = 1.2
 B: Final = 0.75

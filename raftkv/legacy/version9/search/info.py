@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.commands.index_builds import pause_reason
+from raftkv.commands.registry import Context
 from raftkv.indexes.fields.terms import TextIndex
 from raftkv.indexes.schema import FLAGS, TAG, TEXT, Field
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import DEFAULT_STOPWORDS
 
 
-def describe_as_version_9(index: SearchIndex, progress: float) -> dict[bytes, Any]:
+def describe(_ctx: Context, index: SearchIndex, progress: float) -> dict[bytes, Any]:
     """Return the reply in its RESP3 form."""
     schema, build = index.schema, index.build
     info: dict[bytes, Any] = {

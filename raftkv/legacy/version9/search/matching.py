@@ -13,9 +13,6 @@ from itertools import islice
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from raftkv.commands.args import printable_arg
-from raftkv.commands.search.version9 import query_tree as tree
-from raftkv.commands.search.version9.frequencies import Frequencies
-from raftkv.commands.search.version9.query_tree import Clause, Pattern, Scope
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.fields.base import FieldIndex
@@ -24,6 +21,9 @@ from raftkv.indexes.fields.terms import TagIndex, TermIndex, TextIndex
 from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import fold, tokenize
+from raftkv.legacy.version9.search import query_tree as tree
+from raftkv.legacy.version9.search.frequencies import Frequencies
+from raftkv.legacy.version9.search.query_tree import Clause, Pattern, Scope
 from raftkv.vectors.distances import distances, is_valid
 
 Candidates: TypeAlias = set[bytes] | None

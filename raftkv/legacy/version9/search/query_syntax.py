@@ -14,9 +14,9 @@ from dataclasses import replace
 from typing import Final
 
 from raftkv.commands.args import parse_float, parse_int, printable_arg
-from raftkv.commands.search.version9 import query_tree as tree
-from raftkv.commands.search.version9.query_tree import Clause, Pattern, Scope
 from raftkv.errors import CommandError
+from raftkv.legacy.version9.search import query_tree as tree
+from raftkv.legacy.version9.search.query_tree import Clause, Pattern, Scope
 
 QUERY_BYTES_MAX: Final = 128 * 1024
 PARAMETER_BYTES_MAX: Final = 1024 * 1024

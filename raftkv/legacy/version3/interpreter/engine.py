@@ -23,11 +23,13 @@ from typing import Any, Final, NamedTuple
 from lupa.lua51 import LuaError, LuaRuntime
 
 from raftkv.errors import CommandError
-from raftkv.protocol.replies import OK as DONE
-from raftkv.protocol.replies import Reply
-from raftkv.scripting.program import AclCheck, Call, Declaration, Log, Program
-from raftkv.scripting.v3.source import BYTECODE, UNNAMED_CONCAT_ERROR, meter_concatenation, without_tail_calls
-from raftkv.scripting.v3.values import (
+from raftkv.legacy.version3.interpreter.source import (
+    BYTECODE,
+    UNNAMED_CONCAT_ERROR,
+    meter_concatenation,
+    without_tail_calls,
+)
+from raftkv.legacy.version3.interpreter.values import (
     ENDED,
     ERROR,
     LONG_BYTES,
@@ -39,6 +41,9 @@ from raftkv.scripting.v3.values import (
     to_integer,
     to_lua,
 )
+from raftkv.protocol.replies import OK as DONE
+from raftkv.protocol.replies import Reply
+from raftkv.scripting.program import AclCheck, Call, Declaration, Log, Program
 
 STACK_ARGS_MAX: Final = 200
 """Above this count, keys and arguments are passed as tables instead of on the stack."""
@@ -207,6 +212,9 @@ class Engine:
         self._buffered += values
 
     # ------------------------------------------------------------ runs
+    def charge(self, _steps: int) -> None:
+        """Ignore the cost of a command, which this interpreter does not count."""
+
     def check(self, program: Program) -> None:
         """Raise CommandError, with Lua's message, if the program does not compile."""
         self._state().function(program)

@@ -9,21 +9,21 @@ from typing import Final
 
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv
-from raftkv.commands.search.version9.query_syntax import (
+from raftkv.commands.search.pipeline.execution import PARTIAL
+from raftkv.errors import CommandError
+from raftkv.legacy.version9.search.query_syntax import (
     RESULTS_MAX,
     TERMS_MAX,
     parse_query,
     parse_range,
     unsupported,
 )
-from raftkv.commands.search.version9.query_tree import Clause, Query, Scope
-from raftkv.errors import CommandError
+from raftkv.legacy.version9.search.query_tree import Clause, Query, Scope
 
 OFFSET_MAX: Final = 1_000_000
 RETURNED_MAX: Final = 1024
 ARGUMENTS_MAX: Final = 100_000
-PARTIAL: Final = b"_PARTIAL"
-"""The option with which the proxy asks a shard for its part of the result (:mod:`raftkv.commands.search.version9.results`)."""
+
 
 _FLAGS: Final = frozenset(
     {b"NOCONTENT", b"WITHSCORES", b"WITHSORTKEYS", b"NOSTOPWORDS", b"VERBATIM", b"WITHCOUNT", PARTIAL}

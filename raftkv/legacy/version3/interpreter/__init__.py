@@ -5,6 +5,6 @@ The files in ``lua/`` therefore never change (tests/unit/scripting/test_scripts_
 behaviour only to turn an exception into an error reply.
 """
 
-from raftkv.scripting.v3.engine import Engine
+from raftkv.legacy.version3.interpreter.engine import Engine
 
 __all__ = ["Engine"]

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from raftkv.commands.args import format_float
-from raftkv.commands.search.version9.query_tree import Query
-from raftkv.commands.search.version9.request import Options
+from raftkv.legacy.version9.search.query_tree import Query
+from raftkv.legacy.version9.search.request import Options
 from raftkv.protocol.replies import ByProtocol, Reply
 
 SortValue: TypeAlias = float | bytes | None

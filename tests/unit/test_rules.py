@@ -1,0 +1,67 @@
+"""The selection of rules by cluster version."""
+
+from inspect import signature
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv import legacy
+from raftkv.commands.cluster_wide import cluster_wide_handler
+from raftkv.commands.registry import all_commands
+from raftkv.rules import CURRENT, rules_of, versioned
+from raftkv.versions import LATEST, V1, V3, V4, V7, V8
+
+
+@pytest.fixture
+def rule():
+    @versioned
+    def made(_ctx, first=1, *, second=2):
+        return [first, second]
+
+    rules_of.cache_clear()
+    yield made
+    for table in (CURRENT, *legacy._OVERRIDES.values()):
+        table.pop(made, None)
+    rules_of.cache_clear()
+
+
+def written_in(folder, function):
+    function.__module__ = f"raftkv.legacy.{folder}.sample"
+    return function
+
+
+def test_an_override_applies_up_to_its_version_on_top_of_later_ones(rule):
+    legacy.amends(rule)(written_in("version3", lambda newer, ctx, first, second: newer(ctx, -first, second=second)))
+    legacy.replaces(rule)(written_in("version7", lambda ctx, first, second: [second, first]))
+    found = [rule(SimpleNamespace(version=version)) for version in (V1, V3, V4, V7, V8, LATEST)]
+    assert found == [[2, -1], [2, -1], [2, 1], [2, 1], [1, 2], [1, 2]]
+
+
+def test_mistaken_declarations_are_refused(rule):
+    old = legacy.replaces(rule)(written_in("version7", lambda *_: None))
+    with pytest.raises(TypeError, match="twice"):
+        legacy.replaces(rule)(old)
+    with pytest.raises(TypeError, match="not marked"):
+        legacy.replaces(written_in)(old)
+    with pytest.raises(TypeError, match="needs one of these parameters"):
+        versioned(written_in)
+
+
+def test_every_versioned_function_has_an_override():
+    assert rules_of(V1).keys() == CURRENT.keys()
+
+
+def test_every_override_takes_the_arguments_of_its_function():
+    for version in range(V1, LATEST):
+        for marked, old in rules_of(version).items():
+            parameters = signature(marked).parameters
+            keywords = {name: None for name, item in parameters.items() if item.kind is item.KEYWORD_ONLY}
+            signature(old).bind(*(parameters.keys() - keywords), **keywords)
+
+
+def test_no_handler_is_registered_before_it_is_marked():
+    """With ``@versioned`` above ``@command``, old entries would get today's rule."""
+    rules_of(V1)
+    for top in all_commands():
+        for command in (top, *top.subcommands.values()):
+            assert (cluster_wide_handler(command) or command.function) not in CURRENT.values(), command.full_name
