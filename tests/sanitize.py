@@ -45,7 +45,13 @@ TESTS = [
     "tests/unit/commands/test_streams.py",
     "tests/unit/commands/test_timeseries.py",
 ]
-SHORT_TESTS = ["tests/unit/fast", "tests/unit/scripting/native"]
+SHORT_TESTS = [
+    "tests/unit/fast/test_slabs.py",
+    "tests/unit/fast/test_fast.py::test_wrong_arguments_raise",
+    "tests/unit/fast/test_fast_proxy.py::test_both_forms_agree_on_damaged_input",
+    "tests/unit/scripting/native/test_native_calls.py::test_random_commands",
+    "tests/unit/scripting/native/test_native_codecs.py::test_valid_and_damaged_texts",
+]
 SHORT_FUZZ_S = 5
 FUZZ_S = 30
 FUZZ_COMMANDS = 40_000
