@@ -228,8 +228,9 @@ class Connection(asyncio.Protocol):
             self.node.metrics.bytes_in += len(data)
             if socket_state.in_flight:
                 self.wait_for_batch()
-            if not (self.replies and self._keep_unread(data)):
-                self._start(data)
+            if self.replies and self._keep_unread(data):
+                return
+            self._start(data)
             if not self.replies:
                 self._enable_batching()
         except Exception as error:  # noqa: BLE001 -- the caller reads other clients next

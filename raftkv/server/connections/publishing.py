@@ -23,7 +23,9 @@ def publish_following(connection: Connection, first: ResolvedCommand, commands: 
         argv = commands[at]
         if argv[0] != name or len(argv) != command.arity:
             break
-        if client.rights is not None and admit_following(connection.node, client, command, argv) is None:
+        # The rules look only at the channel.
+        needs_check = client.rights is not None and argv[1] != commands[at - 1][1]
+        if needs_check and not admit_following(connection.node, client, command, argv):
             break
         at += 1
         started = account.monotonic()
