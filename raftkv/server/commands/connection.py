@@ -23,7 +23,7 @@ from raftkv.server.commands.common import printable
 from raftkv.server.commands.modules import module_descriptions
 from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.context import ServerContext, has_database
-from raftkv.versions import DATABASE_CLAIMS, EXTENSIONS, redis_version
+from raftkv.versions import redis_version
 
 _BRANCH_PREFIX: Final = b"branch:"
 """With this, SELECT takes the name of a branch. No configured name has a colon."""
@@ -108,7 +108,7 @@ def select(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     if _needs_current_branches(context) and any(one.database == index for one in _branches(context)):
         return _select_when_current(context, index)
     context.client.db, context.client.deselected = index, ""
-    if context.may_block and context.node.machine.cluster_version in DATABASE_CLAIMS:
+    if context.may_block:
         context.node.database_claims.selected(index)
     return OK
 
@@ -126,11 +126,7 @@ def _needs_current_branches(context: ServerContext) -> bool:
     """Return whether SELECT catches up with the leader first. A node that lags may still have a branch whose name or
     number a new one has taken, and would deselect the client when it drops the old one.
     """
-    return (
-        context.may_block
-        and context.node.machine.cluster_version in EXTENSIONS
-        and context.client.consistency is LINEARIZABLE
-    )
+    return context.may_block and context.client.consistency is LINEARIZABLE
 
 
 async def _select_when_current(context: ServerContext, index: int) -> Reply:

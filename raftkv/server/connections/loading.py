@@ -215,7 +215,9 @@ class LoadingConnection(asyncio.Protocol):
             if command.name == "INFO":
                 return node.info(self.client)
             if command.full_name in HANDSHAKE_COMMANDS and not _selects_unknown(node, command, argv):
-                reply: Reply = command.function(ServerContext(host, self.client), argv)
+                # A login may wait for its password hash, but SELECT has no log to wait for yet.
+                context = ServerContext(host, self.client, may_block=command.name != "SELECT")
+                reply: Reply = command.function(context, argv)
                 return reply
         except RaftKVError as error:  # the same error that the running node would give
             node.access.record_denial(self.client, error)

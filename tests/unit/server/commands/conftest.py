@@ -271,6 +271,7 @@ class FakeNode:
         self.tier = SimpleNamespace(stats=TierStats)
         self.memory = MemoryBudget(self.settings, self.machine, dict, 8_000_000_000, Random(1))
         self.saves = SaveTracker(self.replicator, self.clock, WALL_MS // 1000 - 100, lambda: self.machine.index)
+        self.database_claims = SimpleNamespace(selected=lambda _number: None)
 
     def client_address(self, node_id: str) -> str:
         return self.addresses.get(node_id, "")

@@ -98,7 +98,6 @@ class Host(FakeNode):
 
     def __init__(self, directory, **settings):
         super().__init__(Settings(node_id="n1", peers=PEERS, data_dir=directory, **settings), metrics=Metrics())
-        self.database_claims = SimpleNamespace(selected=lambda _number: None)
         self.machine = StateMachine()
         self.now, self.clients_max, self.log = 0.0, 100, mock.Mock()
         self.account = Accounting(self.clock, self.metrics, self.slowlog)
