@@ -167,7 +167,9 @@ class Dispatcher:
             _, _, count, name, session = group
             socket_state.commands += count + 2 if name is None else 1
             socket_state.last_command = "EXEC" if session is None else SESSION_RUN
-            self._submit(WRITE, PipelinedGroup(replies, group, started))
+            replies.kind = WRITE  # hot path: _submit() would have nothing to show or check
+            replies.append(request := PipelinedGroup(replies, group, started))
+            self.connection.writer.submit(request)
         return True
 
     # ------------------------------------------------------------ parsed input
