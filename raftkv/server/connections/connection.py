@@ -193,12 +193,12 @@ class Connection(asyncio.Protocol):
             refresh_dispatch=self.refresh_dispatch,
             certificate_user=user,
         )
+        self.dispatcher = self._new_dispatcher(self)
         self.client.socket_state.last_interaction = now
         node.access.init_client(self.client)
         if self._previous is not None:
             self.client.copy_handshake(self._previous)
         self.context = ServerContext(node, self.client)
-        self.dispatcher = self._new_dispatcher(self)
         if node.clients.count >= node.clients_max:
             node.clients.reject()
             self.output.write(b"-ERR max number of clients reached\r\n")
