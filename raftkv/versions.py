@@ -62,12 +62,16 @@ LOGGED_PUBLISH: Final = since(V4)
 """A transaction's PUBLISH is part of its entry."""
 EVENTUAL_CHUNKS: Final = since(V4)
 """Eventual databases have chunked files, evict keys, and are included in backups."""
+EXACTLY_ONCE_POPS: Final = since(V5)
+"""All attempts of a retried blocking command stay registered, and its session keeps a reply whose effect remains."""
 SHARDING: Final = since(V7)
 """A group can be a shard. Before, a reply that looks like a slot's refusal is the error text of a script."""
 TIERING: Final = since(V8)
 """Values may be on disk. Before, the policy ``tier`` means ``noeviction``."""
 TIMED_WAKEUPS: Final = since(V8)
-"""The passing of time can serve a blocked command, as it does XREADGROUP with CLAIM."""
+"""The passing of time can serve a blocked command, as it does XREADGROUP with CLAIM. A stream read runs again only
+once it can be served, and then on all its keys.
+"""
 STRICT_JSON_PATHS: Final = since(V8)
 """Commands refuse the paths that RedisJSON refuses. Index definitions keep the earlier syntax in every version."""
 SNAPSHOT_CODECS: Final = since(V8)
@@ -84,6 +88,8 @@ DATABASE_CLAIMS: Final = since(V10)
 """The log holds the number of databases, and which of them are in use."""
 JOB_LIMITS: Final = since(V10)
 """The leader logs the memory that background jobs may use."""
+INDEX_METERING: Final = since(V10)
+"""What scripts and transactions add to indexes is limited, and it is counted apart from the writes of hooks."""
 POP_BATCHES: Final = since(V10)
 """Blocking commands that find data at once share a group of the entry."""
 ALL_OR_NOTHING_TRANSACTIONS: Final = since(V10)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
 from raftkv.access.permissions import CACHED_RULES_BYTES_MAX, HOOK_ADD, NEED_RIGHTS, SCRIPTS, Rights
 from raftkv.access.rules import extend_selector, format_selector
@@ -24,15 +24,16 @@ from raftkv.fast.plain import Permit
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.scripting.native import EXTENSION
 from raftkv.util.bounded_cache import BoundedCache
-from raftkv.versions import LATEST, V9, V10
+from raftkv.versions import LATEST
 
 AS: Final = b"RAFT.AS"
 ALL_RULES: Final = format_selector(EVERYTHING)
 """The rules of an unrestricted user."""
 _VIA_PROXY: Final = b"proxy "
-"""From cluster version 10, the prefix of the caller of a script that came through the proxy."""
+"""The prefix of the caller of a script that came through the proxy."""
 _CANNOT: Final = {
     "command": "run this command or subcommand",
     "key": "access at least one of the keys mentioned in the command arguments",
@@ -54,11 +55,13 @@ def script_wrapper(rights: Rights, caller: bytes) -> Callable[[bytes], bytes]:
 
 
 def as_unrestricted(argv: Argv, version: int = LATEST) -> Argv:
-    """Return the form in which a command of an unrestricted user enters the log of a cluster at ``version``.
+    """Return the form in which a command of an unrestricted user enters the log of a cluster at ``version``."""
+    return _with_all_rules(argv, version) if argv[0].upper() == HOOK_ADD and len(argv) > 2 else argv
 
-    Version 9 would take the explicit rules for a restriction. In earlier ones, HOOK.ADD can run only after an upgrade.
-    """
-    return [AS, ALL_RULES, b"", *argv] if version != V9 and argv[0].upper() == HOOK_ADD and len(argv) > 2 else argv
+
+@versioned
+def _with_all_rules(argv: Argv, _version: int) -> Argv:
+    return [AS, ALL_RULES, b"", *argv]
 
 
 def mark_proxied(argv: Argv) -> Argv:
@@ -117,22 +120,28 @@ class RestrictedCaller:
             raise CommandError(f"The user executing the script can't {_CANNOT[refusal.reason]}")
 
 
-def _resolve(words: tuple[bytes, bytes, bytes, int]) -> tuple[bytes, RestrictedCaller | None, bool, Command]:
+_Resolved: TypeAlias = tuple[bytes, RestrictedCaller | None, bool, Command]
+
+
+@versioned
+def _resolve(rules: bytes, caller: bytes, word: bytes, _version: int) -> _Resolved:
     """Interpret the first three arguments of RAFT.AS in a cluster version. Return the upper-case name of the wrapped
     command, its caller, whether it came through the proxy, and its declaration. Raises CommandError.
     """
-    rules, caller, word, version = words
     name = word.upper()
-    if name not in SCRIPTS and (name != HOOK_ADD or version < V9):
+    if name not in SCRIPTS and name != HOOK_ADD:
         raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")
-    via_proxy = version >= V10 and name in SCRIPTS and caller.startswith(_VIA_PROXY)
+    via_proxy = name in SCRIPTS and caller.startswith(_VIA_PROXY)
     is_unrestricted = via_proxy and rules == ALL_RULES
     restricted = None if is_unrestricted else RestrictedCaller.of(rules, caller.removeprefix(_VIA_PROXY))
     return name, restricted, via_proxy, TABLE[name]
 
 
-_RESOLVED: Final = BoundedCache(
-    _resolve, lambda words: len(words[0]) + len(words[1]), entries_max=4096, bytes_max=CACHED_RULES_BYTES_MAX
+_RESOLVED: Final[BoundedCache[tuple[bytes, bytes, bytes, int], _Resolved]] = BoundedCache(
+    lambda words: _resolve(*words),
+    lambda words: len(words[0]) + len(words[1]),
+    entries_max=4096,
+    bytes_max=CACHED_RULES_BYTES_MAX,
 )
 """A client repeats the same words for every script."""
 

@@ -16,10 +16,10 @@ from typing import Final, TypeAlias
 from xxhash import xxh3_64_intdigest
 
 from raftkv.branches.fingerprints import KeptFingerprint
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import key_slot
-from raftkv.versions import V10
 
 ROW_BYTES: Final = 200
 """The approximate memory of a row, apart from its key and packed hash."""
@@ -31,6 +31,19 @@ Row: TypeAlias = tuple[bytes, KeptFingerprint | None]
 def row_bytes(key: bytes, base: KeptFingerprint | None) -> int:
     """Return the approximate memory of a row."""
     return ROW_BYTES + len(key) + (0 if base is None else len(base.expiring_hash))
+
+
+@versioned
+def _changes_base_too(keyspace: Keyspace) -> bool:
+    """Return whether the change being reported is the expiry of fields, which also happens in the base."""
+    return keyspace.removes_fields
+
+
+@versioned
+def _is_absent(keyspace: Keyspace, base: KeptFingerprint | None) -> bool:
+    """Return whether the key that has just been removed has no base, or has expired like its base."""
+    has_expired = keyspace.removes_keys or keyspace.removes_fields
+    return base is None or (has_expired and base.current(keyspace) is None)
 
 
 class Base:
@@ -53,23 +66,15 @@ class Base:
         rows = self._slots.get(key_slot(key), {})
         is_deleted = self._database.stored(key) is None
         if key not in rows:
-            if self._keyspace.removes_fields and self._keyspace.cluster_version >= V10:
-                return  # the fields expire in the base too
+            if _changes_base_too(self._keyspace):
+                return
             base = None if key in self._not_in_base else self._from_view(key)
             if base is not None or not is_deleted:
                 self.add(key, base)
-        elif is_deleted and self._is_absent(rows[key]):  # so that short-lived keys leave nothing behind
+        elif is_deleted and _is_absent(self._keyspace, rows[key]):  # so that short-lived keys leave nothing behind
             self.remove(key)
             if self._view.stored(key) is not None:
                 self._not_in_base.add(key)
-
-    def _is_absent(self, base: KeptFingerprint | None) -> bool:
-        """Return whether the key that has just been removed has no base, or has expired like its base."""
-        if base is None:
-            return True
-        keyspace = self._keyspace
-        has_expired = keyspace.removes_keys or keyspace.removes_fields
-        return has_expired and keyspace.cluster_version >= V10 and base.current(keyspace) is None
 
     def _from_view(self, key: bytes) -> KeptFingerprint | None:
         return KeptFingerprint.of(self._keyspace, self._view.stored(key), self._view.expiries.get(key))

@@ -8,7 +8,6 @@ from raftkv.branches.fingerprints import KeptFingerprint, fingerprint
 from raftkv.branches.table import BranchHeader
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.sizes import freeing_work
-from raftkv.versions import V10
 
 ADDED: Final = b"added"
 CHANGED: Final = b"changed"
@@ -49,10 +48,8 @@ class Comparison:
             return None  # it has expired like its base, and only awaits removal
         # Once the base has expired, a side that lacks the data may have deleted or changed it before. So it is a
         # conflict if the other side still has it.
-        is_outlived = (
-            kept is not None
-            and keyspace.cluster_version >= V10
-            and (kept.is_outlived(keyspace, branch, key) or kept.is_outlived(keyspace, parent, key))
+        is_outlived = kept is not None and (
+            kept.is_outlived(keyspace, branch, key) or kept.is_outlived(keyspace, parent, key)
         )
         if theirs == base and not is_outlived:
             return None

@@ -25,6 +25,7 @@ from raftkv.commands.scan_args import parse_cursor
 from raftkv.commands.traits import Growth, KeyPrefix, NewOptions, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.versions import V9, V10
 
 DIFF_COUNT_DEFAULT: Final = 100
@@ -204,10 +205,9 @@ def merge_branch(ctx: Context, argv: Argv) -> Reply:
     events=no_events,
     routing=UNSHARDED,
 )
+@versioned
 def drop(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[2:]]
-    if options and ctx.version < V10:
-        raise CommandError("wrong number of arguments for 'branch.drop' command")
     if options not in ([], [b"IFUNCHANGED"]):
         raise syntax_error()
     table = _find_table(ctx)

@@ -8,9 +8,9 @@ from raftkv.branches.table import Branches, BranchHeader
 from raftkv.commands.registry import Context
 from raftkv.errors import CommandError
 from raftkv.indexes.definitions import definitions_of
+from raftkv.rules import versioned
 from raftkv.store.extensions import extensions_of
 from raftkv.store.index_builds import add_index, estimated_bytes
-from raftkv.versions import V10
 
 NAME_BYTES_MAX: Final = 128
 
@@ -44,17 +44,16 @@ def create_branch(ctx: Context, name: bytes, number: int | None, *, indexes: boo
     return number
 
 
+@versioned
 def _highest_unused(ctx: Context) -> int:
     # Database 0 is left out because every client begins in it, so it is in use even while it is empty.
     for number in reversed(range(1, len(ctx.keyspace.databases))):
         if number not in ctx.keyspace.use and _use_of(ctx, number) is None:
             return number
-    if ctx.version >= V10:
-        raise CommandError(
-            "no database is free for another branch: each is in use, has a name or has held keys. Remove a branch with "
-            "BRANCH.DROP, or give the number of an empty database that no application uses with DB"
-        )
-    raise CommandError("no database is free for another branch; remove a branch with BRANCH.DROP, or empty a database")
+    raise CommandError(
+        "no database is free for another branch: each is in use, has a name or has held keys. Remove a branch with "
+        "BRANCH.DROP, or give the number of an empty database that no application uses with DB"
+    )
 
 
 def _use_of(ctx: Context, number: int) -> str | None:

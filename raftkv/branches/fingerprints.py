@@ -11,12 +11,12 @@ from typing import Any
 import msgspec
 
 from raftkv.fast import HashValue
+from raftkv.rules import versioned
 from raftkv.store.cold import value_digest
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.versions import V10
 
 
 class Fingerprint(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -39,9 +39,7 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
         found = fingerprint(keyspace, value, expires_ms)
         if found is None:
             return None
-        if type(value) is ExpiringHash and keyspace.cluster_version >= V10:
-            value = value.without_expired(keyspace.now_ms)  # the views of replicas differ in their expired fields
-        packed = EXPIRING_HASH.pack(value) if type(value) is ExpiringHash else b""
+        packed = _pack_hash(keyspace, value) if type(value) is ExpiringHash else b""
         return cls(found.type_number, found.digest, expires_ms, packed)
 
     def current(self, keyspace: Keyspace) -> Fingerprint | None:
@@ -52,6 +50,7 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
             return None
         return Fingerprint(self.type_number, self.digest, self.expires_ms)
 
+    @versioned
     def is_outlived(self, keyspace: Keyspace, database: Database, key: bytes) -> bool:
         """Return whether ``database`` holds the key, or one of its fields, beyond the deadline that it had here."""
         if _has_passed(keyspace, self.expires_ms):
@@ -68,6 +67,12 @@ class KeptFingerprint(Fingerprint, frozen=True, gc=False):
         fields = value.fields if type(value) is ExpiringHash else value
         expired = (name for name, at_ms in kept.deadlines.items() if at_ms <= keyspace.now_ms)
         return type(fields) is HashValue and any(name in fields for name in expired)
+
+
+@versioned
+def _pack_hash(keyspace: Keyspace, value: ExpiringHash) -> bytes:
+    live = value.without_expired(keyspace.now_ms)  # the views of replicas differ in their expired fields
+    return EXPIRING_HASH.pack(live) if type(live) is ExpiringHash else b""
 
 
 def fingerprint(keyspace: Keyspace, value: Any, expires_ms: int | None) -> Fingerprint | None:

@@ -18,10 +18,10 @@ from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Context
 from raftkv.commands.write_sets import KeyWrite, write_all, write_steps
 from raftkv.errors import CommandError
+from raftkv.rules import versioned
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import total_bytes
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.versions import V10
 
 BYTES_MAX: Final = 64 * 1024 * 1024
 """The most bytes that one merge writes and replaces. It affects how the log replays."""
@@ -78,11 +78,11 @@ def _bytes_max(ctx: Context) -> int:
     return min(BYTES_MAX, held_bytes_max(ctx) // 2 or BYTES_MAX)
 
 
+@versioned
 def _plan(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: bool) -> Plan:
     """Plan the merge of as many keys as the limits allow. The first key is always included, however large it is."""
     sides, plan = Comparison(ctx.keyspace, branch.header), Plan()
     work = size = steps = 0
-    is_paced = partial and ctx.version >= V10
     for key, kept in (row for _, rows in branch.base.by_slot() for row in rows):
         work += sides.work(key)
         if work > WORK_MAX and plan.keys:
@@ -93,7 +93,7 @@ def _plan(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
             if size > _bytes_max(ctx) and plan.keys:
                 break
             write = KeyWrite(key) if change.kind == DELETED else _copy_of(sides.branch, key)
-            steps += write_steps(ctx, branch.header.parent, write) if is_paced else 0
+            steps += write_steps(ctx, branch.header.parent, write) if partial else 0
             if steps > PARTIAL_STEPS_MAX and plan.keys:
                 break
             plan.writes.append(write)

@@ -10,16 +10,15 @@ from raftkv.errors import CommandError
 from raftkv.history.rule import Rule
 from raftkv.history.state import History
 from raftkv.history.versions import INDEXES_PER_MS, SHARD_INDEX_MIN, Point
-from raftkv.versions import V10
+from raftkv.rules import versioned
 
 _CLOCK_SKEW_MS: Final = 1000
 """A read of a time that is less than this ahead probably means the present, by the client's clock."""
 
 
+@versioned
 def find_history(ctx: Context) -> History | None:
     """Return the history, or None if there is no rule. Raises CommandError where history is not supported."""
-    if ctx.keyspace.slot_states is not None and ctx.version < V10:
-        raise CommandError("a sharded cluster keeps no history, because each shard has its own log")
     if ctx.db.eventual:
         raise CommandError(
             f"database {ctx.db_index} is eventual and keeps no history, because its changes have no total order. "

@@ -27,7 +27,6 @@ from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import Extension, register
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, SLOTS
-from raftkv.versions import V10
 
 RULES_MAX: Final = 64
 """The most rules in all databases together. Every log entry visits each rule."""
@@ -296,11 +295,6 @@ class History(Extension):
             "paused_rules": sum(rule.state == "paused" for _, rule in self._all),
             "versions": sum(rule.versions for _, rule in self._all),
         }
-
-    def sharding_veto(self) -> str | None:
-        if self.keyspace.cluster_version >= V10:
-            return None
-        return f"database {self._all[0][0]} keeps history; remove its rules with HISTORY.DROP"
 
     def in_use_reason(self, database: int, /) -> str | None:
         return "it keeps history; remove its rules with HISTORY.DROP" if self.rules(database) else None

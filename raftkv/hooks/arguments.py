@@ -19,7 +19,6 @@ from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
 from raftkv.hooks.hook import Hook
 from raftkv.protocol.replies import Reply
-from raftkv.versions import V10
 
 _MSETEX_OPTIONS: Final = re.compile(rb"((NX|XX|KEEPTTL|[EP]X(AT)? [0-9]+) ){0,2}", re.IGNORECASE)
 
@@ -49,13 +48,13 @@ def destination(ctx: Context, command: Command, argv: Argv) -> KeyRef | None:
         return None  # the command will fail by itself
 
 
-def visible_to(ctx: Context, hook: Hook, key: bytes, command: Command, args: Argv) -> Argv:
+def visible_to(hook: Hook, key: bytes, command: Command, args: Argv) -> Argv:
     """Return as much of a command as the creator of ``hook`` may see, which is ``args`` itself if that is all.
 
     If the command names a key that the creator may not read, any argument may be data of that key. So all but the
     readable keys become empty strings, unless the command can be narrowed to ``key``.
     """
-    if hook.rules is None or ctx.version < V10:
+    if hook.rules is None:
         return args
     keys = command.keys_of(args)
     readable = {*filter(RestrictedCaller.of(hook.rules).rights.may_read, keys)}

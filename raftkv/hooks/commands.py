@@ -20,7 +20,8 @@ from raftkv.hooks.failures import FAILURES_MAX
 from raftkv.hooks.hook import AFTER, BEFORE, CHECK, LUA, Hook, Phase
 from raftkv.hooks.table import find_hook, find_table, list_hooks, put_hook, remove_hook
 from raftkv.protocol.replies import OK, Reply
-from raftkv.versions import V9, V10
+from raftkv.rules import versioned
+from raftkv.versions import V9
 
 _COMMON: Final[dict[str, Any]] = {"group": "hooks", "since": "raftkv 0.1.0", "version": V9}
 _PHASES: Final[dict[bytes, Phase]] = {b"BEFORE": BEFORE, b"CHECK": CHECK, b"AFTER": AFTER}
@@ -61,12 +62,13 @@ def _find_function(ctx: Context, name: bytes, phase: Phase) -> Function:
     return function
 
 
+@versioned
 def _creator_rules(ctx: Context) -> bytes | None:
     """Return the rules for a new hook, or None if its user is unrestricted. Raises CommandError if they are missing."""
     if ctx.caller is not None:
-        return None if ctx.version >= V10 and ctx.caller.rules == ALL_RULES else ctx.caller.rules
+        return None if ctx.caller.rules == ALL_RULES else ctx.caller.rules
     # Shards have one route for HOOK.ADD, the catalog, and its orders may come from a shard that is not upgraded yet.
-    if ctx.version >= V10 and ctx.keyspace.slot_states is None:
+    if ctx.keyspace.slot_states is None:
         raise no_rights_error()
     return None
 

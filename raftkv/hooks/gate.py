@@ -37,9 +37,9 @@ from raftkv.hooks.lua import LuaCalls, ReadCallback
 from raftkv.hooks.streams import Arrivals, stream_at
 from raftkv.hooks.transactions import Trial
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.library import Library
 from raftkv.store.stream import Stream
-from raftkv.versions import V10
 
 _BUILT_IN_STEPS: Final = 200
 _QUEUE_STEPS: Final = 500
@@ -70,11 +70,10 @@ class _Write(NamedTuple):
     """The former streams at the keys that have hooks ON XADD and get a whole new value."""
 
 
-def _has_keys(ctx: Context, command: Command) -> bool:
+@versioned
+def _has_keys(_ctx: Context, command: Command) -> bool:
     """Return whether a write names its keys or submits them. The others, like FLUSHDB, delete whole databases."""
-    if command.keys[0] or command.key_finder:
-        return True
-    return command.checks_writes and (ctx.version >= V10 or command.name != "FT.DROPINDEX")
+    return bool(command.keys[0] or command.key_finder) or command.checks_writes
 
 
 def _expired_keys(ctx: Context, command: Command, argv: Argv) -> list[bytes]:
@@ -181,7 +180,7 @@ class HookGate:
             with closing(Copies(ctx, self._checks, self._budget)) as copies:
                 trial = Trial(ctx, commands, self._checks, copies, is_full=is_full)
                 passed = self._run_trial(trial)
-            if not trial.needs_full or ctx.version < V10:
+            if not trial.must_repeat(ctx):
                 break
         for argv in commands[passed:] if all_or_nothing else ():
             command = lookup(argv)
@@ -190,11 +189,12 @@ class HookGate:
                     if mode != "RO" and hook.runs_on(command):
                         raise RejectedError(hook, key_ref[1], _UNDECIDED)
 
-    def _may_refuse(self, ctx: Context, argv: Argv) -> bool:
+    @versioned
+    def _may_refuse(self, _ctx: Context, argv: Argv) -> bool:
         """Return False if no hook can refuse the command. A time series also writes to its compactions."""
         if any(word.startswith(self._refusable) for word in argv[1:]):
             return True
-        return bool(self._checks.prefixes) and ctx.version >= V10 and argv[0][:3].upper() == b"TS."
+        return bool(self._checks.prefixes) and argv[0][:3].upper() == b"TS."
 
     def _run_trial(self, trial: Trial) -> int:
         """Return the number of steps that are known not to be refused. Raises CommandError if one is."""
@@ -227,12 +227,13 @@ class HookGate:
             self._ask_before(ctx, command, argv, target, on_read)
         return argv
 
+    @versioned
     def _ask_before(
         self, ctx: Context, command: Command, argv: Argv, key_ref: KeyRef, on_read: ReadCallback | None = None
     ) -> None:
         """Let the hooks of a key that is not among the command's keys in the selected database refuse it."""
         database, key = key_ref
-        for hook in self._before.find(database, key) if ctx.version >= V10 else ():
+        for hook in self._before.find(database, key):
             if hook.runs_on(command):
                 args = [argv[0].upper(), *argv[1:]]
                 self._lua.before(ctx, hook, key, command, args, self._budget, on_read=on_read, database=database)
@@ -329,8 +330,9 @@ class HookGate:
         """Return the hooks ON XADD that are not told of ``command`` itself."""
         return [hook for hook in self._after.find(*key_ref) if "XADD" in hook.commands and not hook.runs_on(command)]
 
+    @versioned
     def _note_replaced(self, ctx: Context, write: _Write, key_refs: Iterable[KeyRef]) -> None:
-        for database, key in key_refs if ctx.version >= V10 else ():
+        for database, key in key_refs:
             if self._stream_hooks(write.command, (database, key)):
                 write.replaced[database, key] = stream_at(ctx.keyspace.databases[database], key)
 

@@ -19,10 +19,11 @@ from raftkv.hooks.arguments import rewritten, visible_to
 from raftkv.hooks.hook import Hook, RejectedError
 from raftkv.hooks.limits import CALL_STEPS_MAX, Budget
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.scripting import Engine, Program, parse_library_shebang
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import Library
-from raftkv.versions import V9, V10
+from raftkv.versions import V9
 
 _START_STEPS: Final = 1500
 _ARG_STEPS: Final = 10
@@ -152,13 +153,14 @@ class LuaCalls:
         if isinstance(result, CommandError):
             raise result
 
+    @versioned
     def _call_with_command(
         self, ctx: Context, hook: Hook, key: bytes, command: Command, args: Argv, budget: Budget, *, reads: bool
     ) -> tuple[Reply, Argv]:
         """Call a function with what its creator may see of a command. Return the result, and what it saw."""
-        if hook.rules is not None and ctx.version >= V10:
+        if hook.rules is not None:
             budget.admit(_RIGHTS_STEPS * len(args))
-        shown = visible_to(ctx, hook, key, command, args)
+        shown = visible_to(hook, key, command, args)
         return self._call(ctx, hook, key, shown, budget, reads=reads), shown
 
     def _call(self, ctx: Context, hook: Hook, key: bytes, args: Argv, budget: Budget, *, reads: bool) -> Reply:

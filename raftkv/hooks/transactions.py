@@ -20,7 +20,7 @@ from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
 from raftkv.hooks.dry_run import Copies, footprint
 from raftkv.hooks.hook import HookIndex
-from raftkv.versions import V10
+from raftkv.rules import versioned
 
 
 class Step(NamedTuple):
@@ -42,8 +42,16 @@ def _reads_unnamed(command: Command, argv: Argv) -> bool:
     return command.reads_any_key(argv) or command.group == "history"
 
 
+@versioned
+def _ends_trial(_ctx: Context, command: Command, argv: Argv) -> bool:
+    """Return whether a write may use keys that it does not name, as a script does."""
+    if "write" not in command.flags or not command.keys_of(argv):
+        return True
+    return command.checks_writes and _reads_unnamed(command, argv)
+
+
 def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
-    """Yield the writes up to the first that may use keys that it does not name, such as a script."""
+    """Yield the writes up to the first that ends the trial."""
     view = ctx.fork(ctx.keyspace)
     for argv in commands:
         ctx.keyspace.loads.between_commands()  # finding the keys that a time series links to loads it
@@ -52,9 +60,7 @@ def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
             if command.name == "SELECT":
                 view.db_index = parse_int(argv[1], low=0, high=len(ctx.keyspace.databases) - 1)
             elif command.write:
-                if "write" not in command.flags or not command.keys_of(argv):
-                    return
-                if command.checks_writes and (ctx.version < V10 or _reads_unnamed(command, argv)):
+                if _ends_trial(ctx, command, argv):
                     return
                 yield Step(view.db_index, command, argv, footprint(view, command, argv))
 
@@ -69,7 +75,7 @@ class Trial:
         self.steps = [*_steps(ctx, commands)]
         self.is_undecided = False
         """Whether a BEFORE hook has needed data that the trial lacks, so that its result means nothing."""
-        self.needs_full = False
+        self._needs_full = False
         """Whether a full trial would have had that data."""
         self._needed: set[int] = set()
         used: set[KeyRef] = set()
@@ -89,6 +95,11 @@ class Trial:
         self.copies.run(argv)
         return True
 
+    @versioned
+    def must_repeat(self, _ctx: Context) -> bool:
+        """Return whether a full trial must follow this one."""
+        return self._needs_full
+
     def before_read(self, ctx: Context, called: Command, argv: Argv) -> None:
         """Fetch the keys that a BEFORE hook is about to read. Raises CommandError if their values are not known."""
         if called.name == "TIME":
@@ -96,6 +107,6 @@ class Trial:
         keys = [(ctx.db_index, key) for key in called.keys_of(argv)]
         reads_more = not keys or _reads_unnamed(called, argv)
         if reads_more or not self._unknown.isdisjoint(keys):
-            self.is_undecided, self.needs_full = True, not reads_more
+            self.is_undecided, self._needs_full = True, not reads_more
             raise CommandError("the trial of a transaction cannot answer this command")
         self.copies.add([(key_ref, "RO") for key_ref in keys])

@@ -67,7 +67,7 @@ from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import DATABASES_MAX, Keyspace, type_name
 from raftkv.store.slots import key_slot
-from raftkv.versions import V5, V8
+from raftkv.versions import EXACTLY_ONCE_POPS, TIMED_WAKEUPS
 
 ASK: Final = b"ASK"
 TRY: Final = b"TRY"
@@ -358,7 +358,7 @@ class BlockedClients:
             blocked = replace(first, origin=blocked.origin, client=blocked.client, sequence=blocked.sequence)
             # A new leader may log a version 4 entry after version 5 ones. Which of several attempts comes first is not
             # replicated state, so none of them may be singled out.
-            if context.version < V5 and len(attempts) == 1:
+            if context.version not in EXACTLY_ONCE_POPS and len(attempts) == 1:
                 self._unregister(first)
                 if first.reply is None:
                     self._replace_in_queues(blocked)
@@ -370,7 +370,8 @@ class BlockedClients:
             return False
         else:
             blocked.reply, blocked.reply_index = answer, self.index
-            if context.version >= V5:  # the reply stays in the session even if this attempt does not deliver it
+            # The reply stays in the session even if this attempt does not deliver it.
+            if context.version in EXACTLY_ONCE_POPS:
                 blocked.run, blocked.argv = None, []
         self._register(blocked)
         if blocked.reply is not None:
@@ -448,7 +449,7 @@ class BlockedClients:
         is_undone = self.put_back(context, blocked.database, blocked.undo) and (
             bool(blocked.undo) or (_is_nil_or_error(blocked.reply) and not _is_redirect(blocked.reply))
         )
-        if blocked.run is not None and (is_undone or context.version < V5):
+        if blocked.run is not None and (is_undone or context.version not in EXACTLY_ONCE_POPS):
             self._sessions.discard_reply(blocked.run)
 
     def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
@@ -503,9 +504,9 @@ class BlockedClients:
             return True
         if value is None or type_name(value) != blocking.value_type:
             return False
-        if context.version >= V8 and not self._is_ready((blocked.database, key), blocked, value):
+        if context.version in TIMED_WAKEUPS and not self._is_ready((blocked.database, key), blocked, value):
             return False
-        uses_all_keys = blocking.rereads_all_keys and context.version >= V8
+        uses_all_keys = blocking.rereads_all_keys and context.version in TIMED_WAKEUPS
         argv = blocked.argv if uses_all_keys else blocking.for_key(blocked.argv, key)
         reply = self._run_for(context, blocked, argv)
         if reply is None or reply is NIL_ARRAY:

@@ -38,13 +38,14 @@ from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transactions import TransactionState
 from raftkv.machine.users import Users
 from raftkv.protocol.replies import OK, Reply
+from raftkv.rules import versioned
 from raftkv.schemas.commands import has_version_10_schema
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import set_shared_definitions, shared_definitions
-from raftkv.store.index_builds import add_index, finish_builds, redefine_index
+from raftkv.store.index_builds import add_index, redefine_index
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.rdb.functions import load_functions
-from raftkv.versions import V8, V9, V10
+from raftkv.versions import LATEST, V9
 
 CATALOG: Final = b"catalog"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
@@ -66,6 +67,11 @@ class Run(Struct, frozen=True, tag=True, omit_defaults=True):
     argv: list[bytes]
     as_version_9: bool = False
     """Whether to run it as under cluster version 9, so that a shard of that version can copy the result."""
+
+    @property
+    def version_max(self) -> int:
+        """The highest cluster version under which the command may run."""
+        return V9 if self.as_version_9 else LATEST
 
 
 class AddScripts(Struct, frozen=True, tag=True):
@@ -258,9 +264,8 @@ class Catalog:
             self._copy(context, order)
         return self.revision
 
+    @versioned
     def _cache_script(self, context: Context, order: CacheScript) -> Reply:
-        if context.version < V10:
-            raise CommandError(_UNREADABLE)
         if (refusal := self._host.runner.refusal) is not None:
             raise CommandError(refusal.message, code=refusal.code)
         library = context.keyspace.library
@@ -280,7 +285,7 @@ class Catalog:
             raise CommandError(
                 f"{command.full_name} needs cluster version {command.version}; upgrade the nodes of shard 0"
             )
-        if order.as_version_9 and command.version > V9:
+        if command.version > order.version_max:
             raise CommandError(
                 f"{command.full_name} needs cluster version {command.version} on every shard; upgrade or start the "
                 "nodes of the other shards"
@@ -297,8 +302,7 @@ class Catalog:
         if argv is not order.argv:
             context.caller = RestrictedCaller.of(order.argv[1], order.argv[2])
         version = context.version
-        if order.as_version_9:
-            context.version = min(version, V9)
+        context.version = min(version, order.version_max)
         try:
             reply = handler(context, argv)
         finally:
@@ -335,18 +339,10 @@ class Catalog:
     def _is_next(self, order: Copy) -> bool:
         return order.revision > self.revision and order.base in {None, self.revision}
 
+    @versioned
     def _copy(self, context: Context, order: Copy) -> None:
         keyspace = context.keyspace
-        if context.version < V8 and not all(isinstance(item, Definition) for item in chain(*order.indexes or ())):
-            raise CommandError("search indexes need cluster version 8 on every shard; upgrade the nodes of this shard")
         if isinstance(order, ExtendedCopy):
-            if context.version < V9:
-                raise CommandError("hooks need cluster version 9 on every shard; upgrade the nodes of this shard")
-            if context.version < V10 and isinstance(order, Version10Copy):
-                raise CommandError(
-                    "history, new schemas, new search indexes and more than 16 databases need cluster version 10 on "
-                    "every shard; upgrade the nodes of this shard"
-                )
             if isinstance(order, Version10Copy):
                 keyspace.grow(len(order.indexes or ()))
             set_shared_definitions(keyspace, order.extensions)
@@ -354,8 +350,6 @@ class Catalog:
             set_shared_definitions(keyspace, {})
         for database, wanted in zip(keyspace.databases, order.indexes or (), strict=False):
             _set_indexes(keyspace, database, wanted)
-            if context.version < V8:
-                finish_builds(database)
         if order.functions is not None:
             keyspace.library.set_functions(dict(order.functions))
         self._state.changes = order.revision

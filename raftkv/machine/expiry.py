@@ -4,7 +4,7 @@ An expired key is invisible at once. The time of the key's actual removal still 
 ``WATCH`` and digests, so the rules and numbers here are part of what a log entry means: changing them takes a new
 cluster version.
 
-From version 4 on, an entry removes keys twice:
+An entry removes keys twice:
 
 * before the entry's commands run, a bounded number of keys, so that mass expiry delays no request for long. The leader
   proposes entries back to back while a backlog remains (:mod:`raftkv.server.writes.ticking`);
@@ -20,13 +20,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from raftkv.rules import versioned
 from raftkv.store.index_builds import deferred_indexing
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import freeing_work
-from raftkv.versions import V4
 
-KEYS_BEFORE_V4: Final = 200
-"""The number of expired keys that a log entry of cluster version 3 or lower removes from each database."""
 WORK_PER_ENTRY: Final = 512
 """The expiry budget of one entry, shared by all databases. Removing a small key is one unit of work."""
 FIELDS_PER_ENTRY: Final = 256
@@ -50,7 +48,8 @@ class Expiry:
         self._deadlines = self._field_deadlines = 0
         """How many keys and hash fields had a deadline before the commands."""
 
-    def before(self, keyspace: Keyspace, version: int) -> int:
+    @versioned
+    def before(self, keyspace: Keyspace, _version: int) -> int:
         """Remove a bounded number of expired keys before a log entry's commands run, and return how many were
         removed.
         """
@@ -59,8 +58,6 @@ class Expiry:
         if not due:
             return 0
         keyspace.cause = b"expired"
-        if version < V4:
-            return sum(self._remove(keyspace, database, database.due_keys(KEYS_BEFORE_V4)) for database in due)
         work = WORK_PER_ENTRY // len(due)
         removed = 0
         for database in due:

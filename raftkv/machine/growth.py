@@ -25,10 +25,11 @@ from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError
 from raftkv.machine.alarms import takes_space
 from raftkv.protocol.replies import Reply
-from raftkv.store.index_builds import document_bytes, estimated_bytes, finish_builds
+from raftkv.rules import versioned
+from raftkv.store.index_builds import document_bytes, estimated_bytes
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import direct_bytes, element_bytes, is_container
-from raftkv.versions import V4, V8, V10
+from raftkv.versions import GROWTH_CEILING, INDEX_METERING
 
 ARGUMENT_OVERHEAD_BYTES: Final = 48
 """The memory overhead of a stored argument, in addition to its bytes."""
@@ -157,7 +158,7 @@ class GrowthLimit:
             or self.grown <= self.ceiling
             or self._depth
             or context.out_of_memory
-            or context.version < V4
+            or context.version not in GROWTH_CEILING
         ):
             return False
         if context.keyspace.local and not context.db.eventual:
@@ -286,7 +287,12 @@ class GrowthLimit:
         """Run a command that writes ``keys``, and count the bytes that it adds to indexes."""
         database = context.db
         before = _index_bytes(context, database, keys)
-        if context.keyspace.write_gate is not None and context.version >= V10 and keys and database.collections:
+        if (
+            context.keyspace.write_gate is not None
+            and context.version in INDEX_METERING
+            and keys
+            and database.collections
+        ):
             # A hook may finish a build, or write a document that only some replicas have indexed so far.
             with database.collections.metering(keys) as meter:
                 reply = self._run(context, argv)
@@ -321,7 +327,7 @@ def _index_limit(context: Context, argv: Argv) -> int:
 
     Indexes cannot move to disk, and a script can copy every cold value into one.
     """
-    if context.version < V10 or not (limit := held_bytes_max(context) // 2):
+    if context.version not in INDEX_METERING or not (limit := held_bytes_max(context) // 2):
         return 0
     return limit if _written_keys(context, argv) and lookup(argv).write else 0
 
@@ -361,13 +367,10 @@ def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
     return direct_bytes(key, container), container
 
 
-def _index_bytes(context: Context, database: Database, keys: list[bytes]) -> int:
+@versioned
+def _index_bytes(_context: Context, database: Database, keys: list[bytes]) -> int:
     """Measure the indexes before or after a command that writes ``keys``, regardless of this node's index builds.
 
     A command without keys may define an index, whose size can only be estimated until it is built.
     """
-    if context.version < V8:
-        finish_builds(database)  # an older entry can follow a newer one, and counts the real size
-    elif not keys:
-        return estimated_bytes(database)
-    return document_bytes(database, keys)
+    return document_bytes(database, keys) if keys else estimated_bytes(database)

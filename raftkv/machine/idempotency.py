@@ -32,10 +32,10 @@ from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
-from raftkv.versions import V7, V10
 
 RECEIPTS: Final = b"receipts"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
@@ -139,11 +139,7 @@ class IdempotencyCache:
         if isinstance(replies, CommandError):
             return replies  # refused as a whole: the next attempt may run
         encoded, size = _encoded(replies, proto)
-        place = (
-            _place_of(commands, context.version)
-            if context.version >= V7 or context.keyspace.slot_states
-            else _UNRECORDED
-        )
+        place = _place_of(context, commands)
         head = _HEAD.pack(fingerprint, context.index, now_ms, window_ms, place, OVERHEAD_BYTES + size)
         self._store(name, head + encoded)
         return [context.index, 0, Raw(encoded)]
@@ -260,9 +256,14 @@ def belongs_to(record: bytes, slots: range) -> bool:
     return head.place - _FIRST_SLOT in slots and head.window_ms <= AGE_MS_MAX
 
 
-def _place_of(commands: Sequence[Argv], version: int) -> int:
-    slots = [key_slot(key) for argv in commands for key in slot_keys(data_command(argv, version), argv)]
-    return _FIRST_SLOT + slots[0] if slots and (version >= V10 or len({*slots}) == 1) else _NO_SLOT
+def _slots_of(commands: Sequence[Argv], version: int) -> list[int]:
+    return [key_slot(key) for argv in commands for key in slot_keys(data_command(argv, version), argv)]
+
+
+@versioned
+def _place_of(context: Context, commands: Sequence[Argv]) -> int:
+    slots = _slots_of(commands, context.version)
+    return _FIRST_SLOT + slots[0] if slots else _NO_SLOT
 
 
 def _head(record: bytes) -> _Head:

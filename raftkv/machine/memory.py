@@ -32,12 +32,12 @@ from raftkv.machine.components import control_group
 from raftkv.machine.forced_eviction import choose_victims
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import reclaim
 from raftkv.store.index_builds import all_indexes
 from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Keyspace
-from raftkv.versions import V9, V10
 
 MEMORY: Final = b"memory"
 NONE: Final = b"NONE"
@@ -86,6 +86,10 @@ def ceiling_group(revision: int, ceiling: int | None, evictable: bytes = NONE) -
 def jobs_group(limits: JobLimits | None) -> Group:
     """Build the log record that sets the limits of background jobs. None removes them."""
     return control_group(MEMORY, b"JOBS", encode_msgpack(limits))
+
+
+def _unknown_order(args: Argv) -> CommandError:
+    return CommandError(f"no order about memory begins with {[word[:32] for word in args[:3]]}")
 
 
 class _Packed(msgspec.Struct, array_like=True):
@@ -154,6 +158,7 @@ class MemoryState:
         jobs = 0 if self.job_limits is None else xxh3_64_intdigest(encode_msgpack(self.job_limits))
         return (self.revision ^ jobs) + self._runner.full + abs(self.headroom or 0)
 
+    @versioned
     def apply(self, context: Context, args: Argv) -> Reply:
         match args:
             case [b"EVICT", revision, b"ANY" | b"EXPIRING" as which, *keys]:
@@ -164,10 +169,10 @@ class MemoryState:
                 if context.db.pinned_slots:  # the keys may have been chosen before the move or the lock
                     keys = list(filterfalse(context.db.is_pinned, keys))
                 return self._evict(context, keys) if revision == b"%d" % self.revision else 0
-            case [b"RECLAIM", wanted] if context.version >= V9:
+            case [b"RECLAIM", wanted]:
                 reclaim(context.keyspace, parse_int(wanted, low=0))
                 return context.index
-            case [b"JOBS", limits] if context.version >= V10:
+            case [b"JOBS", limits]:
                 self._set_job_limits(context.keyspace, limits)
                 return context.index
             case [b"FULL", b"0" | b"1" as full]:
@@ -189,7 +194,7 @@ class MemoryState:
                     self._set_ceiling(None)  # the ceiling was derived from the old limit and policy
                     self._drop_unused_job_limits(context.keyspace)
                 return context.index
-        raise CommandError(f"no order about memory begins with {[word[:32] for word in args[:3]]}")
+        raise _unknown_order(args)
 
     def _set(self, settings: Mapping[bytes, bytes]) -> None:
         self.settings = {name: value for name, value in sorted(settings.items()) if value}

@@ -113,5 +113,7 @@ def _control_requirement(order: Argv) -> VersionRequirement:
     needs = [VersionRequirement(V3, V3_COMPONENTS[order[0]])]
     if order[0] == RECEIPTS:
         with suppress(ProtocolError):  # apply replies to malformed commands with an error
-            needs += [need for need in map(command_requirement, parse_commands(order[-1])) if need.version > V3]
+            needs += [
+                need for need in map(command_requirement, parse_commands(order[-1])) if need.version > needs[0].version
+            ]
     return max(needs)

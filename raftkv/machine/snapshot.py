@@ -28,7 +28,7 @@ from raftkv.store.keyspace import Keyspace
 from raftkv.store.loader import IncrementalLoader
 from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.streams import STREAM
-from raftkv.versions import LATEST, V1, V2, V3, V8
+from raftkv.versions import LATEST, TIERING, V1, V2, V3
 
 HEADER_BYTES: Final = 4
 VERSION: Final = 6
@@ -122,7 +122,7 @@ class StagedSnapshot:
         end = HEADER_BYTES + int.from_bytes(self._head[:HEADER_BYTES], "big")
         if len(self._head) >= HEADER_BYTES and len(self._head) >= end:
             self.state = _decode(bytes(self._head[HEADER_BYTES:end]))
-            if self._tier is not None and self.state.cluster_version >= V8:  # older releases cannot read cold values
+            if self._tier is not None and self.state.cluster_version in TIERING:
                 placement = self._tier.placement(settings_in(self.state.parts.get(MEMORY, b"")))
                 self._loading = IncrementalLoader(placement)
                 self.keyspace, self.uses_tier = self._loading.keyspace, placement is not None

@@ -14,7 +14,7 @@ from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.protocol.string_pool import StringPool
 from raftkv.store.keyspace import Keyspace
-from raftkv.versions import V4, V10
+from raftkv.versions import ALL_OR_NOTHING_TRANSACTIONS, LOGGED_PUBLISH
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
@@ -39,7 +39,9 @@ def run_transaction(host: Host, context: Context, group: Group, commands: Sequen
     """Run ``commands`` atomically, and return their replies. Return a nil array if a key that ``group`` watches has
     changed, or an error if the transaction is refused; no command has run in either case.
     """
-    all_or_nothing = len(commands) > 1 and commands[-1][0] == ALL_OR_NOTHING and context.version >= V10
+    all_or_nothing = (
+        len(commands) > 1 and commands[-1][0] == ALL_OR_NOTHING and context.version in ALL_OR_NOTHING_TRANSACTIONS
+    )
     if all_or_nothing:
         commands = commands[:-1]
     runner = host.runner
@@ -107,7 +109,7 @@ def _run_commands(runner: Runner, context: Context, raw: Buffer, commands: Seque
             stepper.enter(len(replies))
         if argv[0].upper() == b"SELECT" and len(argv) == 2:
             replies.append(_select(context, argv[1]))
-        elif context.version >= V4 and argv[0].upper() in {b"PUBLISH", b"SPUBLISH"} and len(argv) == 3:
+        elif context.version in LOGGED_PUBLISH and argv[0].upper() in {b"PUBLISH", b"SPUBLISH"} and len(argv) == 3:
             if context.publish is not None:
                 context.publish(argv[0].upper(), argv[1], argv[2])
             replies.append(context.index)  # the client's node replaces it by the number of subscribers

@@ -15,14 +15,15 @@ from raftkv.commands.traits import Growth, KeyPrefix
 from raftkv.errors import CommandError
 from raftkv.hooks.checks import register_check
 from raftkv.hooks.hook import CHECK, Hook
-from raftkv.hooks.table import HookTable, check_limits, find_hook, list_hooks, put_hook, remove_hook
+from raftkv.hooks.table import HookTable, find_hook, list_hooks, put_hook, remove_hook
 from raftkv.protocol.replies import OK, Reply
-from raftkv.schemas.dialects import V10_HEADER, Dialect, split_stored
+from raftkv.rules import versioned
+from raftkv.schemas.dialects import V10_HEADER, split_stored
 from raftkv.schemas.scan import scan
 from raftkv.schemas.validator import SchemaValidator
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import SLOTS
-from raftkv.versions import V9, V10
+from raftkv.versions import V9
 
 KIND: Final = "schema"
 SCAN_COUNT_DEFAULT: Final = 100
@@ -57,15 +58,10 @@ def _all_keys(_argv: Argv) -> list[KeyPrefix]:
     routing=CATALOG,
     **_COMMON,
 )
+@versioned
 def schema_set(ctx: Context, argv: Argv) -> Reply:
     name, pattern, source = argv[1:]
-    if ctx.version >= V10:
-        put_hook(ctx, Hook(KIND, name, pattern, CHECK, V10_HEADER + source))
-    else:
-        hook = Hook(KIND, name, pattern, CHECK, source)
-        check_limits(ctx, hook)  # these errors come first
-        SchemaValidator(source, Dialect.V9_ENTRY)
-        put_hook(ctx, hook)
+    put_hook(ctx, Hook(KIND, name, pattern, CHECK, V10_HEADER + source))
     return OK
 
 

@@ -17,6 +17,7 @@ from typing import ClassVar, Final, Self, TypeVar
 from xxhash import xxh3_64
 
 from raftkv.errors import CommandError
+from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 
 
@@ -242,7 +243,12 @@ def reclaim(keyspace: Keyspace, wanted: int) -> None:
 
 def sharding_veto(keyspace: Keyspace) -> str | None:
     """Return the first :meth:`Extension.sharding_veto`, if there is one."""
-    return next(filter(None, (extension.sharding_veto() for extension in extensions_of(keyspace))), None)
+    return next(filter(None, (_veto_of(keyspace, extension) for extension in extensions_of(keyspace))), None)
+
+
+@versioned
+def _veto_of(_keyspace: Keyspace, extension: Extension) -> str | None:
+    return extension.sharding_veto()
 
 
 def check_may_shard(veto: str | None) -> None:

@@ -15,7 +15,7 @@ from raftkv.store.library import Library
 from raftkv.store.value_types.expiring_hashes import EXPIRING_HASH
 from raftkv.store.value_types.registry import value_type_of
 from raftkv.util.databases import DATABASES, DATABASES_MAX
-from raftkv.versions import V1, V10
+from raftkv.versions import DATABASE_CLAIMS, V1
 
 __all__ = ["DATABASES", "DATABASES_MAX", "EVERY_KEY", "Database", "Keyspace", "type_name"]
 
@@ -108,7 +108,7 @@ class Keyspace(KeyspaceContext):
 
     def track_use(self) -> None:
         """Update :attr:`use`, after databases have changed their numbers or stopped being branches."""
-        if self.cluster_version >= V10:
+        if self.cluster_version in DATABASE_CLAIMS:
             self.use.track()
 
     def filter_keys(

@@ -9,11 +9,9 @@ from __future__ import annotations
 from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, Struct, UnsetType
-from msgspec.structs import replace
 
 from raftkv.store.keyspace import DATABASES_MAX
 from raftkv.store.slots import SLOTS
-from raftkv.versions import V10
 
 SHARDS_MAX: Final = 1024
 """Shard numbers are below this limit. They are never reused."""
@@ -79,12 +77,6 @@ class Directory(Struct, frozen=True):
     def is_busy(self) -> bool:
         """Whether a plan is in progress or a shard is joining."""
         return bool(self.plan) or any(shard.state == "joining" for shard in self.shards)
-
-    def as_of(self, version: int) -> Directory:
-        """Return what a shard at cluster version ``version`` stores. Shard 0 may have been upgraded before it."""
-        if version >= V10:
-            return self
-        return replace(self, shards=tuple(replace(shard, incarnation=UNSET) for shard in self.shards))
 
     def shard(self, number: int) -> Shard | None:
         """Return the shard with this number, if there is one."""

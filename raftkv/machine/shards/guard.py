@@ -25,8 +25,8 @@ from raftkv.commands.slots import (
 from raftkv.errors import CommandError
 from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.shards.locks import Locks, claim_of
+from raftkv.rules import versioned
 from raftkv.store.slots import FOREIGN, LOCKED, OWNED, key_slot
-from raftkv.versions import V10
 
 
 class SlotError(CommandError):
@@ -117,11 +117,12 @@ class SlotGuard:
                 context.refused_slots.add(slot)
                 raise SlotError(slot)
 
+    @versioned
     def _check_several_slots(self, context: Context, keys: Sequence[bytes]) -> None:
         """Accept several slots only from the start of a plan until the only shard gives up its first slot. Commands that
         were sent while the cluster was unsharded are still arriving then.
         """
-        if context.version < V10 or not context.keyspace.rebalancing or FOREIGN in self._states:
+        if not context.keyspace.rebalancing or FOREIGN in self._states:
             raise CrossSlotError
         for slot in map(key_slot, keys):
             if self._states[slot] != OWNED:

@@ -34,11 +34,11 @@ from raftkv.machine.shards.transfer import (
 )
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import check_may_shard, extensions_of
-from raftkv.store.keyspace import DATABASES, Keyspace
+from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
-from raftkv.versions import V10
 
 NOT_STAGED: Final = "are not staged here"
 _EPOCH_MAX: Final = (1 << 62) - 1
@@ -169,15 +169,16 @@ class ShardState:
         order = orders.decode_order(args[0] if len(args) == 1 else b"")
         if self.number is None and not isinstance(order, orders.Enlist):
             raise CommandError("this cluster is not a shard")
-        eventual = order.directory.eventual if isinstance(order, orders.Enlist | orders.SetDirectory) else ()
-        if context.version < V10 and max(eventual, default=0) >= DATABASES:
-            raise CommandError("more than 16 databases need cluster version 10 on every shard; upgrade this shard")
+        return self._apply_order(context, order)
+
+    @versioned
+    def _apply_order(self, context: Context, order: orders.Order) -> Reply:
         result = context.index
         match order:
             case orders.Enlist():
-                self._enlist(context.keyspace, replace(order, directory=order.directory.as_of(context.version)))
+                self._enlist(context.keyspace, order)
             case orders.SetDirectory():
-                result = result if self._set_directory(order.directory.as_of(context.version)) else 0
+                result = result if self._set_directory(order.directory) else 0
             case orders.Learn():
                 self.map.merge(order.ranges, keep=self.number)
             case orders.Freeze():

@@ -40,6 +40,7 @@ from raftkv.machine.watches import Watches
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.protocol.sizes import exceeds
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN
@@ -146,9 +147,13 @@ class TransactionState:
         return first is not None
 
     # ------------------------------------------------------------ orders
+    @versioned
+    def _can_take_part(self, _context: Context) -> bool:
+        return self._host.shards.number is not None
+
     def apply(self, context: Context, args: Argv) -> Reply:
         order = orders.decode_order(args[0] if len(args) == 1 else b"")
-        if self._host.shards.number is None or context.version < V10:
+        if not self._can_take_part(context):
             raise CommandError("a transaction across slots needs a shard of cluster version 10; upgrade this shard")
         match order:
             case orders.Prepare():

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from raftkv.commands.registry import TABLE
 from raftkv.errors import ApplyFailedError, CommandError, InvariantError
+from raftkv.legacy.version3.machine import KEYS_BEFORE_V4
 from raftkv.machine.batch import (
     DIGEST,
     OPEN,
@@ -23,7 +24,6 @@ from raftkv.machine.batch import (
     encode_group,
     header,
 )
-from raftkv.machine.expiry import KEYS_BEFORE_V4
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.results import PerRequestResults
 from raftkv.protocol.encoder import encode, encode_commands, encode_many

@@ -1,0 +1,31 @@
+"""The state machine before search indexes, when an index was built within the entry that defined it."""
+
+from __future__ import annotations
+
+from itertools import chain
+
+from raftkv.commands.registry import Context
+from raftkv.errors import CommandError
+from raftkv.indexes.definitions import Definition
+from raftkv.legacy import amends, replaces
+from raftkv.machine import growth
+from raftkv.machine.catalog import Catalog, Copy
+from raftkv.rules import Rule
+from raftkv.store.index_builds import document_bytes, finish_builds
+from raftkv.store.keyspace import Database
+
+
+@amends(Catalog._copy)
+def _copy(newer: Rule, catalog: Catalog, context: Context, order: Copy) -> None:
+    indexes = order.indexes or []
+    if not all(isinstance(item, Definition) for item in chain(*indexes)):
+        raise CommandError("search indexes need cluster version 8 on every shard; upgrade the nodes of this shard")
+    newer(catalog, context, order)
+    for database in context.keyspace.databases[: len(indexes)]:
+        finish_builds(database)
+
+
+@replaces(growth._index_bytes)
+def _index_bytes(_context: Context, database: Database, keys: list[bytes]) -> int:
+    finish_builds(database)  # an older entry can follow a newer one, and counts the real size
+    return document_bytes(database, keys)
