@@ -1,1 +1,0 @@
-"""The rules that cluster version 3 replaced."""
