@@ -44,7 +44,7 @@ from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN
-from raftkv.versions import LATEST, V10, V11
+from raftkv.versions import LATEST, V10
 
 REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most that the replies of one part may take, as every replica encodes and keeps them."""
@@ -466,8 +466,9 @@ class TransactionState:
         self._notify()
 
 
-def _add_to_sum(context: Context, sums: dict[int, IdSum], shard: int, transaction: TransactionId) -> None:
-    if context.version >= V11 and is_marked(transaction):
+@versioned
+def _add_to_sum(_context: Context, sums: dict[int, IdSum], shard: int, transaction: TransactionId) -> None:
+    if is_marked(transaction):
         sums[shard] = sums.get(shard, EMPTY_SUM).plus(transaction)
 
 

@@ -11,6 +11,8 @@ from raftkv.machine.catalog import CacheScript, Run, catalog_group
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.shards.directory import Directory, Shard, Transfer
 from raftkv.machine.shards.orders import Enlist, SetDirectory, order_group
+from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Prepare, TransactionId, transaction_group
+from raftkv.machine.shards.transaction_sums import marked
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.jobs import JobLimits
 from raftkv.store.rdb.footer import with_footer
@@ -382,3 +384,15 @@ def other_shard(log):
             log.version = version
             log.add(*map(catalog_group, home.applied()[0].catalog.content().orders_after(None)))
             log.add(order_group(SetDirectory(Directory(2, SHARDS, eventual=(16,)))))
+
+
+@scenario(10)
+def transactions_across_shards(log):
+    log.add(order_group(Enlist(0, Directory(1, SHARDS))))
+    first, second = (marked(TransactionId(b"origin-1", number, log.now_ms)) for number in (1, 2))
+    part = Part(0, [words("MSET a 1 b 2")])
+    for version in (9, log.version):
+        log.version = version
+        log.add(transaction_group(Prepare(first, 0, part, 2, 1, 1000, revision=1)))
+        log.run("INCR a")
+        log.add(*map(transaction_group, (Commit(first), Decide(second, 0, part, 2, (1,), b"", revision=1))))
