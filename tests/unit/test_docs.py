@@ -24,7 +24,7 @@ SOURCES: Final = [
     *(f"/{path.name}" for path in ROOT.glob("*.*")),
     *(
         f"/{path.relative_to(ROOT).as_posix()}"
-        for folder in ("raftkv", "persistence", "chaos", "tests", "benchmarks", "examples")
+        for folder in ("raftkv", "persistence", "chaos", "tests", "benchmarks", "examples", "release")
         for path in (ROOT / folder).rglob("*.*")
     ),
 ]
