@@ -90,7 +90,6 @@ def _trust_page_cache(self: Tail, segment: Segment) -> int:
 def _retire_unsynced(self: Any) -> None:
     while len(self.segments) > 1 and self.segments[0].number < self.state.first_segment:
         self._spares.retire(self.segments.pop(0).file)
-    self._deletable = False
 
 
 def _write_and_retire(self: Any, items: Any, *, sync: bool) -> None:
