@@ -50,6 +50,8 @@ LUA_LOCKS: Final = since(V2)
 """The lock scripts of redis-py run in Lua, even in a cluster that once ran them in Python."""
 MAXMEMORY: Final = since(V3)
 """The leader logs evictions."""
+PUT_BACK_ON_FULL_DISK: Final = since(V3)
+"""An undelivered element returns to its key during a NOSPACE alarm. Before, it was lost."""
 MEMBER_CALLS: Final = since(V3)
 """A member can be asked to enforce an ACL change, and to drain its eventual writes."""
 GROWTH_CEILING: Final = since(V4)
@@ -81,7 +83,7 @@ EXTENSIONS: Final = since(V9)
 INCARNATIONS: Final = since(V10)
 """The configuration and the shard directory hold incarnation IDs."""
 AUTOPILOT: Final = since(V10)
-"""Desired members and restart permits."""
+"""Desired members, restart permits and the setting ``shard_only``."""
 PLACEMENT: Final = since(V10)
 """Members measure round trips, report their zone and progress, and confirm the reads of followers."""
 DATABASE_CLAIMS: Final = since(V10)
@@ -100,6 +102,8 @@ CROSS_SHARD: Final = since(V10)
 """Transactions, scripts, history, search and the proxy's sessions span shards."""
 TIMELINES: Final = since(V11)
 """Leaders commit epochs, so that archives and backups can tell histories apart."""
+TRANSACTION_SUMS: Final = since(V11)
+"""Shards sum the IDs of their transactions, to notice equal losses."""
 RESTRICTED_VOTES: Final = since(V11)
 """A member that may have lost entries restricts its vote."""
 HEALTH_PERMITS: Final = since(V11)

@@ -67,7 +67,7 @@ from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import DATABASES_MAX, Keyspace, type_name
 from raftkv.store.slots import key_slot
-from raftkv.versions import EXACTLY_ONCE_POPS, TIMED_WAKEUPS
+from raftkv.versions import EXACTLY_ONCE_POPS, PUT_BACK_ON_FULL_DISK, TIMED_WAKEUPS
 
 ASK: Final = b"ASK"
 TRY: Final = b"TRY"
@@ -460,7 +460,7 @@ class BlockedClients:
         before, context.db_index = context.db_index, database
         context.is_undo = True
         full, context.out_of_memory = context.out_of_memory, False  # an element must not be lost for lack of memory,
-        refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
+        refusal = self._runner.refusal if context.version in PUT_BACK_ON_FULL_DISK else None  # or of disk
         if refusal is not None:
             self._runner.set_refusal(None)
         is_undone, refused, context.refused_slots = True, context.refused_slots, set()

@@ -11,9 +11,8 @@ from raftkv.operator import traffic, volumes
 from raftkv.operator.observation import Observation, Shard, is_deleted
 from raftkv.operator.record import ShardRecord
 from raftkv.operator.steps import Progress, SetMembers
+from raftkv.versions import AUTOPILOT
 
-AUTOPILOT_VERSION: Final = 10
-"""The cluster version that has autopilot, and whose releases know the setting shard_only."""
 REMOVED: Final = "this node was removed"
 """How the reason begins for which a removed member halts."""
 
@@ -35,10 +34,10 @@ def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Prog
         progress.events.append(f"{name} is founded as {record.cluster_id}; from now on, empty pods only join")
     record = replace(record, phase="running", voters=_voters(shard, state, record))
     wanted = shard.names.members(replicas)
-    if state.cluster_version < AUTOPILOT_VERSION:
+    if state.cluster_version not in AUTOPILOT:
         if set(state.voters) != set(wanted):
             progress.waiting.append(
-                f"{name} needs cluster version {AUTOPILOT_VERSION} to change its members, and has "
+                f"{name} needs cluster version {AUTOPILOT.start} to change its members, and has "
                 f"{state.cluster_version}; upgrade spec.image"
             )
         return record

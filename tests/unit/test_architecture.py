@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 
 import pytest
 
+from raftkv import versions
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 PYTHON_ROOTS: Final = ("raftkv", "persistence", "chaos", "tests", "benchmarks", "examples", "release")
 
@@ -140,6 +142,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
     ),
     "chaos": ("chaos", "raftkv.cli", "tests", "benchmarks"),
     "raftkv.cli": ("raftkv.cli", "raftkv.__main__", "tests"),
+    "raftkv.legacy": ("raftkv.legacy", "raftkv.server.proxy.spanning", "tests"),  # the proxy merges for old shards
     "tests": ("tests",),
     "benchmarks": ("benchmarks", "tests"),
     "jsonpath": ("raftkv.documents.syntax", "tests"),
@@ -172,6 +175,22 @@ IMPURE_MODULES: Final = frozenset(
 )
 """What pure layers may not import: clock, network, randomness and files are passed in. Of ``random`` only the
 class ``Random``, to be seeded from the log."""
+
+KNOW_VERSIONS: Final = (
+    "raftkv.versions",
+    "raftkv.legacy",
+    "raftkv.machine.snapshot",
+    "raftkv.consensus.transport.handshake",
+    "raftkv.server.disk.logged_version",
+    "raftkv.server.writes.cluster_version",
+)
+"""What may compare a cluster version with a number: the old rules, the format readers and the code that raises it."""
+_COMPARES: Final = r" (?:[<>]=?|[=!]=) "
+VERSION_COMPARISON: Final = re.compile(
+    rf"{_COMPARES}V\d+\b|\bV\d+{_COMPARES}|\bsince\(V?\d|(?:cluster_|ctx\.|context\.)version{_COMPARES}\d"
+)
+FILES_WITH_CAPABILITIES_MAX: Final = 46
+"""How many other files may ask for a capability. Only ever lower it."""
 
 _MACHINE_ROOTS: Final = ("wo" + "rk", "ro" + "ot", r"home/\w+", "Us" + "ers", "tmp" + "/v")
 MACHINE_PATH: Final = re.compile(rf"(?<![\w./-])/(?:{'|'.join(_MACHINE_ROOTS)})/[\w.]")
@@ -304,7 +323,18 @@ def stale_secrets(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{number}: the settings hold a secret's value from startup; use access.secrets"
 
 
-RULES: Final[tuple[Rule, ...]] = (layers, server_layers, owners, purity, paths, reasons, stale_secrets)
+def is_current_code(source: Source) -> bool:
+    return within(source.module, "raftkv") and not any(within(source.module, name) for name in KNOW_VERSIONS)
+
+
+def version_numbers(source: Source) -> Iterator[str]:
+    if is_current_code(source):
+        for number, line in enumerate(source.text.splitlines(), 1):
+            if ("V" in line or "version" in line) and VERSION_COMPARISON.search(line):
+                yield f"{source.path}:{number}: move the old rule to raftkv.legacy, or ask for a named capability"
+
+
+RULES: Final = (layers, server_layers, owners, purity, paths, reasons, stale_secrets, version_numbers)
 
 
 @cache
@@ -326,6 +356,14 @@ def test_no_file_breaks_the_rule(rule: Rule):
     assert len(sources) > 10
     violations = [violation for source in sources for violation in rule(source)]
     assert not violations, "\n" + "\n".join(violations)
+
+
+def test_few_files_ask_for_capabilities_and_each_one_is_used():
+    capabilities = {f"raftkv.versions.{name}" for name, value in vars(versions).items() if isinstance(value, range)}
+    asked = {source: capabilities.intersection(name for _, name in imports(source)) for source in python_files()}
+    assert set().union(*asked.values()) == capabilities
+    asking = [source.path for source, names in asked.items() if names and is_current_code(source)]
+    assert len(asking) <= FILES_WITH_CAPABILITIES_MAX, asking
 
 
 def test_every_part_of_raftkv_has_a_row():
@@ -405,6 +443,9 @@ INJECTED: Final[list[tuple[Rule, str, str, str]]] = [
     (purity, "raftkv/commands/x.py", "import time", "imports time"),
     (purity, "raftkv/machine/x.py", "from random import randrange", "imports random.randrange"),
     (paths, "raftkv/x.py", "x = '/ro" + "ot/data'", "x.py:1: a path of one machine"),
+    (version_numbers, "raftkv/commands/x.py", "new = ctx.version >= V10", "ask for a named capability"),
+    (version_numbers, "raftkv/server/x.py", "old = machine.cluster_version < 10", "ask for a named capability"),
+    (owners, "raftkv/server/x.py", "from raftkv.legacy import version9", "raftkv.legacy.version9 is imported in"),
     (stale_secrets, "raftkv/server/x.py", "key = node.settings.peer_secret", "use access.secrets"),
     (reasons, "raftkv/x.py", "x = 1  # no" + "qa", "x.py:1: a lint exception"),
     (reasons, "raftkv/x.py", "x = 1  # no" + "qa: S311", "x.py:1: a lint exception"),

@@ -22,7 +22,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.util.paths import exists
-from raftkv.versions import V1
+from raftkv.versions import LUA_LOCKS
 
 MARKER: Final = "from-version-1"
 """The name of the empty file in the data directory whose presence records that the flag is set."""
@@ -57,7 +57,7 @@ class Lineage(Component):
             return
         # Only an old voter counts, because a learner cannot have written the log. A joining node knows no voters yet,
         # so it counts any old peer.
-        if info.from_version_1 or (info.version == V1 and (peer in voters or not voters)):
+        if info.from_version_1 or (0 < info.version < LUA_LOCKS.start and (peer in voters or not voters)):
             self._machine.native_locks = links.from_version_1 = True
             try:
                 write_file(self._directory, MARKER, b"", OsFiles())

@@ -47,7 +47,7 @@ from raftkv.server.shards.transactions.replies import assemble, constant_layout
 from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.view import ClusterView
 from raftkv.store.slots import key_slot
-from raftkv.versions import V11
+from raftkv.versions import TRANSACTION_SUMS
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
 WORD_BYTES: Final = 100
@@ -214,7 +214,7 @@ class TransactionCoordinator:
         attempt.decider = decider = max(parts) if fixed is None else fixed
         if decider not in parts and transaction.session is not None:
             raise SlotError(min(claim_of_part(self._replica.machine.keyspace, parts[max(parts)]).slots, default=0))
-        if all(self._view.cluster_version(shard) >= V11 for shard in (decider, *parts)):
+        if all(self._view.cluster_version(shard) in TRANSACTION_SUMS for shard in (decider, *parts)):
             attempt.id = marked(attempt.id)
         if plan.only_reads and fixed is None and not (plan.queries or transaction.watches):
             attempt.read = {}
