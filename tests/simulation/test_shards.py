@@ -46,7 +46,9 @@ BUGS = {
 
 
 def two_shards(profile: str = "calm") -> Simulator:
-    simulate = partial(simulate_shards, shards=2, transactions=False)  # they would only slow down the moves
+    simulate = partial(
+        simulate_shards, shards=2, transactions=False, proxies=False
+    )  # they would only slow down the moves
     return Simulator(replace(PROFILES[profile], storm_s=STORM_S), range(1, 134), 1, simulate)
 
 
@@ -71,6 +73,7 @@ def test_slots_migrate_and_transactions_commit_amid_faults(profile, nodes, shard
     assert result.guards["catalog_changes"]
     assert result.guards["decided_in_round_1"]
     assert result.guards["decided_in_round_2"]
+    assert result.guards["proxied_replies"]
     assert result.faults
     assert result.acknowledged > 50
 

@@ -139,10 +139,7 @@ class Connection:
 
     def _context(self) -> ServerContext:
         """Return as much of a server as RAFT.SLOTS uses."""
-        control = self.node.control
-        shards = SimpleNamespace(control=control, ranges=control.view.ranges)
-        node = SimpleNamespace(machine=self.node.machine, shards=shards)
-        return cast("ServerContext", SimpleNamespace(node=node, client=SimpleNamespace(db=self._database)))
+        return cast("ServerContext", SimpleNamespace(node=self.node, client=SimpleNamespace(db=self._database)))
 
     def _watched(self, keys: Argv, reply: _Reply, index: bytes) -> bool:
         if not index.startswith(b":"):

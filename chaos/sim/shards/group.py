@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from random import Random
 from typing import Any, Final, Protocol, cast
 
 from chaos.sim.checkers.invariants import InvariantChecker
+from chaos.sim.cluster.event_loop import VirtualLoop
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.node import Done, Node
 from chaos.sim.cluster.sim_cluster import Timeline
@@ -20,14 +21,14 @@ from chaos.sim.shards.transactions.checkers import Atomicity
 from chaos.sim.shards.tunnels import Tunnels
 from chaos.sim.simulation import Simulation
 from persistence.directory import DataDirectory
+from raftkv.config import Settings
 from raftkv.consensus.outcomes import Cause
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import ORDER, Group, commands_in, encode_group
-from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS, decode_order
 from raftkv.server.catalog import CatalogControl
 from raftkv.server.connections import Redirector
-from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl, Steps, Task
+from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl, Shards, Steps, Task
 from raftkv.server.telemetry import Metrics
 
 STEP_S: Final = 0.1
@@ -35,6 +36,13 @@ RETRY_S: Final = 0.02
 """The delay before an order that no leader accepted is submitted again."""
 UNCONFIRMED_SHARE: Final = 0.08
 """The share of orders that fail with an unknown outcome as soon as they are sent, as when a connection breaks."""
+SESSION_TTL_S: Final = 2
+"""Scaled down, so that proxies renew their sessions, and lose some."""
+
+
+@cache
+def _settings(request_s: float) -> Settings:
+    return Settings(request_timeout_ms=round(1000 * request_s), session_ttl_s=SESSION_TTL_S)
 
 
 def client_address(node_id: str) -> str:
@@ -55,6 +63,7 @@ class Surroundings(Protocol):
     """The number of shards."""
 
     def inject(self, group: ShardGroup, kind: str, rng: Random) -> InjectedFault | None: ...
+    def on_boot(self, node: ShardNode) -> None: ...
 
 
 class _TracedLog:
@@ -81,7 +90,10 @@ class ShardNode(SimMember):
         self.group = group
         self.cluster_id = group.cluster_id
         self.connection_ids = count(1)
+        self.settings = _settings(self.timing.request_s)
+        self.loop: VirtualLoop
         self.control: ShardControl
+        self.shards: Shards
         self.catalog: CatalogControl
         self.redirector: Redirector
         self._last_task: tuple[Task, Done]
@@ -90,16 +102,9 @@ class ShardNode(SimMember):
     def is_serving(self) -> bool:
         return self.up and not self.replica.core.halted and self.is_member
 
-    def owner(self, slot: int) -> int:
-        """Return the shard to which this node would redirect a client."""
-        return self.control.view.owner(slot)
-
-    def client_address(self, shard: int) -> str:
-        """Return the client address of a shard's leader, or else of another member. It is empty if none is known."""
-        return next((member.client_address for member in self.control.view.members(shard)), "")
-
-    def take_turn(self, claim: Claim, run: Callable[[], None]) -> None:
-        self.control.turns.take(claim, run)
+    @property
+    def reaches_all_peers(self) -> bool:
+        return all(self.group.network.reaches(self.id, peer) for peer in self.group.ids if peer != self.id)
 
     def start_task(self, steps: Callable[[], Steps[Any]], done: Done) -> None:
         """Run a coroutine for a client. If the node crashes first, ``done`` gets an unknown outcome."""
@@ -137,9 +142,11 @@ class ShardNode(SimMember):
             )
         )
         self.catalog = CatalogControl(self.control, lambda done: done(None, None))  # no node has connections to close
+        self.loop = VirtualLoop(self._while_alive(self.later), self.monotonic)
+        self.shards = Shards(self.control, self.settings, self.loop)
         call_soon = partial(self.later, 0.0)
-        self.redirector = Redirector(self.machine, self, self.read_barrier, self.monotonic, call_soon, Metrics())
-        self.redirector._request_s = self.timing.request_s
+        self.redirector = Redirector(self.machine, self.shards, self.read_barrier, self.monotonic, call_soon, Metrics())
+        self.redirector.apply_settings(self.settings)
         others = self.replica.on_leader_change
 
         def on_leader_change(*args: Any) -> None:
@@ -149,6 +156,7 @@ class ShardNode(SimMember):
 
         self.replica.on_leader_change = on_leader_change
         self.later(STEP_S * self.rng.random(), self._step)
+        self.group.on_boot(self)
 
     def _while_alive(self, act: Callable[..., None]) -> Callable[..., None]:
         """Bind an action to this process. After a crash, Python still runs the ``finally`` blocks of its coroutines."""
@@ -258,7 +266,7 @@ class ShardGroup(Simulation):
         self._surroundings = world
         self._position = position
         self.cluster_id = f"g{position}"
-        self.tunnels, self.atomicity = world.tunnels, world.atomicity
+        self.tunnels, self.atomicity, self.on_boot = world.tunnels, world.atomicity, world.on_boot
         super().__init__(world.seed, profile, nodes, world.only_faults, world.timeline, f"{self.cluster_id}-")
         self.clients.clear()  # the clients of a sharded cluster belong to no shard
 

@@ -28,7 +28,8 @@ from chaos.sim.shards.ballast import ballast_entry, check_ballast
 from chaos.sim.shards.catalog import CatalogClient
 from chaos.sim.shards.checkers import Ownership, check_placement, unfinished_work
 from chaos.sim.shards.faults import SHARD_FAULTS, sharded_profile
-from chaos.sim.shards.group import ShardGroup
+from chaos.sim.shards.group import ShardGroup, ShardNode
+from chaos.sim.shards.proxy.workloads import ProxyWorkloads
 from chaos.sim.shards.transactions.checkers import Atomicity, unfinished_transactions
 from chaos.sim.shards.transactions.workloads import TRANSACTION_SLOTS, TransactionWorkloads, opening_entry
 from chaos.sim.shards.tunnels import Tunnels
@@ -72,8 +73,9 @@ class ShardedSimulation:
         only_faults: frozenset[int] | None = None,
         *,
         transactions: bool = False,
+        proxies: bool = False,
     ) -> None:
-        """With ``transactions``, there are also clients whose keys are in several slots."""
+        """``transactions`` adds clients whose keys are in several slots, and ``proxies`` adds clients of the proxy."""
         self.seed = seed
         self.size = size
         self.only_faults = only_faults
@@ -94,7 +96,13 @@ class ShardedSimulation:
         )
         self.workloads = Workloads(self, has_queue=profile.needs_server_layer)
         self.transactions = TransactionWorkloads(self) if transactions else None
+        self.proxies = ProxyWorkloads(self) if proxies else None
         self.clients = [*self.workloads.clients, *(self.transactions.clients if self.transactions else ())]
+        self.clients += self.proxies.clients if self.proxies else ()
+
+    def on_boot(self, node: ShardNode) -> None:
+        if self.proxies:
+            self.proxies.start_proxy(node)
 
     def note(self, kind: str, where: str, text: str) -> None:
         self.timeline.note(kind, where, text)
@@ -121,6 +129,13 @@ class ShardedSimulation:
     # -- phases
     def run(self) -> None:
         """Run all phases. Raises Violation."""
+        try:
+            self._run_phases()
+        finally:
+            if self.proxies:
+                self.proxies.stop()
+
+    def _run_phases(self) -> None:
         self.start()
         for client in self.clients:
             client.pause(0.05)
@@ -138,6 +153,8 @@ class ShardedSimulation:
         self.workloads.check_final_state()
         if self.transactions:
             self.transactions.check_final_state()
+        if self.proxies:
+            self.proxies.check_final_state()
         if any(group.guards["shard has lost transactions"] for group in self.groups):
             raise Violation("lost transaction", "a shard has reported that another lacks its part")
 
@@ -276,7 +293,10 @@ def simulate_shards(
     *,
     lines: int = 0,
     transactions: bool = True,
+    proxies: bool = True,
 ) -> Result:
     """Run and check one simulation of ``shards`` shards. See :func:`chaos.sim.simulation.simulate`."""
-    make = partial(ShardedSimulation, seed, profile, nodes, shards, only_faults, transactions=transactions)
+    make = partial(
+        ShardedSimulation, seed, profile, nodes, shards, only_faults, transactions=transactions, proxies=proxies
+    )
     return run_checked(make, lines, scaled_down(seed, profile, nodes))

@@ -100,6 +100,10 @@ class Tunnels:
         source.later(timeout_s, end, None, UnknownOutcomeError(f"{target.node_id} did not respond in time"))
         self._transmit(source, node, data, partial(node.serve, data, respond), order)
 
+    def reaches(self, source: TunnelEnd, target: TunnelEnd) -> bool:
+        """Return whether a message can leave ``source`` for the shard of ``target``."""
+        return not (source.id in self.isolated or (self.is_faulty and self.cuts[source.cluster_id, target.cluster_id]))
+
     def delays_s(self) -> list[float]:
         """Return the delay of each copy of a message that arrives."""
         rng, latency_s = self._rng, self._latency_s()
@@ -128,7 +132,7 @@ class Tunnels:
             self._timeline.trace.note(self._scheduler.now, f"from {source.id}", target.id, f"{len(data)} bytes")
             deliver()
 
-        if source.id in self.isolated or (self.is_faulty and self.cuts[source.cluster_id, target.cluster_id]):
+        if not self.reaches(source, target):
             return
         held_s = self.on_step(source, f"sends {step}", can_wait=True) if step else 0.0
         for delay_s in self.delays_s()[: 1 if step == Decide.__name__ else None]:

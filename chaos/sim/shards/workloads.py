@@ -363,8 +363,7 @@ class Consumer(ShardClient):
     def _on_reply(self, reply: Any) -> None:
         if isinstance(reply, list):
             node = self.client.node
-            is_connected = all(node.group.network.reaches(node.id, peer) for peer in node.group.ids if peer != node.id)
-            self._jobs.record_delivery(reply[1], Delivery(self.name, node, node.incarnation, is_connected))
+            self._jobs.record_delivery(reply[1], Delivery(self.name, node, node.incarnation, node.reaches_all_peers))
         self.pause(0.03)
 
 

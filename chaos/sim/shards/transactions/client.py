@@ -36,7 +36,7 @@ def keys_of(transaction: Transaction) -> list[bytes]:
     return [key for argv in transaction.commands for key in slot_keys(data_command(argv), argv)]
 
 
-def _is_transient(error: RaftKVError) -> bool:
+def is_transient(error: RaftKVError) -> bool:
     return error.code in TRANSIENT or (error.code == "EXECABORT" and "NOSPACE" in error.message)
 
 
@@ -99,7 +99,7 @@ class TransactionClient(ShardClient):
     def _attempt(self, transaction: Transaction, node: ShardNode | None, done: Finish) -> None:
         def on_reply(encoded: bytes | None, error: RaftKVError | None) -> None:
             (reply,) = ReplyParser().feed(encoded or b"") if error is None else (error,)
-            if isinstance(reply, RaftKVError) and _is_transient(reply):
+            if isinstance(reply, RaftKVError) and is_transient(reply):
                 is_stored = error is None and transaction.session is not None
                 reply = reply if is_stored else REFUSED if reply.definite else UNKNOWN
             elif error is not None and not error.definite:
@@ -140,7 +140,7 @@ class TransactionClient(ShardClient):
             anew()
 
         def on_reply(reply: Any) -> None:
-            if isinstance(reply, RaftKVError) and (reply.code == "WRONGSHARD" or _is_transient(reply)):
+            if isinstance(reply, RaftKVError) and (reply.code == "WRONGSHARD" or is_transient(reply)):
                 anew()
             else:
                 done(reply)
