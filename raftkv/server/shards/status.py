@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Any, TypeAlias
 
 from msgspec.structs import asdict, replace
@@ -14,7 +14,6 @@ from raftkv.health import UNAVAILABLE, Health
 from raftkv.machine.shards.directory import Directory
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.state import Move
-from raftkv.routing.members import Suspects
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.messages import Description, ShardReport
 from raftkv.server.shards.replica import Replica
@@ -26,7 +25,7 @@ Json: TypeAlias = dict[str, Any]
 
 
 async def cluster_status(
-    replica: Replica, view: ClusterView, gossip: Gossip, unreachable: Suspects, own_health: Callable[[], Health]
+    replica: Replica, view: ClusterView, gossip: Gossip, unreachable: Container[str], own_health: Callable[[], Health]
 ) -> Json:
     """``unreachable`` is the set in which calls record the nodes that did not answer."""
     if replica.state.number is None:
@@ -79,7 +78,7 @@ def _status(
 
 
 def _shard(
-    shard: ShardView, ranges: list[SlotRange], answer: Description | RaftKVError | None, unreachable: Suspects
+    shard: ShardView, ranges: list[SlotRange], answer: Description | RaftKVError | None, unreachable: Container[str]
 ) -> Json:
     description = answer if isinstance(answer, Description) else None
     if isinstance(answer, RaftKVError):

@@ -7,7 +7,7 @@ before it has taken the slot. Changes are numbered, so that a node can pass on o
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -16,7 +16,6 @@ from xxhash import xxh3_64_intdigest
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.machine.shards.directory import Directory, Shard, ShardPhase
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
-from raftkv.routing.members import Suspects
 from raftkv.serialization import encode_msgpack
 from raftkv.server.shards.identity import ShardIdentity
 from raftkv.server.shards.messages import Cursor, DirectoryChange, Poll, ShardReport, ShardStatus, Update
@@ -180,7 +179,7 @@ class ClusterView:
             members = tuple(replace(m, reachable=True) if m.node_id == leader else m for m in shard.members)
             self.learn_status(ShardStatus(number, term, leader, members, self.cluster_version(number)))
 
-    def learn_silence(self, number: int, unreachable: Suspects) -> None:
+    def learn_silence(self, number: int, unreachable: Container[str]) -> None:
         """Record that no leader of another shard answers."""
         known, shard = self._statuses.get(number), self.shard(number)
         if shard is not None:
