@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import gc
 import os
+from functools import cache
 from typing import Any
 
 import pytest
+import typer.main
+import typer.testing
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
@@ -34,6 +37,9 @@ YOUNG_OBJECTS = 50_000
 # `make soak` draws new examples. A test takes its defaults when it is imported, possibly by a test of another folder.
 settings.register_profile("all", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not SOAKING)
 settings.load_profile("all")
+
+# Typer builds the parsers of all commands at every call, which takes longer than most tests of the command line.
+typer.main.get_command = typer.testing._get_command = cache(typer.main.get_command)
 
 
 class ByCost(LoadScopeScheduling):
