@@ -28,7 +28,8 @@ SCALE ?= 1
 # Without bytecode caches, every test worker and subprocess compiles its imports again.
 unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run test test-extended test-docker test-kubernetes check lint types unit docs dist image bench soak sanitize frameworks fuzz \
-  lock newest lowest pythons clean quick-tests extended-tests collect setup system-packages docker-dependencies
+  lock newest lowest pythons clean quick-tests extended-tests collect setup system-packages docker-dependencies downloads programs \
+  test-all other-builds short-tests short-sanitize short-without-c short-image-python
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{sub("%", "PART", $$1); printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -43,10 +44,40 @@ beside = $(MAKE) --no-print-directory $(1) & first=$$!; $(MAKE) --no-print-direc
 test: $(TOOLS) ## run lint, type checks and the quick tests on WORKERS=2 cores; needs no root
 	@+$(call beside,lint types,quick-tests)
 
-# The Docker tests mostly wait, so other work runs beside them.
 test-extended: setup ## install Debian packages (as root or with sudo), build the manual, and run the other tests
-	@+$(call beside,docs collect,test-docker)
+	@+$(call beside,docs collect,other-builds)
 	@$(MAKE) --no-print-directory extended-tests
+
+# The same work as the two targets above, but the type checks use the time in which the Docker tests wait.
+test-all: setup ## run test and test-extended, as CI does
+	@+$(call beside,lint types docs collect,other-builds)
+	@$(MAKE) --no-print-directory quick-tests extended-tests
+
+# Each side takes its ports from its own half (tests/ports.py).
+half = PYTEST_XDIST_WORKER=gw$(1) PYTEST_XDIST_WORKER_COUNT=2
+
+other-builds:
+	@+$(call beside,$(call half,0) test-docker,$(call half,1) short-sanitize short-image-python short-without-c)
+
+# One pass from the socket to the disk: the protocol, connections, released logs, and real nodes that crash and catch up.
+SHORT := tests/unit/protocol tests/unit/server/connections tests/compatibility \
+  tests/integration/consensus/test_cluster_processes.py tests/integration/consensus/test_catch_up.py
+
+short-tests: $(TOOLS)
+	@$(BIN)/python -m pytest --timeout 600 -m 'quick and not soak' $(SHORT)
+
+short-sanitize: $(TOOLS)
+	@$(BIN)/python -m tests.sanitize --short
+
+short-without-c:
+	@RAFTKV_FAST_PATH=python $(MAKE) --no-print-directory short-tests
+
+# `make setup` installs this interpreter. The run imports too little for precompiled dependencies to pay.
+IMAGE_PYTHON := build/python/bin/python3
+
+short-image-python:
+	@if [ -z "$$CI" ] && [ ! -x $(IMAGE_PYTHON) ]; then echo "the image's Python is NOT TESTED" >&2; exit; fi; \
+	PIP_COMPILE=0 $(MAKE) --no-print-directory short-tests PYTHON=$(IMAGE_PYTHON) VENV=build/image-python
 
 # Importing only the files that have quick tests saves each worker half a minute. tests/conftest.py sets the marker.
 QUICK = tests/unit tests/compatibility $$(grep -rl --include='test_*.py' mark.quick tests/integration tests/simulation)
@@ -146,7 +177,7 @@ lock: ## upgrade the lock files in requirements/; with UPGRADE= apply only the c
 
 newest: ## run all tests with the newest dependency versions, ignoring the lock file
 	@rm -rf build/newest
-	@$(MAKE) --no-print-directory test test-extended VENV=build/newest LOCK=
+	@$(MAKE) --no-print-directory test-all VENV=build/newest LOCK=
 
 lowest: ## run all tests with the lowest dependency versions that pyproject.toml allows
 	@$(MAKE) --no-print-directory setup quick-tests extended-tests VENV=build/lowest LOCK=requirements/lowest.txt
@@ -179,11 +210,15 @@ types: $(TOOLS)
 unit: $(TOOLS)
 	@$(BIN)/python -m pytest tests/unit
 
-# The two installations each use one core and wait for downloads, so they run side by side.
+# The three installations each use one core and wait for downloads, so they run side by side.
 setup: system-packages ## install everything that the tests need
-	@$(MAKE) --no-print-directory docker-dependencies & docker=$$!; \
-	$(MAKE) --silent --no-print-directory $(TOOLS) && tests/setup/programs.sh; \
-	python=$$?; wait $$docker && exit $$python
+	@+$(call beside,downloads,--silent $(TOOLS))
+
+downloads:
+	@+$(call beside,programs,docker-dependencies)
+
+programs:
+	@tests/setup/programs.sh
 
 # Unless BASE names a base image, this target builds one, which requires root.
 docker-dependencies:
@@ -209,10 +244,11 @@ $(INSTALLED): pyproject.toml release/extension.py $(LOCK) $(shell find raftkv pe
 	@$(BIN)/python -m compileall -q raftkv persistence chaos
 	@touch $@
 
-# Installing the extra through raftkv itself would compile the C extension again.
+# Installing the extra through raftkv itself would compile the C extension again. Most of the tools' modules are never
+# imported, so they are not precompiled.
 $(TOOLS): $(INSTALLED)
 	@echo "installing the development tools into $(VENV)"
 	@$(BIN)/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
 	  print(*project["optional-dependencies"]["dev"], sep="\n")' >$(VENV)/tools.txt
-	@$(INSTALL) --requirement $(VENV)/tools.txt
+	@$(INSTALL) --no-compile --requirement $(VENV)/tools.txt
 	@touch $@
