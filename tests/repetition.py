@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from itertools import product
 from typing import Any
 
 import pytest
@@ -26,6 +27,17 @@ def in_soak(value: object) -> Any:
 def soak_after(count: int, values: Iterable[object]) -> list[Any]:
     """Return test parameters of which CI runs the first ``count``."""
     return [value if place < count else in_soak(value) for place, value in enumerate(values)]
+
+
+def each_once(**parameters: Collection[object]) -> pytest.MarkDecorator:
+    """Parametrize a test with all combinations of these values. CI runs the fewest that contain every value."""
+    sizes = [len(values) for values in parameters.values()]
+    in_ci = {tuple(turn % size for size in sizes) for turn in range(max(sizes))}
+    cases = zip(product(*map(range, sizes)), product(*parameters.values()), strict=True)
+    return pytest.mark.parametrize(
+        list(parameters),
+        [pytest.param(*values, marks=() if places in in_ci else pytest.mark.soak) for places, values in cases],
+    )
 
 
 def for_all(

@@ -19,7 +19,7 @@ from tests.differential.oracles import REDIS_7, Oracle
 from tests.differential.resp import Connection
 from tests.repetition import scaled
 
-SEEDS = {2: range(3), 3: range(3, 6)}
+SEEDS = {2: range(1), 3: range(3, 4)}
 """By protocol: the seeds for CI."""
 TIERED_SEEDS = range(3, 4)
 """Those that also run with every value spilled after every command, as all seeds of ``make soak`` do."""

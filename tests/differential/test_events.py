@@ -24,7 +24,7 @@ EXCLUDED = frozenset({b"SPOP", b"EVALSHA", b"BITFIELD"})
 """Excluded commands: SPOP is random, EVALSHA runs no script here, and Redis emits no event when BITFIELD only extends a
 string.
 """
-SEEDS = (range(3), in_soak(range(3, 3 + scaled(3))))
+SEEDS = (range(1), in_soak(range(1, 3 + scaled(3))))
 PLAIN_STREAMS = replace(
     STREAMS,
     templates=(

@@ -16,7 +16,7 @@ from tests.differential.resp import Connection, WireReply
 from tests.ports import free_layout
 from tests.repetition import scaled
 
-SEEDS = {2: range(1), 3: range(1, 3)}
+SEEDS = {2: range(1), 3: range(1, 2)}
 """By protocol: the seeds for CI."""
 SOAK_SEEDS = range(scaled(6))
 COMMANDS = 400

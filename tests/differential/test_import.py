@@ -427,7 +427,7 @@ def run_random_history(client: redis.Redis, rng: Random) -> None:
             client.bgrewriteaof()
 
 
-@pytest.mark.parametrize("seed", soak_after(3, range(scaled(8))))
+@pytest.mark.parametrize("seed", soak_after(1, range(scaled(8))))
 def test_random_aof_history_imports_as_redis_loads_it(tmp_path: Path, seed: int) -> None:
     """Import the append-only files, with or without an RDB preamble, after many of their keys have expired."""
     rng = Random(seed)

@@ -23,6 +23,7 @@ from tests.differential.groups import STREAMS
 from tests.differential.harness import Subject, as_wire_reply
 from tests.differential.resp import Connection, WireReply
 from tests.differential.test_import import imported, running
+from tests.repetition import soak_after
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
@@ -81,7 +82,7 @@ def describe_in_redis(port: int, keys: tuple[bytes, ...], *, deleted: bool) -> l
     return [contents(plain(item), deleted=deleted) for item in found]
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", soak_after(2, range(8)))
 def test_streams_of_redis_are_imported(tmp_path: Path, seed: int) -> None:
     with running(tmp_path) as client:
         port = client.connection_pool.connection_kwargs["port"]
@@ -94,7 +95,7 @@ def test_streams_of_redis_are_imported(tmp_path: Path, seed: int) -> None:
     assert [describe_local(machine.keyspace, key, deleted=False) for key in KEYS] == expected
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", soak_after(2, range(8)))
 def test_redis_loads_our_streams(tmp_path: Path, seed: int) -> None:
     subject = Subject(3, version=V7)
     for argv in STREAMS.generate(Random(f"files/{seed}"), 600):

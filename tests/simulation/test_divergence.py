@@ -10,7 +10,7 @@ from chaos.sim.variants.divergence import DivergenceSimulation
 from raftkv.consensus.repair import verification
 from raftkv.consensus.repair.verification import CPU_SHARE, INTERVAL_AFTER_FAILURE_S, PERIOD_S, RETRY_S, DigestVerifier
 from raftkv.machine.sessions import Session
-from tests.repetition import in_soak, scaled
+from tests.repetition import in_soak, scaled, soak_after
 from tests.simulation.repair_cluster import Cluster
 
 RARELY = 1_000_000
@@ -210,7 +210,9 @@ def run(seed, profile, nodes=3, *, diverges=True):
 
 
 @pytest.mark.parametrize("always_five", [False, in_soak(value=True)])
-@pytest.mark.parametrize("profile", ["partitions", "unruly", "crashes", "snapshots", "transfers", "storm"])
+@pytest.mark.parametrize(
+    "profile", soak_after(3, ["storm", "crashes", "snapshots", "partitions", "unruly", "transfers"])
+)
 def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profile, always_five):
     results = [run(3 if profile == "crashes" else 1, profile, 3)]  # in most runs a restart cures the replica first
     if always_five or profile in FIVE_NODE_PROFILES:

@@ -58,7 +58,7 @@ def test_each_step_is_bounded_and_the_value_appears_at_once(kind, monkeypatch):
     assert sizes == {20, SIZE}
 
 
-@pytest.mark.parametrize("seed", soak_after(2, range(4)))
+@pytest.mark.parametrize("seed", soak_after(1, [1, 0, 2, 3]))  # seed 0 has no crashes
 @pytest.mark.parametrize("kind", ADD)
 def test_writes_and_faults_during_a_transfer_lose_nothing(kind, seed):
     world, wanted = behind(kind, seed), set(range(SIZE))

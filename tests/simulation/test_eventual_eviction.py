@@ -15,6 +15,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.eventual.eviction import KEYS_PER_STEP, SYNC_S, TAKEOVER_S, Evictor
 from raftkv.server.memory import MemoryBudget
+from tests.repetition import each_once
 from tests.simulation.eventual_single_writer import drain
 from tests.unit.server.test_memory import Node, commands
 
@@ -178,8 +179,7 @@ def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_thre
     assert all(0.75 * LIMIT < budget.used <= LIMIT for budget in caches.budgets.values())
 
 
-@pytest.mark.parametrize("policy", [policy for policy in POLICIES if policy.startswith("volatile")])
-@pytest.mark.parametrize("options", [(), ("EX", 1000)], ids=["lasting", "expiring"])
+@each_once(policy=[policy for policy in POLICIES if policy.startswith("volatile")], options=[(), ("EX", 1000)])
 def test_expired_keys_that_are_kept_for_an_absent_member_are_evicted(policy, options):
     caches = Caches(policy, nodes=2, grace_s=0.2)
     caches.write("n1", "first", 1, "PX", 500)

@@ -9,7 +9,7 @@ import pytest
 from chaos.sim.variants.eventual import DATABASE, EventualSimulation
 from raftkv.eventual.chunks import CHUNKED
 from raftkv.eventual.operations import LIFETIMES
-from tests.repetition import in_soak, scaled
+from tests.repetition import each_once, in_soak, scaled
 
 WRITES = {
     "counter": "INCRBY k {}",
@@ -86,8 +86,7 @@ def assert_everywhere(world, wanted, has_ttl):
 
 
 @pytest.mark.parametrize("limits", [{"drain_batch": 1}, {"drain_threshold": 1}], ids=["operations", "full sync"])
-@pytest.mark.parametrize("kind", WRITES)
-@pytest.mark.parametrize("name", HISTORIES)
+@each_once(name=HISTORIES, kind=WRITES)
 def test_what_remains_after_a_partition(name, kind, limits):
     history, wanted, has_ttl = HISTORIES[name]
     world = EventualSimulation(1, **limits)
@@ -124,7 +123,7 @@ def test_values_that_met_before_the_upgrade_stay_together():
     assert_everywhere(world, 103, has_ttl=True)
 
 
-@pytest.mark.parametrize("seeds", [range(14), in_soak(range(14, 14 + scaled(300)))], ids=str)
+@pytest.mark.parametrize("seeds", [range(7), in_soak(range(7, 14 + scaled(300)))], ids=str)
 def test_a_fixed_window_rate_limiter_counts_the_hits_of_open_windows(seeds):
     for seed in seeds:
         random, write = Random(seed), list(WRITES.values())[seed % len(WRITES)]

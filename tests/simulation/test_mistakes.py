@@ -9,10 +9,11 @@ from chaos.sim.explore.search import run
 from chaos.sim.profiles import PROFILES
 from chaos.sim.variants.mistakes import simulate_mistakes
 from raftkv.errors import ConfigError
+from tests.repetition import in_soak
 from tests.simulation.engines import Simulator, switch_off
 
 
-@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("nodes", [3, in_soak(5)])
 @pytest.mark.parametrize(
     "seeds", [range(1, 7), pytest.param(range(7, 100), marks=pytest.mark.soak)], ids=["few", "many"]
 )

@@ -28,8 +28,8 @@ from tests.simulation.engines import Simulator
 SEEDS = range(1, 21)
 RARE_FAULT_SEEDS = {"decay": (7,), "replacements": (12,)}
 """Seeds to try first, because they inject a fault whose precondition seldom holds in a short run."""
-FIVE_NODE_PROFILES = ("partitions", "unruly", "blackout", "minority", "lease", "members", "storm")
-"""The profiles that ``make test`` runs on five nodes as well as three. ``make soak`` runs all on both."""
+FIVE_NODE_PROFILES = ("minority", "lease", "members", "storm")
+"""The profiles that CI runs on five nodes as well as three. ``make soak`` runs all on both."""
 TARGETS = {
     "snapshots": lambda result: result.installed,
     "transfers": lambda result: result.elections > 3,

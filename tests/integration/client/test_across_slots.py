@@ -16,6 +16,7 @@ from raftkv.client import AsyncRaftKV, AuthError, CrossSlotError, RaftKV, Respon
 from tests.integration.client.lost_replies import LOST, intercept
 from tests.integration.conftest import wait_for_version
 from tests.integration.releases import BEFORE_AUTOPILOT, SUPPORTS
+from tests.repetition import each_once
 
 TRANSFER = "redis.call('DECRBY', KEYS[1], ARGV[1]) return redis.call('INCRBY', KEYS[2], ARGV[1])"
 
@@ -137,8 +138,7 @@ WRITES = {
 }
 
 
-@pytest.mark.parametrize("name", WRITES)
-@pytest.mark.parametrize("moves", [False, True])
+@each_once(moves=[False, True], name=WRITES)
 def test_a_retry_gets_the_reply_that_was_lost(sharded, client, name, moves):
     (write, reply, count), a, b = WRITES[name], sharded.key_in(0, name), sharded.key_in(2, name)
     client.rpush(a, "x", "y")

@@ -18,6 +18,7 @@ from tests.forks import FORKS
 from tests.integration.load_checks import both_paces, check_load
 from tests.integration.releases import BEFORE_AUTOPILOT, BEFORE_TIERING, CURRENT, FIRST, PREVIOUS, SECOND, SUPPORTS
 from tests.integration.web import serving
+from tests.repetition import in_soak
 
 EXTEND = "a4e8783852e6b949f9ef3a97212805108459a890"
 EXTEND_OF_REDIS_PY_8_2 = "f335028e570b0f7f958d558097d9857b8dd9b09b"
@@ -87,7 +88,7 @@ def check_refusals(db, remedy):
     assert db.exists("in-multi", "bits", "s") == 0
 
 
-@pytest.mark.parametrize("release", [SECOND, BEFORE_TIERING, BEFORE_AUTOPILOT, PREVIOUS])
+@pytest.mark.parametrize("release", [SECOND, in_soak(BEFORE_TIERING), BEFORE_AUTOPILOT, PREVIOUS])
 @both_paces
 def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, load_on, client, release):
     cluster = releases.found(make_cluster(start=False), release)

@@ -23,7 +23,7 @@ from tests.differential.resp import NIL_ARRAY, WireReply
 from tests.integration.wire import OK, QUEUED, Wire, resp
 from tests.repetition import in_soak, scaled, soak_after
 
-SEEDS = soak_after(2, range(2 + scaled(4)))
+SEEDS = soak_after(1, range(2 + scaled(4)))
 """Even seeds block on lists and sorted sets, and odd seeds on streams."""
 REPLY_S = 20.0
 ELEMENTS_PER_KILL = 100

@@ -14,6 +14,7 @@ from chaos.cluster import Cluster, wait_until
 from raftkv.server.blocking import LATE_S
 from tests.integration.server.test_blocking import Client
 from tests.integration.wire import OK, PONG, Wire, resp
+from tests.repetition import each_once
 
 
 def popped(item: object) -> tuple[str, list]:
@@ -91,8 +92,7 @@ def test_a_batch_checks_permissions_each_time(shared_cluster: Cluster) -> None:
             admin.do("ACL", "DELUSER", "worker")
 
 
-@pytest.mark.parametrize("connect", [consumer, Client], ids=["batched", "alone"])
-@pytest.mark.parametrize("how", ["reset", "closed", "killed"])
+@each_once(how=["reset", "closed", "killed"], connect=[consumer, Client])
 def test_the_element_of_a_client_that_leaves_during_the_commit_is_put_back(make_cluster, how: str, connect) -> None:
     cluster = make_cluster(election_timeout_ms=3000)
     leader = cluster.leader()

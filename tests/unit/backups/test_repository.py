@@ -22,12 +22,13 @@ from raftkv.machine.lineage import Epoch, Fork, Lineage
 from raftkv.machine.summary import StateSummary
 from raftkv.offline import repository
 from raftkv.offline.checked_json import encode_checked
+from tests.repetition import soak_after
 from tests.unit.backups.stored import Stored, at, restore
 
 GOLDEN = Path(__file__).parents[2] / "golden"
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", soak_after(2, range(8)))
 def test_former_leaders_that_go_on_writing_do_no_harm(tmp_path, seed):
     stored, rng = Stored(tmp_path), Random(seed)
     leaders = [stored.leader()]

@@ -113,7 +113,7 @@ def contents(value):
 
 
 @pytest.mark.parametrize("kind", MODELS)
-@pytest.mark.parametrize("seeds", [range(3), in_soak(range(3, 3 + scaled(60)))], ids=str)
+@pytest.mark.parametrize("seeds", [range(1), in_soak(range(1, 3 + scaled(60)))], ids=str)
 def test_c_and_python_agree_while_growing_and_shrinking(kind, seeds):
     for seed in seeds:
         calls = Calls(seed)

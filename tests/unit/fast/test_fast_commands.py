@@ -55,12 +55,12 @@ def test_each_command_runs_without_falling_back():
 
 
 # ------------------------------------------------------------------ equivalence with the general path
-@pytest.mark.parametrize("seed", soak_after(4, range(scaled(12))))
+@pytest.mark.parametrize("seed", soak_after(2, range(scaled(12))))
 def test_random_commands_match_the_general_path(seed):
     Twins().play(Random(seed), 25)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", soak_after(2, range(6)))
 def test_damaged_pipelines_stop_where_they_are_damaged(seed):
     rng, twins = Random(seed), Twins()
     for _ in range(50):

@@ -19,6 +19,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.store.keyspace import DATABASES
 from raftkv.versions import LATEST, V10
+from tests.repetition import in_soak
 from tests.unit.machine.shard_machines import DIRECTORY, SLOT
 from tests.unit.machine.test_blocked_clients import BlockingHarness, words
 
@@ -65,8 +66,9 @@ def random_rows(rng: Random, choices: list[str]) -> list[tuple[str, int]]:
 
 
 @pytest.mark.parametrize("proto", [2, 3])
-def test_rows_run_like_single_commands_until_one_would_wait(proto: int) -> None:
-    for seed in range(30):
+@pytest.mark.parametrize("seeds", [range(10), in_soak(range(10, 30))], ids=str)
+def test_rows_run_like_single_commands_until_one_would_wait(proto: int, seeds: range) -> None:
+    for seed in seeds:
         stage, model, expected = Stage(), Stage(), Outcome([], {}, [])
         rows = random_rows(Random(seed), [*POPS, *OTHERS])
         for row in (row for row, count in rows for _ in range(count)):

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import tracemalloc
 
-import pytest
-
 from raftkv.commands.registry import Context
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode, encode_commands
+from tests.repetition import each_once
 
 ELEMENTS = [b"%0200d" % number for number in range(1000)]
 REPEATS = 60
@@ -32,8 +31,7 @@ def run_directly(machine, commands):
     return machine.runner.run(Context(machine.keyspace), commands)
 
 
-@pytest.mark.parametrize("read", READS)
-@pytest.mark.parametrize("run", [lambda machine, commands: apply(machine, TXN, commands), run_directly])
+@each_once(read=READS, run=[lambda machine, commands: apply(machine, TXN, commands), run_directly])
 def test_the_replies_share_their_elements(read, run):
     machine, argv = StateMachine(), read.encode().split()
     apply(machine, PLAIN, [READS[read]])

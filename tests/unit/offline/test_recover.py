@@ -29,6 +29,7 @@ from raftkv.consensus.snapshots.manager import NO_OP
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.offline.recover import StoppedNode
 from tests.forks import FORKS
+from tests.repetition import each_once
 from tests.unit.examples import examples
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -536,8 +537,7 @@ def test_power_cut_at_every_file_operation(name):
     assert seen == {f"/{OLD}", f"{NEW}/{OLD}", f"/{NEW}"}
 
 
-@pytest.mark.parametrize("fault", [errno.EIO, errno.ENOSPC])
-@pytest.mark.parametrize("name", SHAPES)
+@each_once(name=SHAPES, fault=[errno.EIO, errno.ENOSPC])
 def test_every_file_operation_may_fail(name, fault):
     shape = SHAPES[name]
     expected = expected_of(shape)
