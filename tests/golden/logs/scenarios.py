@@ -396,3 +396,54 @@ def transactions_across_shards(log):
         log.add(transaction_group(Prepare(first, 0, part, 2, 1, 1000, revision=1)))
         log.run("INCR a")
         log.add(*map(transaction_group, (Commit(first), Decide(second, 0, part, 2, (1,), b"", revision=1))))
+
+
+@scenario(9, costs=True)
+def search_options(log):
+    """Reaches what the search of version 9 shares with today's."""
+    fields = "t TEXT WEIGHT 2 n NUMERIC g TAG INDEXMISSING v VECTOR HNSW 8 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2 M 4"
+    log.pipeline(f"""
+        FT.CREATE i PREFIX 1 d SCHEMA {fields}; FT.CREATE j ON JSON SCHEMA $.t AS t TEXT
+        HSET d1 t 'red dog' n 2 g 'a b,c' v aaaa x y; HSET d2 t dogs n 2 g a v bbbb; HSET d3 t red; HSET d4 n 1 g c
+        HSET d6 n bad; HSET d5 v bad; HPEXPIRE d1 1 FIELDS 1 x; JSON.SET j $ '{{"t":"x","a":[{"1," * 500}true]}}'
+    """)
+    for query in (
+        "red ~dog",
+        "(red|*og*)=>{$weight:3} -dogs",
+        "red=>{$weight:0}",
+        "red=>{$weight:-1}",
+        "red=>{$weight:inf}",
+        "@g:{$blanks}",
+        "@g:{$blanks*}",
+        "@g:{*$end}",
+        "ismissing(@g) | @n!=2",
+        "@v:[VECTOR_RANGE 1 $q]=>{$yield_distance_as:far}",
+        "(@n:[1 2])=>[KNN 2 @v $q EPSILON 0.5]",
+        "@n:{a}",
+        "@g:a",
+        "@t:[1 2]",
+        "*=>[KNN 1 @t $q]",
+    ):
+        log.run(f"FT.SEARCH i '{query}' WITHSCORES DIALECT 2 PARAMS 6 q aaaa blanks ' a ' end ' b '")
+    log.run("""
+        FT.SEARCH i * SORTBY n WITHSORTKEYS; FT.SEARCH i * SORTBY n DESC NOCONTENT; FT.SEARCH i * SORTBY t WITHSORTKEYS
+        FT.SEARCH i red FILTER n 1 2 _PARTIAL; FT.SEARCH j x; FT.SEARCH j x RETURN 1 $.a[-1]; FT.INFO i
+        FT.CREATE skipping SKIPINITIALSCAN SCHEMA t TEXT
+    """)
+    log.pipeline([b"HSET", b"d3", b"x", b"x" * 200_000])
+    log.run(f"FT.SEARCH i red RETURN 900 {repeated('x AS x#', 300)}")  # exceeds the budget
+    log.pipeline(f"HSET d4 {repeated('f# #', 900)}; HPEXPIRE d4 1 FIELDS 900 {repeated('f#', 900)}")
+    log.run("FT.SEARCH i @g:{c}")  # while expired fields await removal
+
+
+@scenario(3)
+def script_values(log):
+    """Reaches what the first interpreter shares with today's."""
+    for code in (
+        "redis.call('RPUSH', 'l', 1, -0.5, 0.1, 1e16, 1e17, -1e17, 2^63, 1/0) return redis.call('LRANGE', 'l', 0, -1)",
+        "return {redis.pcall('ECHO', true), redis.pcall('ECHO', {}), redis.sha1hex('a')}",
+        "return {1.9, -1.9, 2^62, 2^63, -2^63, -2^64, 1/0, -1/0, 0/0}",
+        "local a = {x = true, y = nil, z = 1.5}\nlocal function f()\nreturn redis.call('GET', 'l', a.z) end\nreturn f()",
+        "local function f(n) if n == 0 then return 'tail calls' end return f(n - 1) end return {pcall(f, 30000)}",
+    ):
+        log.run([b"EVAL", code.encode(), b"0"])
