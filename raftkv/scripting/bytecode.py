@@ -123,7 +123,9 @@ class _Function:
         self._head, self.upvalues, self._registers = dump[start : at - 1], dump[at - 4], dump[at - 1]
         (count,) = _INT.unpack_from(dump, at)
         self._code: list[int] = list(struct.unpack_from(f"<{count}I", dump, at + 4))
-        at = self._read_constants(dump, at + 4 + 4 * count)
+        self.opcode_bytes = slice(at + 4, at + 4 + 4 * count, 4)
+        """Selects the first byte of each instruction in ``dump``."""
+        at = self._read_constants(dump, self.opcode_bytes.stop)
         (count,) = _INT.unpack_from(dump, at)
         at += 4
         self._children: list[_Function] = []

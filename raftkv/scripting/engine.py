@@ -130,6 +130,17 @@ def _no_attributes(_value: object, _name: object, _setting: object = None) -> st
     raise AttributeError
 
 
+def new_lua() -> Any:
+    """Return a Lua state from which Python cannot be reached."""
+    return LuaRuntime(
+        encoding=None,
+        register_eval=False,
+        register_builtins=False,
+        unpack_returned_tuples=True,
+        attribute_filter=_no_attributes,
+    )
+
+
 def _sha1(text: bytes) -> bytes:
     return sha1(text).hexdigest().encode()  # noqa: S324 -- Redis identifies scripts by SHA-1; not used for security
 
@@ -138,13 +149,7 @@ class State:
     """A Lua interpreter instance, loaded with the functions that scripts may call."""
 
     def __init__(self, host: dict[bytes, Callable[..., Any]], version: int, limits: Limits, *, private: bool) -> None:
-        lua = LuaRuntime(
-            encoding=None,
-            register_eval=False,
-            register_builtins=False,
-            unpack_returned_tuples=True,
-            attribute_filter=_no_attributes,
-        )
+        lua = new_lua()
         self._prepare(lua)
         self.table = lua.table_from
         services = lua.table_from({**host, b"instrument": instrument, b"sha1": _sha1})

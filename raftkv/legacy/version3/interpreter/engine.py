@@ -16,11 +16,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cache
-from hashlib import sha1
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from lupa.lua51 import LuaError, LuaRuntime
+from lupa.lua51 import LuaError
 
 from raftkv.errors import CommandError
 from raftkv.legacy.version3.interpreter.source import (
@@ -29,21 +28,12 @@ from raftkv.legacy.version3.interpreter.source import (
     meter_concatenation,
     without_tail_calls,
 )
-from raftkv.legacy.version3.interpreter.values import (
-    ENDED,
-    ERROR,
-    LONG_BYTES,
-    OK,
-    ROW,
-    error_reply,
-    error_text,
-    from_lua,
-    to_integer,
-    to_lua,
-)
+from raftkv.legacy.version3.interpreter.values import ENDED, ERROR, OK, ROW, error_reply, error_text, from_lua, to_lua
 from raftkv.protocol.replies import OK as DONE
 from raftkv.protocol.replies import Reply
+from raftkv.scripting.engine import _sha1, new_lua
 from raftkv.scripting.program import AclCheck, Call, Declaration, Log, Program
+from raftkv.scripting.values import command_args, to_integer
 
 STACK_ARGS_MAX: Final = 200
 """Above this count, keys and arguments are passed as tables instead of on the stack."""
@@ -70,7 +60,6 @@ _REASONS: Final = {
     b"memory": f"the script was stopped at {LIMITS.own_kib // 1024} MiB of memory; what it wrote before stays",
 }
 _RESTART: Final = (ENDED, b"again")
-_OK_VALUE: Final = (b"OK", OK)
 _OK_RESULT: Final = (OK, b"OK")
 _PSEUDO_COMMANDS: Final = frozenset({b"\0known", b"\0resp", b"\0log"})
 """Pseudo-commands that implement functions of the ``redis`` table."""
@@ -81,29 +70,15 @@ def _source(name: str) -> bytes:
     return Path(__file__).with_name("lua").joinpath(f"{name}.lua").read_bytes()
 
 
-def _no_attributes(_value: object, _name: object, _setting: object = None) -> str:
-    raise AttributeError
-
-
 def _patched(code: bytes) -> bytes:
     return without_tail_calls(code) if code.startswith(BYTECODE) else meter_concatenation(code, always=True)
-
-
-def _sha1(text: bytes) -> bytes:
-    return sha1(text).hexdigest().encode()  # noqa: S324 -- Redis identifies scripts by SHA-1; not used for security
 
 
 class _State:
     """A Lua interpreter instance, loaded with the functions that scripts may call."""
 
     def __init__(self, call: Callable[..., Any], take: Callable[..., None], *, private: bool) -> None:
-        self.lua = LuaRuntime(
-            encoding=None,
-            register_eval=False,
-            register_builtins=False,
-            unpack_returned_tuples=True,
-            attribute_filter=_no_attributes,
-        )
+        self.lua = new_lua()
         self.disarm = self.lua.eval(b"debug.sethook")
         """Removes the step hook. A run leaves the hook installed, and it would stop the next Lua code that runs."""
         core = self.lua.execute(_source("core"), call, take, _patched, _sha1, *LIMITS, private, name=b"=prelude")
@@ -159,24 +134,18 @@ class Engine:
         self._fault: BaseException | None = None
 
     # ------------------------------------------------------------ called by Lua
-    def _host_call(self, *args: Any) -> Any:
+    def _host_call(self, *values: Any) -> Any:
         """Run a command that a Lua script called, and return the reply as Lua values.
 
         No exception may propagate into Lua, because the script could catch it and so gain access to a Python object.
         """
         try:
-            for word in args:
-                if type(word) is not bytes:
-                    args = _command_args(args)
-                    break
+            args = command_args(values)
             if self._replay or not args or args[0] in _PSEUDO_COMMANDS:
                 return self._slow_call(args)
-            reply = self._call(list(args))
+            reply = self._call(args)
             self._recorded.append(reply)
-            kind = type(reply)
-            if kind is int or (kind is bytes and len(reply) < LONG_BYTES):
-                return reply
-            return _OK_VALUE if reply is DONE else to_lua(reply, self._resp, self._table)
+            return to_lua(reply, self._resp, self._table)
         except CommandError as error:
             self._recorded.append(error)
             return error_text(error), ERROR
@@ -323,16 +292,3 @@ class Engine:
         return error_reply(
             text if position is None else b"%b script: %b, on @%b:%d." % (text, program.digest, *position)
         )
-
-
-def _command_args(args: tuple[Any, ...]) -> tuple[bytes, ...]:
-    """Convert arguments to bytes, formatting numbers as Redis does. Raise CommandError for other types."""
-    return tuple([word if type(word) is bytes else _number(word) for word in args])
-
-
-def _number(word: Any) -> bytes:
-    if type(word) is int and -(10**17) < word < 10**17:
-        return b"%d" % word
-    if type(word) in {int, float}:
-        return b"%.17g" % word
-    raise CommandError("Lua redis lib command arguments must be strings or integers")

@@ -11,8 +11,9 @@ Two transformations are applied. Neither changes the meaning of a script:
 from __future__ import annotations
 
 import re
-import struct
 from typing import Final
+
+from raftkv.scripting.bytecode import _HEADER, _PLAIN_CALLS, _Function
 
 _TOKENS: Final = re.compile(
     rb"--\[(?P<comment>=*)\[.*?\](?P=comment)\]|--[^\n]*|\[(?P<text>=*)\[.*?\](?P=text)\]"
@@ -58,56 +59,13 @@ def meter_concatenation(code: bytes, *, always: bool = False) -> bytes:
     return b"".join([*parts, code[done:]])
 
 
-# ------------------------------------------------------------------ bytecode
-_HEADER: Final = b"\x1bLua\x51\x00\x01\x04\x08\x04\x08\x00"
-"""Lua 5.1 with 4-byte ints and 8-byte pointers and numbers: every platform that lupa has wheels for."""
-_CALL: Final = 28
-_TAILCALL: Final = 29
-_OPCODE: Final = 0x3F
-_SIZES: Final = {0: 0, 1: 1, 3: 8}
-"""The size in bytes of a nil, boolean and number constant, by type tag."""
-
-
 def without_tail_calls(code: bytes) -> bytes:
     """Return the bytecode with tail calls replaced by plain calls. Raise ValueError for an unknown bytecode format."""
     if not code.startswith(_HEADER):
         raise ValueError(f"Lua's bytecode begins with {code[: len(_HEADER)].hex()}, {_HEADER.hex()} is known")
-    patched = bytearray(code)
-    _patch_function(patched, len(_HEADER))
+    patched, functions = bytearray(code), [_Function(code, len(_HEADER))]
+    while functions:
+        function = functions.pop()
+        patched[function.opcode_bytes] = code[function.opcode_bytes].translate(_PLAIN_CALLS)
+        functions += function._children
     return bytes(patched)
-
-
-def _skip_string(code: bytearray, at: int) -> int:
-    (size,) = struct.unpack_from("<Q", code, at)
-    return at + 8 + int(size)
-
-
-def _read_count(code: bytearray, at: int) -> tuple[int, int]:
-    (count,) = struct.unpack_from("<i", code, at)
-    return int(count), at + 4
-
-
-def _patch_function(code: bytearray, at: int) -> int:
-    """Patch the function prototype at offset ``at`` and return the offset after it."""
-    at = _skip_string(code, at) + 12  # skip the line range and the parameter counts
-    count, at = _read_count(code, at)
-    for offset in range(at, at + 4 * count, 4):
-        if code[offset] & _OPCODE == _TAILCALL:
-            code[offset] = code[offset] & ~_OPCODE | _CALL
-    at += 4 * count
-    count, at = _read_count(code, at)
-    for _ in range(count):
-        kind = code[at]
-        at = _skip_string(code, at + 1) if kind == 4 else at + 1 + _SIZES[kind]
-    count, at = _read_count(code, at)
-    for _ in range(count):
-        at = _patch_function(code, at)
-    count, at = _read_count(code, at)
-    at += 4 * count
-    count, at = _read_count(code, at)
-    for _ in range(count):
-        at = _skip_string(code, at) + 8
-    count, at = _read_count(code, at)
-    for _ in range(count):
-        at = _skip_string(code, at)
-    return at

@@ -7,12 +7,13 @@ as multiple values, because Lua builds the table faster than lupa does.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import chain
 from typing import Any, Final
 
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import BigNumber, ByProtocol, NilArray, Pairs, Reply, SetReply, Verbatim
+from raftkv.scripting.values import Table, to_integer
 
 OK, ERROR, ROW, ENDED, EMPTY, MARKED = range(1, 7)
 """Type tags of values. lua/core.lua uses the same numbers."""
@@ -21,8 +22,6 @@ LONG_BYTES: Final = 64 * 1024
 ROW_MAX: Final = 100
 
 _SIMPLE: Final = frozenset({bytes, int})
-Table = Callable[[Any], Any]
-"""Converts a list or a dict to a Lua table."""
 
 
 def to_lua(reply: Reply, resp: int, table: Table) -> Any:
@@ -90,14 +89,6 @@ def _row(items: Any, resp: int, table: Table) -> Any:
 
 # ------------------------------------------------------------------ out of Lua
 _ARRAY, _STATUS, _FAILURE, _DOUBLE, _MAP, _SET, _BOOLEAN, _BIG, _VERBATIM = range(1, 10)
-_INT64: Final = 1 << 63
-
-
-def to_integer(value: float) -> int:
-    """Convert a Lua number to an integer reply, as Redis does."""
-    if -_INT64 <= value < _INT64:
-        return int(value)
-    return -_INT64
 
 
 def from_lua(row: Iterator[Any]) -> Reply:

@@ -1,50 +1,16 @@
-"""Reads the documents of search results, and selects the fields that FT.SEARCH returns."""
+"""Selects the fields that FT.SEARCH returns."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from raftkv.commands.json.args import serialize_metered
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.paths import Path, parse_paths
-from raftkv.fast import HashValue
 from raftkv.indexes.search_index import SearchIndex
-from raftkv.store.cold import is_cold
-from raftkv.store.keyspace import Database
-from raftkv.store.read_ahead import ReadAhead
-from raftkv.store.value_types.hashes import HASH
-from raftkv.store.value_types.json import JSON
 from raftkv.versions import V8
-
-_LOAD_STEPS: Final = 2
-
-
-def loader(
-    db: Database, index: SearchIndex, upcoming: Callable[[], Iterable[bytes]], work: WorkBudget
-) -> Callable[[bytes], Any]:
-    """Return a function from a live key to its document or its hash's live fields.
-
-    Cold values are read in batches, in the order of ``upcoming``, and stay cold.
-    """
-    cold = ReadAhead(db, JSON if index.schema.on_json else HASH, upcoming)
-
-    def load(key: bytes) -> Any:
-        value = db.get_or_stub(key)
-        if is_cold(value):
-            value = cold.load(key, value)
-        if type(value) is Document:
-            work.spend(_LOAD_STEPS + value.parsed_bytes // BYTES_PER_STEP)
-            return value
-        work.spend(_LOAD_STEPS)
-        fields = db.live_fields(value)
-        if type(fields) is not HashValue:  # a view that hides expired fields
-            work.spend(len(value))
-            return HashValue(fields)
-        return fields
-
-    return load
 
 
 class Projection:

@@ -6,6 +6,7 @@ from typing import Any
 
 from raftkv.commands.index_builds import pause_reason
 from raftkv.commands.registry import Context
+from raftkv.commands.search.info import _errors
 from raftkv.indexes.fields.terms import TextIndex
 from raftkv.indexes.schema import FLAGS, TAG, TEXT, Field
 from raftkv.indexes.search_index import SearchIndex
@@ -30,23 +31,14 @@ def describe(_ctx: Context, index: SearchIndex, progress: float) -> dict[bytes, 
         b"hash_indexing_failures": len(index.failures),
         b"indexing": int(build is not None),
         b"percent_indexed": progress,
-        b"Index Errors": _errors(index),
+        # The smallest key stands for the last one, because replicas meet the invalid documents in different orders.
+        b"Index Errors": _errors(index, len(index.failures), min(index.failures, default=None)),
     }
     if index.is_paused:
         info[b"indexing_paused"] = pause_reason(index).encode()
     if schema.stopwords is not DEFAULT_STOPWORDS:
         info[b"stopwords_list"] = sorted(schema.stopwords)
     return info
-
-
-def _errors(index: SearchIndex) -> dict[bytes, Any]:
-    """Describe the invalid document with the smallest key, because replicas meet them in different orders."""
-    key = message = b"N/A"
-    if index.failures:
-        key = min(index.failures)
-        field, reason = index.failures[key]
-        message = b"Invalid value of field '%b': %b" % (field, reason.encode())
-    return {b"indexing failures": len(index.failures), b"last indexing error": message, b"last indexing error key": key}
 
 
 def _attribute(field: Field) -> dict[bytes, Any]:

@@ -13,6 +13,9 @@ from itertools import islice
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from raftkv.commands.args import printable_arg
+from raftkv.commands.search import query_tree as tree
+from raftkv.commands.search.matching import _KINDS, _trimmed
+from raftkv.commands.search.query_tree import Clause, Pattern, Scope
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.fields.base import FieldIndex
@@ -21,9 +24,7 @@ from raftkv.indexes.fields.terms import TagIndex, TermIndex, TextIndex
 from raftkv.indexes.fields.vectors import VectorIndex
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import fold, tokenize
-from raftkv.legacy.version9.search import query_tree as tree
 from raftkv.legacy.version9.search.frequencies import Frequencies
-from raftkv.legacy.version9.search.query_tree import Clause, Pattern, Scope
 from raftkv.vectors.distances import distances, is_valid
 
 Candidates: TypeAlias = set[bytes] | None
@@ -35,21 +36,6 @@ _KEYS_PER_STEP: Final = 4
 _INFIX_BYTES_PER_STEP: Final = 256
 _VECTOR_BYTES_PER_STEP: Final = 512
 _VECTOR_BATCH_BYTES: Final = 1024 * 1024
-_KINDS: Final[dict[type, str]] = {TagIndex: "TAG", TextIndex: "TEXT", NumericIndex: "NUMERIC", VectorIndex: "VECTOR"}
-
-
-class SearchBudget(WorkBudget):
-    """The work budget of one FT.SEARCH."""
-
-    __slots__ = ()
-
-    def spend(self, steps: int) -> None:
-        self.left -= steps
-        if self.left < 0:
-            raise CommandError(
-                f"this search takes more than {STEPS_MAX} steps, the most for one command; use a more selective "
-                "filter, a smaller LIMIT or RETURN, or sort by a SORTABLE field"
-            )
 
 
 class ScoredTerm(NamedTuple):
@@ -63,12 +49,6 @@ class ScoredTerm(NamedTuple):
 def _contains(terms: tuple[bytes, ...], words: tuple[bytes, ...]) -> bool:
     first, length = words[0], len(words)
     return any(term == first and terms[at : at + length] == words for at, term in enumerate(terms))
-
-
-def _trimmed(pattern: Pattern) -> bytes:
-    """Return the text of a tag pattern without outer blanks. A blank next to a ``*`` is inside the tag."""
-    text = pattern.text if pattern.any_start else pattern.text.lstrip()
-    return text if pattern.any_end else text.rstrip()
 
 
 def _require_empty_values(field: TermIndex) -> None:

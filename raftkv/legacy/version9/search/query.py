@@ -8,18 +8,21 @@ from typing import Final
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv, Context
+from raftkv.commands.search.content import loader
 from raftkv.commands.search.lookup import open_index
+from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.search.pipeline.execution import PARTIAL
+from raftkv.commands.search.query_tree import Query
+from raftkv.commands.search.results import SortValue, ordered
 from raftkv.commands.slots import check_sees_all_documents
 from raftkv.documents.budget import BYTES_PER_STEP
 from raftkv.errors import CommandError
 from raftkv.indexes.search_index import SearchIndex
-from raftkv.legacy.version9.search.content import Projection, loader
-from raftkv.legacy.version9.search.matching import Candidates, Matcher, SearchBudget
+from raftkv.legacy.version9.search.content import Projection
+from raftkv.legacy.version9.search.matching import Candidates, Matcher
 from raftkv.legacy.version9.search.query_syntax import QUERY_BYTES_MAX, RESULTS_MAX
-from raftkv.legacy.version9.search.query_tree import Query
 from raftkv.legacy.version9.search.request import ARGUMENTS_MAX, Options, parse_request
-from raftkv.legacy.version9.search.results import Hit, SortValue, ordered, reply_of
+from raftkv.legacy.version9.search.results import Hit, reply_of
 from raftkv.legacy.version9.search.scoring import bm25
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Database

@@ -14,9 +14,10 @@ from dataclasses import replace
 from typing import Final
 
 from raftkv.commands.args import parse_float, parse_int, printable_arg
+from raftkv.commands.search import query_tree as tree
+from raftkv.commands.search.query_fields import _size
+from raftkv.commands.search.query_tree import Clause, Pattern, Scope
 from raftkv.errors import CommandError
-from raftkv.legacy.version9.search import query_tree as tree
-from raftkv.legacy.version9.search.query_tree import Clause, Pattern, Scope
 
 QUERY_BYTES_MAX: Final = 128 * 1024
 PARAMETER_BYTES_MAX: Final = 1024 * 1024
@@ -72,14 +73,6 @@ def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
         bounds.append(math.nextafter(number, inward) if word.startswith(b"(") else number)
         is_empty |= word.startswith(b"(") and number == inward  # no number lies beyond infinity
     return tree.Range(name, math.inf, -math.inf) if is_empty else tree.Range(name, *bounds)
-
-
-def _size(word: bytes, what: str) -> float:
-    message = f"{what} must be a finite number that is not negative"
-    number = parse_float(word, message)
-    if not 0 <= number < math.inf:
-        raise CommandError(message)
-    return number
 
 
 def _check_tuning(name: bytes, value: bytes) -> None:

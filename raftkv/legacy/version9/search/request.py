@@ -10,15 +10,9 @@ from typing import Final
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv
 from raftkv.commands.search.pipeline.execution import PARTIAL
+from raftkv.commands.search.query_tree import Clause, Query, Scope
 from raftkv.errors import CommandError
-from raftkv.legacy.version9.search.query_syntax import (
-    RESULTS_MAX,
-    TERMS_MAX,
-    parse_query,
-    parse_range,
-    unsupported,
-)
-from raftkv.legacy.version9.search.query_tree import Clause, Query, Scope
+from raftkv.legacy.version9.search.query_syntax import RESULTS_MAX, TERMS_MAX, parse_query, parse_range, unsupported
 
 OFFSET_MAX: Final = 1_000_000
 RETURNED_MAX: Final = 1024

@@ -1,4 +1,4 @@
-"""The order of search results, the reply of FT.SEARCH, and the merging of the results of several shards.
+"""The reply of FT.SEARCH, and the merging of the results of several shards.
 
 A shard answers a ``_PARTIAL`` search with its total and its best hits from offset 0, or all its nearest neighbours. Each
 hit carries the values by which it is ordered, so the proxy can order the hits of all shards as a single node would.
@@ -6,15 +6,15 @@ hit carries the values by which it is ordered, so the proxy can order the hits o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 from raftkv.commands.args import format_float
-from raftkv.legacy.version9.search.query_tree import Query
+from raftkv.commands.search.query_tree import Query
+from raftkv.commands.search.results import SortValue, ordered
+from raftkv.commands.search.results import reply_of as page_reply
 from raftkv.legacy.version9.search.request import Options
-from raftkv.protocol.replies import ByProtocol, Reply
-
-SortValue: TypeAlias = float | bytes | None
+from raftkv.protocol.replies import Reply
 
 
 class Hit(NamedTuple):
@@ -29,14 +29,6 @@ class Hit(NamedTuple):
     fields: dict[bytes, bytes]
 
 
-def ordered(keys: Iterable[bytes], rank_of: Callable[[bytes], Any], *, descending: bool) -> list[bytes]:
-    """Order keys by rank, and then by key. Those whose rank is None come last in both directions."""
-    ranks = {key: rank_of(key) for key in sorted(keys)}
-    ranked = [key for key, rank in ranks.items() if rank is not None]
-    ranked.sort(key=ranks.__getitem__, reverse=descending)
-    return ranked + [key for key, rank in ranks.items() if rank is None]
-
-
 def _sort_key(hit: Hit, options: Options) -> bytes | None:
     if options.sort_by is None or hit.rank is None:
         return None
@@ -45,7 +37,6 @@ def _sort_key(hit: Hit, options: Options) -> bytes | None:
 
 def reply_of(total: int, hits: Iterable[Hit], options: Options) -> Reply:
     """Return the reply for one page of hits."""
-    flat: list[Reply] = [total]
     results = []
     for hit in hits:
         result: dict[bytes, Reply] = {b"id": hit.key}
@@ -55,11 +46,8 @@ def reply_of(total: int, hits: Iterable[Hit], options: Options) -> Reply:
             result[b"sortkey"] = _sort_key(hit, options)
         if options.has_content:
             result[b"extra_attributes"] = hit.fields
-        flat += result.values()
-        results.append(result | {b"values": []})
-    return ByProtocol(
-        flat, {b"attributes": [], b"format": "STRING", b"results": results, b"total_results": total, b"warning": []}
-    )
+        results.append(result)
+    return page_reply(total, results)
 
 
 def merge(parts: Sequence[Any], query: Query, options: Options) -> Reply:
