@@ -44,7 +44,7 @@ from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN
-from raftkv.versions import LATEST, V10
+from raftkv.versions import LATEST
 
 REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most that the replies of one part may take, as every replica encodes and keeps them."""
@@ -140,7 +140,7 @@ class TransactionState:
 
     def defer_put_back(self, database: int, undo: Sequence[Argv]) -> bool:
         """If a transaction has locked a key of ``undo``, keep the commands until it ends, and return True."""
-        blockers = {*self.locks.blockers(claim_of(self._host.keyspace, undo, V10))}
+        blockers = {*self.locks.blockers(claim_of(self._host.keyspace, undo, LATEST))}
         first = next((item for transaction, item in self.prepared.items() if transaction in blockers), None)
         if first is not None:
             first.put_backs.append((database, [*undo]))

@@ -30,8 +30,9 @@ from raftkv.machine.shards.transaction_orders import (
     transaction_group,
 )
 from raftkv.protocol.encoder import encode_commands
+from raftkv.rules import rules_of
 from raftkv.store.slots import key_slot
-from raftkv.versions import V9, V10
+from raftkv.versions import LATEST, V9, V10
 
 START_MS = 1_000_000
 
@@ -229,12 +230,14 @@ def test_prepare_settles_the_watched_keys(shard):
 
 
 def test_an_undelivered_element_returns_after_the_transaction(shard):
+    shard.version, lookups = LATEST, rules_of.cache_info()
     shard.run("RPUSH jobs first")
     shard.apply(Group(WAITING, 0, 2, encode_commands([[ASK, b"n1/a", b"1", b"1", b"0"], *words("BLPOP jobs 0")])))
     shard.prepare(1, "DEL jobs", "RPUSH jobs second")
     shard.apply(Group(WAITING, 0, 1, encode_commands([[LEAVE, b"n1/a", b"1", b"0"]])))
     shard.order(Commit(attempt(1)))
     assert shard.run("LRANGE jobs 0 -1") == [[b"first", b"second"]]
+    assert rules_of.cache_info() == lookups, "a new cluster needs no old rules"
 
 
 def test_a_slot_stays_until_its_locks_and_decisions_are_gone(shard):
