@@ -84,3 +84,10 @@ def test_changed_inputs_trigger_a_reinstall(tmp_path: Path, changed: str) -> Non
     env = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "MFLAGS", "MAKEOVERRIDES")}
     assert subprocess.run(ask, cwd=ROOT, env=env, check=False).returncode == 0
     assert subprocess.run([*ask, f"--what-if={changed}"], cwd=ROOT, env=env, check=False).returncode == 1
+
+
+def test_every_lua_file_is_package_data() -> None:
+    """An editable install finds them anyway, so only a wheel would lack one."""
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
+    patterns = [f"{package.replace('.', '/')}/{name}" for package, names in declared.items() for name in names]
+    assert {*ROOT.glob("raftkv/**/*.lua")} <= {path for pattern in patterns for path in ROOT.glob(pattern)}

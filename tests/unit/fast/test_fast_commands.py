@@ -5,18 +5,21 @@ from __future__ import annotations
 import gc
 import sys
 import tracemalloc
+from itertools import product
 from random import Random
 
 import pytest
 
 from raftkv import fast
-from raftkv.commands.registry import TABLE, Context
+from raftkv.commands.registry import TABLE, Context, lookup
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.runner import SCALAR_COMMANDS
 from raftkv.protocol.encoder import encode_commands
+from raftkv.rules import CURRENT, rules_of
 from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
+from raftkv.versions import LATEST, V1
 from tests.repetition import scaled, soak_after
-from tests.unit.fast.fast_twins import DATA_COMMANDS, NOW_MS, ROOM, SESSION, Twins, play_bytes
+from tests.unit.fast.fast_twins import DATA_COMMANDS, FAST_PATH_COMMANDS, NOW_MS, ROOM, SESSION, Twins, play_bytes
 
 if fast.FORM != "c":
     pytest.skip("the Python form runs: RAFTKV_FAST_PATH says so, or no compiler was there", allow_module_level=True)
@@ -206,3 +209,51 @@ def test_allocation_failure_raises_or_changes_nothing(allocation_hooks):
             whole = whole + 1 if done == 1 else 0
             fails += 1
     assert raised > len(CALLS.split("|"))
+
+
+# ------------------------------------------------------------------ earlier cluster versions
+SKIPPED_RULES = {
+    b"SET": {"version7.commands._set_with_options"},  # refuses only options that C leaves to the handler
+    b"XADD": {
+        "version7.streams._parse_flag",  # likewise
+        "version3.commands._append",  # no release applied it in C, so their logs must not get it there either
+    },
+}
+"""The old rules that a handler reaches for a call that C can run, and why C may skip them."""
+
+
+def overrides_of(rule):
+    for version in range(V1, LATEST):
+        if old := rules_of(version).get(rule):
+            function = getattr(old, "func", old)
+            yield f"{function.__module__.removeprefix('raftkv.legacy.')}.{function.__name__}"
+
+
+def runs_in_c(machine, argv):
+    return machine.keyspace[0].run(encode_commands([argv]), 0, 1, 2, writes=True)[1] == 1
+
+
+def test_no_call_in_c_skips_an_old_rule(monkeypatch):
+    """C does not know the cluster version, so it must return FALLBACK for every call that an old rule changes."""
+    machine, reached, skipped = StateMachine(), set(), {}
+    for rule in CURRENT:
+        monkeypatch.setitem(rule.__globals__, "rules_of", lambda _version, rule=rule: reached.add(rule) or {})
+    for argv in [*commands_of(CALLS), *FAST_PATH_COMMANDS.generate(Random(0), 500)]:
+        reset = [[*EMPTY, *argv[1:]], *commands_of(STATE)]
+        machine.runner.run(Context(machine.keyspace, 0, 1), reset)
+        if runs_in_c(machine, argv):
+            machine.runner.run(Context(machine.keyspace, 0, 1), reset)
+            lookup(argv).function(Context(machine.keyspace, 0, 1, version=LATEST - 1), argv)
+            while reached:
+                skipped.setdefault(argv[0].upper(), set()).update(overrides_of(reached.pop()))
+    assert skipped == SKIPPED_RULES
+
+
+def test_c_leaves_the_options_of_later_versions_to_the_handlers():
+    machine = StateMachine()
+    machine.runner.run(Context(machine.keyspace, 0, 1), commands_of(STATE))
+    for argv in commands_of(CALLS):
+        new = TABLE[argv[0]].new_options
+        for option, at, operand in product(new.keywords.split() if new else (), range(2, len(argv) + 1), ([], [b"1"])):
+            if new.used_by(call := [*argv[:at], option, *operand, *argv[at:]]):
+                assert not runs_in_c(machine, call), call
