@@ -66,7 +66,7 @@ from raftkv.machine.modes import make_eventual
 from raftkv.machine.origins import ORIGINS, ForwardingSessions
 from raftkv.machine.plugins import PLUGINS, Plugins
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
-from raftkv.machine.results import PerRequestResults, Requester
+from raftkv.machine.results import PerRequestResults, Requester, are_logged_as
 from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
 from raftkv.machine.sessions import NOT_STORED, REPLIES_MAX, RESULT, SESSIONS, SessionControl, Sessions
@@ -102,6 +102,7 @@ _PIPELINE_TOO_LARGE: Final = encode(
     ),
     2,
 )
+_REPLY_LOST: Final = encode(UnknownOutcomeError("internal error: the command may have been applied"), 2)
 _SAME_IN_RESP3: Final = frozenset({str, int, bytes})
 
 GroupResult: TypeAlias = object
@@ -478,6 +479,11 @@ class StateMachine:
                 return runner.run(context, commands_in(group))
             runner.run_encoded(context, group.data, group.commands, 0, 0)
             return None
+        if not are_logged_as(requests, group):  # a bug in the server must not make this replica diverge
+            runner.run_encoded(context, group.data, group.commands, 0, 0)
+            if runner.on_reply_error is not None:
+                runner.on_reply_error(InvariantError(f"a request differs from its commands in entry {self.index}"))
+            return PerRequestResults([_REPLY_LOST * size for size in request.sizes] for request in requests)
         results, author_of = PerRequestResults(), self._author_finder()
         for request in requests:
             if author_of is not None:

@@ -75,5 +75,16 @@ class Requester(Protocol):
     def max_reply_bytes(self) -> int: ...
 
 
+def are_logged_as(requests: Sequence[Requester], group: Group) -> bool:
+    """Return whether the rows of ``requests`` are exactly the commands of ``group``, so that they may run in its place."""
+    rows: list[bytes] = []
+    for request in requests:
+        if request.database != group.database:
+            return False
+        rows += request.rows
+    raw = b"".join(rows)
+    return len(raw) == len(group.data) and raw.startswith(group.data)  # == on a memoryview compares byte by byte
+
+
 class PerRequestResults(list[RowResults]):
     """The results of the requests whose pipelines share a group of a log entry."""

@@ -138,7 +138,10 @@ class HeldReplies:
             self._finish()
 
     def _repeat(self, outcome: _Outcome) -> None:
-        """Run the refused commands of a request again. The statistics have counted them already."""
+        """Run the refused commands of a request again. The statistics have counted them already.
+
+        The request may change only now: the verdict followed a read barrier, so this node has applied it as it was.
+        """
         request = outcome.request
         if request.group is None:
             request.parsed = commands = [outcome.commands[at] for at in sorted(outcome.refused)]

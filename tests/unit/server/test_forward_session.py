@@ -311,6 +311,27 @@ def test_the_rest_of_a_partly_completed_batch_comes_from_the_log(cluster, monkey
     assert replies(*requests) == [b":1\r\n", b":2\r\n", b":3\r\n"]
 
 
+@pytest.mark.parametrize(
+    "change",
+    [{"raw": encode_command([b"DECR", b"n"]), "parsed": None}, {"database": 1}],
+    ids=["commands", "database"],
+)
+@pytest.mark.parametrize("name", ["a", "b"], ids=["leader", "follower"])
+def test_the_log_decides_what_runs_if_a_request_has_changed_since_it_was_sent(cluster, name, change):
+    origin, reported = cluster.nodes[name], []
+    origin.machine.runner.on_reply_error = reported.append
+    request = origin.write([b"INCR", b"n"])
+    for field, value in change.items():
+        setattr(request, field, value)
+    origin.send()
+    cluster.a.commit()
+    for node in cluster.alive:
+        node.catch_up()
+        assert node.machine.read(0, [[b"GET", b"n"]], 0, None) == [b"1"]
+    assert request.reply.startswith(b"-UNKNOWN")
+    assert len(reported) == 1
+
+
 def test_a_write_is_unknown_only_at_its_deadline_and_cannot_land_after_a_later_one(cluster):
     request = cluster.b.push(b"late")
     delayed, cluster.b.outbox = cluster.b.outbox, []

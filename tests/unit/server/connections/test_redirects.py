@@ -182,6 +182,19 @@ def test_replies_from_the_leader_are_resolved_too(node):
     assert peer.read() == b":1\r\n" + MOVED + value
 
 
+def test_a_refused_request_stays_as_it_was_sent_until_this_node_has_applied_it(node):
+    peer, barriers = node.connect(), []
+    node.redirector._read_barrier = barriers.append
+    peer.send("INCR b", "INCR a")
+    request = node.requests.pop()
+    request.complete_raw(b":1\r\n-WRONGSHARD %d\r\n" % SLOT)
+    node.settle()
+    assert request.raw == resp("INCR b", "INCR a")
+    barriers.pop()(0, None)
+    node.settle()
+    assert peer.read() == b":1\r\n:1\r\n"
+
+
 def test_a_node_that_cannot_catch_up_with_the_refusal_does_not_repeat_the_command(node):
     peer, node.barrier_error = node.connect(), NoLeaderError("no leader")
     peer.send("INCR a")
