@@ -79,7 +79,7 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
     refusal = node.routing.refusal(command)
     if refusal is not None:
         raise refusal
-    if command.group == "scripting":
+    if command.group == "scripting" or client.script_debug:
         _check_debugging(client, resolved)
 
 
@@ -117,15 +117,19 @@ def _check_debugging(client: Client, resolved: ResolvedCommand) -> None:
 
     Rejecting SCRIPT DEBUG itself is not enough: ``redis-cli --ldb`` ignores that error and sends the script anyway.
     """
-    if resolved.command.name == "DEBUG":
+    if resolved.command.full_name == "SCRIPT DEBUG":
         client.script_debug = resolved.argv[2].upper() in {b"YES", b"SYNC"}
         client.refresh_dispatch()
-    elif client.script_debug and resolved.command.name.startswith("EVAL"):
+    elif client.script_debug and _inner_command(resolved).name.startswith("EVAL"):
         raise no_debugger_error()
 
 
+def _inner_command(resolved: ResolvedCommand) -> Command:
+    return resolved.wrapped.command if isinstance(resolved.wrapped, ResolvedCommand) else resolved.command
+
+
 def _uses_selected_database(resolved: ResolvedCommand) -> bool:
-    command = resolved.wrapped.command if isinstance(resolved.wrapped, ResolvedCommand) else resolved.command
+    command = _inner_command(resolved)
     if command.group == "branches":  # their names are global
         return command.name == "BRANCH.CREATE"
     return command.scope == "data" or command.name == "MIGRATE"

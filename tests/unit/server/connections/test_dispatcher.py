@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from raftkv.commands.registry import TABLE, lookup
+from raftkv.machine.batch import SESSION_ID_BYTES
 from raftkv.protocol.replies import OK
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import LINEARIZABLE, LOCAL
@@ -215,3 +216,14 @@ def test_the_scripts_of_a_restricted_user_are_examined_in_linear_time(node):
     node.connect().send(*["EVALSHA ab 1 app:k"] * 50)
     assert [[argv[0] for argv in request.commands] for request in node.requests] == [[b"RAFT.AS"] * 50]
     assert len(looked_up) <= 100
+
+
+def test_a_script_in_a_session_is_refused_after_script_debug(node):
+    peer = node.connect()
+    peer.send("SCRIPT DEBUG YES")
+    node.complete(None)
+    peer.read()
+    refusal = peer.send("EVAL return 0")
+    assert refusal.startswith(b"-ERR")
+    assert peer.send(f"RAFT.SESSION RUN {'00' * SESSION_ID_BYTES} 1 0 EVAL return 0") == refusal
+    assert not node.requests
