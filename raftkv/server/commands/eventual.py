@@ -13,7 +13,7 @@ from raftkv.commands.routing import EVENTUAL
 from raftkv.commands.traits import Growth, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.client_state import completed
+from raftkv.server.client_state import completed, error_of
 from raftkv.server.commands.common import read_timeout_ms, while_blocked
 from raftkv.server.context import ServerContext
 
@@ -250,7 +250,7 @@ def restore(context: ServerContext, argv: Argv) -> Awaitable[Reply]:
     write = restoring_command(store, conflict)
 
     async def written() -> Reply:
-        await completed(lambda done: databases.submit_if(database, write, check, done))
-        return OK
+        reply: Reply = await completed(lambda done: databases.submit_if(database, write, check, done))
+        return error_of(reply) or OK
 
     return written()

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 import redis
 
+from chaos.cluster import wait_until
 from tests.integration.console.conftest import PASSWORD
 from tests.integration.console.eventual import partition, run, survey, wait_converged
 
@@ -88,6 +89,30 @@ def test_restore_refuses_to_overwrite_a_newer_change(served):
         pipe = client.pipeline(transaction=False).set("guarded", "pipelined")
         _, refusal = pipe.execute_command("CRDT.RESTORE", "guarded", body["id"], digest).execute(raise_on_error=False)
         assert "CONFLICT" in str(refusal)
+
+
+def test_restore_reports_that_its_write_was_refused(served):
+    cluster, webs = served
+    with partition(webs):
+        run(webs[0], ["SET", "full", "lost"])
+        run(webs[2], ["SET", "full", "won"])
+    body = restoring(wait_converged(webs[0], "full"), "full")
+    with redis.Redis(port=cluster.ports[0], db=1, password=PASSWORD) as client:
+        client.config_set("maxmemory", 1)
+        try:
+            wait_until(lambda: is_full(client), "writes are refused")
+            with pytest.raises(redis.OutOfMemoryError):
+                client.execute_command("CRDT.RESTORE", "full", body["id"], body["digests"]["n1"])
+            assert webs[0]("POST /eventual/restore?db=1", body).refused[1] == "OOM"
+        finally:
+            client.config_set("maxmemory", 0)
+            wait_until(lambda: not is_full(client), "writes are accepted")
+        assert client.get("full") == b"won"
+
+
+def is_full(client):
+    (reply,) = client.pipeline(transaction=False).set("probe", "").execute(raise_on_error=False)
+    return isinstance(reply, redis.OutOfMemoryError)
 
 
 def test_previews_are_bounded_and_mark_only_real_differences(served):
