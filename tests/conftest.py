@@ -13,6 +13,8 @@ import typer.testing
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
+from raftkv.rules import rules_of
+from raftkv.versions import V1
 from tests import skips
 from tests.allocations import allocation_hooks, pytest_pyfunc_call  # noqa: F401 -- pytest finds them here
 from tests.ports import WORKER, WORKERS
@@ -73,6 +75,12 @@ class ByCost(LoadScopeScheduling):
         return any(
             scope.startswith(CLUSTERS) and not all(tests.values()) for unit in units for scope, tests in unit.items()
         )
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _old_rules() -> None:
+    """Load them before any test patches a function that they override or import."""
+    rules_of(V1)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
