@@ -55,6 +55,7 @@ def outcomes(entries, release_version):
     ``release_version`` is the highest cluster version of the recording release, which limits what it could report.
     """
     machine, found = StateMachine(digest_interval=16), []
+    machine.native_locks = release_version == 1  # as on a node that once ran that release
     verifier = next(part for part in vars(machine).values() if hasattr(part, "on_digest"))  # it has been renamed
     verifier.on_digest = lambda _index, digest: found[-1].update(rolling_digest=digest)
     with _lower_step_limit() if release_version >= 4 else nullcontext():

@@ -1,11 +1,13 @@
 """Logs whose outcome depends on the cluster version. Each is recorded on both sides of the changes that it reaches."""
 
+from itertools import product
 from random import Random
 
 from chaos.fuzz.cases import CaseGenerator
 from raftkv.access.scripts import ALL_RULES
+from raftkv.commands.scripts.locks import LOCK_SCRIPTS
 from raftkv.machine import memory
-from raftkv.machine.batch import PLAIN, Group, SessionRequest
+from raftkv.machine.batch import ALARM, PLAIN, Group, SessionRequest
 from raftkv.machine.blocked_clients import block_group, leave_group
 from raftkv.machine.catalog import CacheScript, Run, catalog_group
 from raftkv.machine.idempotency import idempotent_group
@@ -447,3 +449,58 @@ def script_values(log):
         "local function f(n) if n == 0 then return 'tail calls' end return f(n - 1) end return {pcall(f, 30000)}",
     ):
         log.run([b"EVAL", code.encode(), b"0"])
+
+
+@scenario(1, 2, 4, 10)
+def locks(log):
+    release, extend, later_extend, reacquire, _ = (name.decode() for name in LOCK_SCRIPTS)
+    lines = f"""
+        SCRIPT LOAD 'return 1'; SCRIPT EXISTS {release} {later_extend}; SET k me; EVALSHA {extend} 1 k me 50 0
+        EVALSHA {reacquire} 1 k me 900; EVALSHA {extend} 1 k me 50 0; EVALSHA {extend.upper()} 1 k me 500 1; PTTL k
+        EVALSHA {later_extend} 1 k me 50 0; EVALSHA {extend} 1 k me; EVALSHA {reacquire} 1 k me {INT64_MAX}
+        EVALSHA {reacquire} 1 k me x; EVALSHA {release} 0; EVALSHA {release} 1 k other; EVALSHA {release} 1 k me
+    """.strip().replace("\n", ";")
+    for line in lines.split(";"):  # ``run`` would leave them out for the first release
+        log.add(Group(PLAIN, 0, 1, encode_command(words(line))))
+
+
+@scenario(2, 3, 10)
+def full_disk(log):
+    log.run("RPUSH l 1 2; SET v1 a; SORT l GET v* GET # STORE sorted")
+    log.add(block_group(b"n1", 1, 1, 5000, 0, words("BLPOP l 0"), None))
+    log.add(Group(ALARM, 0, 1, encode_command(words("RAISE n2 NOSPACE full"))), leave_group(b"n1", 1, 0))
+    log.run("LRANGE l 0 -1")
+
+
+@scenario(4, 10)
+def libraries_of_one_interpreter(log):
+    version, log.version = log.version, 3
+    log.run([b"FUNCTION", b"LOAD", library("old", old="return redis.call('TIME')")[2] + b" collectgarbage('nothing')"])
+    log.version = version
+    log.run([b"FUNCTION", b"LOAD", library("new", new="return 2")[2].replace(b"redis.", b"server.")])
+    log.run("FCALL old 0; FCALL new 0")
+    log.version = 3
+    log.run("FCALL old 0; FCALL new 0")
+
+
+@scenario(8, 10)
+def payloads_in_older_entries(log):
+    write = "HSETEX k EX 100 FIELDS 1 f v"
+    log.run(write)  # so that only the encoding or the footer can be refused
+    values = [log.reply_to(commands, "DUMP k")[:-10] for commands in (write, "SET k v")]
+    for version in (7, log.version):
+        log.version = version
+        for value, footer in product(values, (9, 12)):
+            log.run([b"RESTORE", b"copy", b"0", with_footer(value, footer), b"REPLACE"])
+
+
+@scenario(7)
+def index_growth(log):
+    """Has more keys than an estimate samples, so that it differs from the real size."""
+    log.pipeline(repeated("""JSON.SET j:# $ '{"a":[#,1,2],"b":#}';""", 300), repeated("SET k# v;", 300))
+    log.add(memory.ceiling_group(0, 1 << 20))
+    log.run("JSON.INDEX ADD j $.a[*]; JSON.INDEX ADD j $.b")
+    log.tick()
+    if log.version >= 9:
+        log.run(HOOKS, "FT.CREATE i PREFIX 1 d SCHEMA t TEXT; HSET d:1 t word; FT.SEARCH i word")
+        log.run("HOOK.ADD h d:2 AFTER copy; COPY d:1 d:2")
