@@ -24,9 +24,15 @@ QUICK_FOLDERS = ("tests/unit/", "tests/compatibility/")
 """``make test`` runs these tests unless they are marked ``extended``, and others only if they are marked ``quick``."""
 CLUSTERS = "tests/integration/"
 """Tests with real processes. Their elections and deadlines need timely CPU, but they spend much time waiting."""
-CONSOLE = "tests/integration/console/"
-"""Tests that all share one browser and one cluster."""
-SIMULATED = ("tests/simulation/test_matrix.py", "tests/simulation/")
+SHARED_FIXTURE_FOLDERS = ("tests/integration/console/", "tests/integration/backups/")
+"""Folders whose tests all share one browser or one S3 server."""
+SIMULATED = (
+    "tests/simulation/test_matrix.py",
+    "tests/simulation/",
+    "tests/unit/commands/test_command_arguments.py",
+    "tests/unit/persistence/test_directory_machine.py",
+    *(f"tests/unit/{folder}/" for folder in ("branches", "history", "hooks", "machine", "server/shards", "store")),
+)
 """Tests in virtual time, which need CPU but are not timing-sensitive. The longest come first."""
 SHARED_FIXTURE_PATHS = (CLUSTERS, "tests/differential/test_eventual.py", "tests/simulation/test_coverage.py")
 """Paths in which the tests of a file share an expensive fixture."""
@@ -51,8 +57,8 @@ class ByCost(LoadScopeScheduling):
     """
 
     def _split_scope(self, nodeid: str) -> str:
-        if nodeid.startswith(CONSOLE):
-            return CONSOLE
+        if nodeid.startswith(SHARED_FIXTURE_FOLDERS):
+            return next(filter(nodeid.startswith, SHARED_FIXTURE_FOLDERS))
         return nodeid.split("::", maxsplit=1)[0] if nodeid.startswith(SHARED_FIXTURE_PATHS) else nodeid
 
     def mark_test_complete(self, node: Any, item_index: int, duration: float = 0) -> None:

@@ -13,7 +13,6 @@ from persistence.apply_progress import ApplyProgress
 from raftkv.consensus.transport.messages import ApplyStatus
 from raftkv.errors import AbortedError
 from raftkv.machine.machine import StateMachine
-from tests.repetition import each_once
 from tests.simulation.repair_cluster import cluster
 
 
@@ -50,7 +49,8 @@ def force(group):
 
 
 @pytest.mark.parametrize("how", HOW)
-@each_once(nodes=[1, 3], when=WHEN)
+@pytest.mark.parametrize("when", WHEN)
+@pytest.mark.parametrize("nodes", [1, 3])
 def test_a_command_that_fails_everywhere_is_aborted_and_its_neighbours_succeed(nodes, when, how):
     with cluster(nodes=nodes, snapshot_entries=8) as group:
         group.write(12)
@@ -75,7 +75,8 @@ def test_a_transaction_is_aborted_as_a_whole(how):
 
 
 @pytest.mark.parametrize("how", HOW)
-@each_once(who=["follower", "leader", "all but one follower"], when=WHEN)
+@pytest.mark.parametrize("when", WHEN)
+@pytest.mark.parametrize("who", ["follower", "leader", "all but one follower"])
 def test_the_result_of_any_replica_that_applied_the_entry_stands(who, when, how):
     with cluster() as group:
         group.write(5)

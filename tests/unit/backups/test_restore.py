@@ -391,6 +391,7 @@ def test_shards_start_from_their_newest_bases_and_a_pinned_one_reads_no_other(tm
     assert balances(tmp_path) == [90, 110]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end_ms", [2000, 500_000])
 def test_shards_go_back_to_one_whose_archive_has_died(tmp_path, restoring, end_ms):
     bank = Bank(tmp_path)

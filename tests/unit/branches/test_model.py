@@ -229,6 +229,7 @@ def compare(number, examples, phases=(Phase.generate, Phase.shrink)):
     run()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", soak_after(1, range(40)))
 def test_branches_agree_with_the_model(number):
     compare(number, 15)

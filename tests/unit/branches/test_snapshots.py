@@ -108,6 +108,7 @@ def test_the_order_of_keys_and_fields_survives():
     assert node.run("KEYS {t}*", "HKEYS h") == [[b"{t}a", b"{t}b", b"{t}c"], [b"a", b"b"]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("prefix", ["key:", "{one-slot}"])
 def test_size_and_memory_follow_the_changes(prefix):
     node = ShardMachine()

@@ -104,6 +104,7 @@ def written(value):
 ATOMS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()
 
 
+@pytest.mark.extended
 @given(st.recursive(ATOMS, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner)))
 def test_edn_is_read_as_it_was_written(value):
     assert list(edn.values(written(value))) == [value]

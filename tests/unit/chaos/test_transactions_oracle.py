@@ -112,6 +112,7 @@ def severity(cycle):
     return name.endswith("-realtime"), CYCLES.index(name.removesuffix("-realtime")), len(cycle)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", [300, in_soak(scaled(20_000))])
 @pytest.mark.parametrize("level", ["strict-serializable", "strong-snapshot-isolation"])
 def test_a_shortest_cycle_of_the_most_severe_class_is_among_those_found(level, seeds):

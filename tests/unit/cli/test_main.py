@@ -159,6 +159,7 @@ def test_the_tail_of_a_log_begins_where_the_process_did(tmp_path: Path):
     assert log_tail(member, since=4, lines=50).startswith("new 0\n")
 
 
+@pytest.mark.extended
 def test_a_non_utf_8_path_is_printed_unchanged(tmp_path: Path):
     path = tmp_path / os.fsdecode(b"dir\xff")
     (path / "00000001").mkdir(parents=True)

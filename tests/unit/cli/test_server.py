@@ -79,6 +79,7 @@ import cryptography.x509
 """
 
 
+@pytest.mark.extended
 def test_a_node_imports_no_libraries_that_it_does_not_use():
     """Typer and its dependencies would cost a serving process 13 MiB, and cryptography 6 MiB."""
     environment = os.environ | {"SSL_CERT_FILE": "own.pem"}

@@ -167,6 +167,7 @@ def scored(node, query, scorer, count):
     return reply.resp2, sum(budget.spent for budget in budgets)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("on_json", "version"), [(False, LATEST), (True, LATEST), (False, V9)])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
 def test_search_agrees_with_the_model(seed, on_json, version):

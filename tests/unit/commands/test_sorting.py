@@ -66,6 +66,7 @@ def test_invalid_numbers_are_rejected_and_change_nothing(ctx: Context, word: str
     assert run(ctx, "GET", "kept") == b"v"
 
 
+@pytest.mark.extended
 def test_a_long_list_is_sorted_in_steps(ctx: Context) -> None:
     count = 5 * chunking.CHUNK_SIZE
     elements = [b"%d" % (number * 7919 % count) for number in range(count)]

@@ -77,6 +77,7 @@ def assert_survives(nodes):
         assert other.digests() == nodes[0].digests()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("family", FAMILIES, ids=["string", "hash", "zset"])
 def test_any_text_merges_with_an_increment(family):
     for text in TEXTS:

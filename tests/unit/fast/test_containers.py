@@ -137,6 +137,7 @@ def grow_and_shrink(kind, calls):
             value = copied
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", MODELS)
 def test_a_container_of_several_batches_and_tree_levels(kind):
     calls, names = Calls(1), [b"%d" % number for number in range(40_000)]
@@ -280,6 +281,7 @@ def test_a_set_of_512_integers_takes_their_width_each(first, width):
     assert compiled.IndexedSet(b"%d" % (first + number) for number in range(512)).memory(0) <= 512 * width + 96
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [5, 300, 512])
 @pytest.mark.parametrize("added", [b"%d" % 2**40, b"x", b"x" * 300], ids=len)
 def test_a_failed_allocation_leaves_a_set_of_integers_whole(size, added, allocation_hooks):

@@ -32,6 +32,7 @@ def test_tables_behave_as_with_pythons_allocator():
     test_key_table.test_a_table_keeps_its_order_as_its_index_widens_and_narrows()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", test_containers.MODELS)
 def test_containers_behave_as_with_pythons_allocator(kind):
     test_containers.grow_and_shrink(kind, test_containers.Calls(100))

@@ -20,6 +20,7 @@ def recording_node(policy):
     return node
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random", "volatile-ttl"])
 def test_old_versions_make_room_so_that_eviction_does_not_empty_the_database(policy):
     node, follower = recording_node(policy), recording_node(policy)

@@ -147,11 +147,13 @@ def compare(number, examples, phases=(Phase.generate, Phase.shrink)):
     run()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", soak_after(1, range(40)))
 def test_history_agrees_with_the_model(number):
     compare(number, 30)
 
 
+@pytest.mark.extended
 def test_the_model_catches_a_revert_that_drops_deadlines(monkeypatch):
     restored = revert._restored
     monkeypatch.setattr(revert, "_restored", lambda *args: restored(*args)._replace(expire_at_ms=None))

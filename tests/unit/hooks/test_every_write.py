@@ -176,6 +176,7 @@ def try_command(command, nodes, generator, rounds):
     return bool(stored)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rounds", [3, in_soak(200)])
 def test_every_write_command_is_checked(rounds):
     """A command that is reported as storing nothing needs an entry in RARE_CALLS, or else in STORE_NOTHING."""

@@ -248,6 +248,7 @@ def run_random_attempts(seed, version):
     return sorted(pushed), sorted([*delivered, *stage.queue()])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", [range(50), in_soak(range(50, 50 + scaled(150)))], ids=str)
 def test_no_order_of_attempts_loses_or_duplicates_an_element(seeds):
     for seed in seeds:

@@ -272,6 +272,7 @@ def test_one_large_write_among_ordinary_ones_leaves_the_choice_to_the_leader():
 
 
 # ------------------------------------------------------------------ replicas
+@pytest.mark.extended
 @pytest.mark.parametrize("evictable", [NONE, ANY, EXPIRING])
 def test_replicas_with_different_histories_decide_alike(evictable):
     """Run random commands under ceilings so low that most entries reach them."""

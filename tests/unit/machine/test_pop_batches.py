@@ -137,6 +137,7 @@ def test_a_frozen_slot_stops_rows_and_waits_for_the_delivery_of_earlier_ones() -
     assert stage.machine.blocked.unconfirmed(range(SLOT, SLOT + 1)) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("room", [0, 30, 100, 1000, pop_batches.REPLY_BYTES_MAX])
 def test_the_fast_path_changes_no_outcome(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     monkeypatch.setattr(pop_batches, "REPLY_BYTES_MAX", room)

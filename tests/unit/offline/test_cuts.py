@@ -84,6 +84,7 @@ def transfers():
     return run
 
 
+@pytest.mark.extended
 def test_a_cut_is_refused_exactly_if_its_restore_would_hold_half_a_transfer(transfers):
     accepted = 0
     for cut in product(*(range(len(snapshots)) for snapshots in transfers.snapshots[:2])):

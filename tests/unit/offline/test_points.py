@@ -125,6 +125,7 @@ def archived(disk, entries, cuts, bases):
         writer.flush()
 
 
+@pytest.mark.extended
 @PROPERTY
 @given(data=st.data())
 def test_every_point_of_an_archive_matches_a_replay_of_the_log(data):

@@ -513,6 +513,7 @@ def expected_of(shape):
     return applied_by_a_start(disk, NEW)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SHAPES)
 def test_power_cut_at_every_file_operation(name):
     shape = SHAPES[name]
@@ -600,6 +601,7 @@ def test_without_a_confirmation_nothing_is_done(data):
     assert json.loads(raftkv("--data", data, "--json").stdout)["last_index"] == 8
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("typed", "code"), [(OLD, 0), ("yes", 1), ("", 1)])
 def test_on_a_terminal_the_old_cluster_id_is_typed(data, typed, code):
     ours, theirs = os.openpty()

@@ -22,6 +22,7 @@ from persistence.records import TRUNCATE, HardState
 from persistence.snapshot_file import ChunkReader, SnapshotInfo
 from persistence.writer import LogWriter
 from tests.repetition import scaled
+from tests.unit.examples import examples
 from tests.unit.persistence.directory_machine import DirectoryMachine
 
 COMMON = settings(
@@ -30,8 +31,8 @@ COMMON = settings(
     database=None,
     suppress_health_check=list(HealthCheck),
 )
-DirectoryMachine.TestCase.settings = settings(COMMON, max_examples=200, derandomize=True)
-TestDirectory = DirectoryMachine.TestCase
+DirectoryMachine.TestCase.settings = settings(COMMON, max_examples=examples(200), derandomize=True)
+TestDirectory = pytest.mark.extended(DirectoryMachine.TestCase)
 
 
 @pytest.mark.soak

@@ -72,6 +72,7 @@ def steps_of_set_aside() -> int:
         return disk.steps
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("survival", SURVIVALS)
 def test_a_crash_at_any_operation_leaves_the_old_disk_intact_or_a_new_one(survival):
     steps = steps_of_set_aside()

@@ -216,6 +216,7 @@ def another_program_fills_the_disk(path):
         assert_intact(engine, [*range(1, 3000, 2), *range(3000, end + 3000)])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "scenario",
     [deleting_records_makes_room, pytest.param(another_program_fills_the_disk, marks=pytest.mark.soak)],

@@ -137,6 +137,7 @@ def test_endless_script_is_stopped_at_the_same_step(monkeypatch: pytest.MonkeyPa
     assert fresh.run("GET", "before") == b"1"  # as in Redis, earlier writes are kept
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "script",
     [
@@ -350,6 +351,7 @@ def test_script_time_is_saved_in_snapshots_and_not_advanced_by_reads(replica: Re
 
 
 # ------------------------------------------------------------------ costs are proportional to work
+@pytest.mark.extended
 def test_field_deadlines_cost_more_in_a_large_hash_below_version_10() -> None:
     replica = Replica(V9)
     names = [f"f{number}" for number in range(50_000)]

@@ -72,6 +72,7 @@ def test_a_logged_command_builds_an_index_only_as_far_as_it_fits(query):
     assert code(pair.run(query)) is None
 
 
+@pytest.mark.extended
 def test_json_indexes_share_one_limit():
     pair = Pair(maxmemory=LIMIT)
     pair.run(*(f"JSON.SET d:{n} $ [{WORDS}]" for n in range(20)))

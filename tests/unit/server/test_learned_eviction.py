@@ -75,6 +75,7 @@ def test_a_key_that_returns_keeps_its_class_and_ghosts_shrink_with_the_database(
     assert ledger.ghost_bytes <= 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("workload", "percent", "most"), [("zipf", 10, 0.97), ("loop", 30, 0.92), ("recent", 10, 1.04)]
 )

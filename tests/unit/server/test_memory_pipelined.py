@@ -37,6 +37,7 @@ def run_pipelined(node, groups):
         yield apply_oldest()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
 def test_evictions_in_flight_are_not_repeated_and_no_write_is_refused(policy):
     node, used = Node(quick=False, maxmemory=str(LIMIT), maxmemory_policy=policy), []

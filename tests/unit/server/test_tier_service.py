@@ -272,6 +272,7 @@ def test_the_heap_is_trimmed_when_its_overhead_has_grown():
         assert release.call_count == releases
 
 
+@pytest.mark.extended
 def test_the_server_does_not_import_rocksdict():
     code = "import sys, raftkv.server.start; sys.exit('rocksdict' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

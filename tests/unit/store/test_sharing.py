@@ -205,6 +205,7 @@ STEPS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", soak_after(3, range(scaled(100))))
 def test_sharing_databases_behave_like_deep_copies(seed):
     rng = Random(seed)

@@ -236,6 +236,7 @@ def test_a_fixed_tier_waits_out_a_stall():
     assert (len(waits), len(cold_keys(machine.keyspace[0]))) == (3, 10)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [PLAIN, TXN])
 @pytest.mark.parametrize("collect_replies", [False, True])
 def test_one_entry_does_not_hold_all_the_cold_values_that_it_changes(kind, collect_replies, monkeypatch):
