@@ -45,11 +45,11 @@ from typing import Final, NamedTuple, Self
 
 from persistence.backup import PART_SUFFIX, Backup, BackupHeader, BackupInfo, ContentObserver, save_backup
 from persistence.backup import SUFFIX as BASE_SUFFIX
-from persistence.directory import read_file, to_directory_error, write_file
+from persistence.directory import to_directory_error, write_file
 from persistence.entries import NO_CHAIN, ArchivedEntry, EntriesHeader, EntriesWriter, read_entries, read_header
 from persistence.entries import SUFFIX as ENTRIES_SUFFIX
 from persistence.errors import ArchiveError, CorruptionError, DirectoryLockedError
-from persistence.files import FileLock, Files, LockHeldError, OsFiles, join
+from persistence.files import FileLock, Files, LockHeldError, OsFiles, join, read_file
 
 LOCK: Final = "lock"
 INCARNATION: Final = "incarnation"
@@ -197,20 +197,14 @@ def _run(path: str, name: str, files: Files) -> Run:
 
 def header_of(files: Files, path: str) -> EntriesHeader:
     """Read the header of an entries file. Raises CorruptArchiveError, OSError."""
-    file = files.open_read(path)
-    try:
+    with closing(files.open_read(path)) as file:
         return read_header(file)
-    finally:
-        file.close()
 
 
 def base_info(files: Files, path: str) -> BackupInfo:
     """Read the header and trailer of a base backup. Raises CorruptBackupError, CorruptSnapshotError, OSError."""
-    file = files.open_read(path)
-    try:
+    with closing(files.open_read(path)) as file:
         return Backup(file).info
-    finally:
-        file.close()
 
 
 def entries_after(files: Files, run: Run, start: LogPosition, cluster_id: str) -> Iterator[ArchivedEntry]:
@@ -240,8 +234,7 @@ def entries_after(files: Files, run: Run, start: LogPosition, cluster_id: str) -
                 "was replaced"
             )
         before = header
-        file = files.open_read(entries_file.path)
-        try:
+        with closing(files.open_read(entries_file.path)) as file:
             for entry in read_entries(file):
                 if entry.index > at.index:
                     at = LogPosition(entry.index, entry.term)
@@ -250,8 +243,6 @@ def entries_after(files: Files, run: Run, start: LogPosition, cluster_id: str) -
                     raise ArchiveError(
                         f"entry {entry.index} in {entries_file.path} has term {entry.term}, not {start.term}: the histories diverge"
                     )
-        finally:
-            file.close()
 
 
 # ------------------------------------------------------------------ writing
@@ -495,16 +486,7 @@ class ArchiveWriter:
         if self._writer is None:
             return 0
         header, content = self._writer.finish()
-        path = join(self._directory, self._entries_name(header))
-        part = path + PART_SUFFIX
-        file = self._files.open(part, create=True)
-        try:
-            file.pwrite([content], 0)
-            file.fdatasync()
-        finally:
-            file.close()
-        self._files.rename(part, path)
-        self._files.fsync_dir(self._directory)
+        write_file(self._directory, self._entries_name(header), content, self._files)
         self._writer = None
         self._chain = header.digest
         self._set_position(self.added, self.timestamp_ms)

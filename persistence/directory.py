@@ -29,6 +29,7 @@ import json
 import os
 import re
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from types import TracebackType
 from typing import NamedTuple, Self
@@ -36,7 +37,7 @@ from typing import NamedTuple, Self
 from crc32c import crc32c
 
 from persistence.errors import CorruptLogError, DirectoryError, DirectoryLockedError, IdentityError
-from persistence.files import FileLock, Files, LockHeldError, OsFiles, join
+from persistence.files import FileLock, Files, LockHeldError, OsFiles, join, read_file
 from persistence.segment import DATA_START, decode_segment_header, segment_name, segment_number
 
 FORMAT_VERSION = 2
@@ -408,23 +409,11 @@ def _write_identity(path: str, identity: Identity, files: Files) -> None:
 def write_file(path: str, name: str, content: bytes, files: Files) -> None:
     """Write a file atomically and durably, through a temporary file and a rename."""
     part = join(path, name + ".part")
-    file = files.open(part, create=True)
-    try:
+    with closing(files.open(part, create=True)) as file:
         file.pwrite([content], 0)
         file.fdatasync()
-    finally:
-        file.close()
     files.rename(part, join(path, name))
     files.fsync_dir(path)
-
-
-def read_file(path: str, files: Files, length: int | None = None) -> bytes:
-    """Return a small file, or its first ``length`` bytes."""
-    file = files.open_read(path)
-    try:
-        return file.pread(file.size() if length is None else length, 0)
-    finally:
-        file.close()
 
 
 def _encode_identity(identity: Identity) -> bytes:
@@ -472,11 +461,7 @@ def _check_identity(path: str, expected: Identity, files: Files) -> Identity:
 
 def _read_identity(path: str, files: Files) -> Identity:
     files.fsync_dir(path)  # the writer may have been killed before it synced the rename
-    file = files.open_read(join(path, IDENTITY))
-    try:
-        text = file.pread(IDENTITY_BYTES_MAX, 0)
-    finally:
-        file.close()
+    text = read_file(join(path, IDENTITY), files, IDENTITY_BYTES_MAX)
     try:
         fields = json.loads(text)
         checksum = fields.pop("crc32c")

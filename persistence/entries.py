@@ -110,10 +110,6 @@ class EntriesWriter:
         self._last: ArchivedEntry | None = None
         self.raw_bytes = 0
 
-    @property
-    def is_empty(self) -> bool:
-        return self._first is None
-
     def add(self, entry: ArchivedEntry) -> None:
         """Append an entry. The caller ensures that indexes are contiguous and timestamps never decrease."""
         payload = entry.payload

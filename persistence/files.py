@@ -155,6 +155,17 @@ class Files(Protocol):
         ...
 
 
+def read_file(path: str, files: Files, length: int | None = None) -> bytes:
+    """Return a whole file, or its first ``length`` bytes."""
+    with contextlib.closing(files.open_read(path)) as file:
+        return file.pread(file.size() if length is None else length, 0)
+
+
+def file_size(path: str, files: Files) -> int:
+    with contextlib.closing(files.open_read(path)) as file:
+        return file.size()
+
+
 class OsFile:
     """A file descriptor of the operating system."""
 

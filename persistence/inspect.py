@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from persistence.errors import CorruptLogError, CorruptSnapshotError, PersistenceError
-from persistence.files import Files, join
+from persistence.files import Files, file_size, join, read_file
 from persistence.overlay import OverlayFiles
 from persistence.records import CLEAR, COMPACT, ENTRY, Record, body_of, decode_at
 from persistence.recovery import recover
@@ -140,8 +140,10 @@ def records(
         if number < first_needed:
             continue
         try:
-            content = _read(files, join(directory, segment_name(number)))
-            head = _read(files, join(directory, segment_name(number + 1)), DATA_START) if number < numbers[-1] else b""
+            content = read_file(join(directory, segment_name(number)), files)
+            head = (
+                read_file(join(directory, segment_name(number + 1)), files, DATA_START) if number < numbers[-1] else b""
+            )
         except FileNotFoundError:
             continue
         own, following = _header(content, number), _header(head, number + 1)
@@ -223,22 +225,11 @@ def _first_needed(directory: str, files: Files, numbers: list[int]) -> int:
     """
     if not numbers:
         return 0
-    path = join(directory, segment_name(numbers[-1]))
-    content = _read(files, path)
-    try:
-        header = decode_segment_header(memoryview(content)[:DATA_START], path, numbers[-1])
-    except CorruptLogError:
+    content = read_file(join(directory, segment_name(numbers[-1])), files)
+    if (header := _header(content, numbers[-1])) is None:
         return 0
     found, _ = _all_records(content, header.marker, None)
     return max([header.first_segment, *(record.term for record in found if record.kind in (CLEAR, COMPACT))])
-
-
-def _read(files: Files, path: str, length: int | None = None) -> bytes:
-    file = files.open_read(path)
-    try:
-        return file.pread(file.size() if length is None else length, 0)
-    finally:
-        file.close()
 
 
 def _segment(
@@ -246,7 +237,7 @@ def _segment(
 ) -> SegmentView:
     name = segment_name(number)
     path = join(directory, name)
-    content = _read(files, path)
+    content = read_file(path, files)
     gaps: list[Gap] = []
     header: SegmentHeader | None = None
     try:
@@ -348,11 +339,7 @@ def _undecodable(content: bytes, found: list[Record]) -> list[Gap]:
 def _other_file(directory: str, files: Files, name: str) -> OtherFile:
     kinds = {READY_SUFFIX: "spare", PREPARATION_SUFFIX: "preparation"}
     kind = next((kind for suffix, kind in kinds.items() if name.endswith(suffix)), "unknown")
-    file = files.open_read(join(directory, name))
-    try:
-        return OtherFile(name, kind, file.size())
-    finally:
-        file.close()
+    return OtherFile(name, kind, file_size(join(directory, name), files))
 
 
 def _changed_since_scan(directory: str, files: Files, names: list[str], newest: SegmentView) -> bool:
@@ -361,7 +348,7 @@ def _changed_since_scan(directory: str, files: Files, names: list[str], newest: 
         return True
     if newest.header is None:
         return False
-    content = _read(files, join(directory, newest.name))
+    content = read_file(join(directory, newest.name), files)
     return decode_at(memoryview(content), newest.end, newest.header.marker) is not None
 
 

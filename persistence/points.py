@@ -322,13 +322,10 @@ class _RunCheck:
 
 
 def _verify_base(base: BaseFile, files: Files) -> BackupInfo:
-    file = files.open_read(base.path)
-    try:
+    with closing(files.open_read(base.path)) as file:
         backup = Backup(file)
         for _ in backup:
             pass
-    finally:
-        file.close()
     if backup.origin.index != base.index or base.term not in (0, backup.origin.term):
         raise CorruptArchiveError(base.path, 0, f"it holds the state after entry {backup.origin.index}")
     return backup.info

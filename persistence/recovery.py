@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from persistence.errors import CorruptLogError
-from persistence.files import ZERO_SLICE_BYTES, File, Files, join
+from persistence.files import ZERO_SLICE_BYTES, File, Files, file_size, join, read_file
 from persistence.positions import Positions
 from persistence.progress import Progress, no_progress
 from persistence.records import (
@@ -106,7 +106,7 @@ def _replay_all(
     Only one segment is held in memory at a time.
     """
     newest, older = Replay(), Replay()
-    sizes = {number: _size_of(directory, files, number) for number in numbers}
+    sizes = {number: file_size(join(directory, segment_name(number)), files) for number in numbers}
     try:
         content = LoadedSegment(directory, files, numbers[-1])
         newest.replay_segment(content, None, lambda offset: progress(offset, sum(sizes.values())))
@@ -239,21 +239,9 @@ class LoadedSegment:
             raise CorruptLogError(path, end, reason)
 
 
-def _size_of(directory: str, files: Files, number: int) -> int:
-    file = files.open_read(join(directory, segment_name(number)))
-    try:
-        return file.size()
-    finally:
-        file.close()
-
-
 def _read_header(directory: str, files: Files, number: int) -> SegmentHeader:
     path = join(directory, segment_name(number))
-    file = files.open_read(path)
-    try:
-        return decode_segment_header(file.pread(DATA_START, 0), path, number)
-    finally:
-        file.close()
+    return decode_segment_header(read_file(path, files, DATA_START), path, number)
 
 
 class Replay:

@@ -14,8 +14,9 @@ from __future__ import annotations
 import errno
 import os
 import threading
+from contextlib import closing
 
-from persistence.files import Files, join
+from persistence.files import Files, file_size, join
 
 RESERVE = "reserve"
 PROBE_SUFFIX = ".probe"
@@ -38,20 +39,12 @@ class Reserve:
         self.shortage = ""
         """The operation that last hit a full disk, or empty if none has since :meth:`allocate` succeeded."""
         self._path = join(directory, RESERVE)
-        self._directory = directory
         self._files = files
         self._lock = threading.Lock()
         self._held = files.exists(self._path)
-        self._held_bytes = self._size() if self._held else 0
+        self._held_bytes = file_size(self._path, files) if self._held else 0
         self._allocated = False
         self._spent = False
-
-    def _size(self) -> int:
-        file = self._files.open_read(self._path)
-        try:
-            return file.size()
-        finally:
-            file.close()
 
     @property
     def held(self) -> bool:
@@ -103,13 +96,10 @@ class Reserve:
     def _claim(self, path: str) -> bool:
         """Allocate a file of the reserve's size at ``path``. On failure, delete the file."""
         try:
-            file = self._files.open(path, create=not self._files.exists(path))
-            try:
+            with closing(self._files.open(path, create=not self._files.exists(path))) as file:
                 if file.size() > self.size_bytes:
                     file.truncate(self.size_bytes)
                 file.claim(self.size_bytes)
-            finally:
-                file.close()
         except OSError as error:
             if self._files.exists(path):
                 self._files.unlink(path)

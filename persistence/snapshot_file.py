@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from struct import Struct
 
@@ -185,15 +186,12 @@ class ChunkReader:
 
 def verify_snapshot(files: Files, path: str, name: str) -> SnapshotInfo:
     """Verify all stored bytes without decompressing them. Raises CorruptSnapshotError."""
-    file = files.open_read(path)
-    try:
+    with closing(files.open_read(path)) as file:
         reader = ChunkReader(file)
         while reader.read():
             pass
         reader.check_name(name)
         return SnapshotInfo(name, reader.meta, file.size(), reader.content_bytes, reader.seal)
-    finally:
-        file.close()
 
 
 class SnapshotContent:
@@ -261,8 +259,5 @@ def declared_bytes(file: Readable) -> int:
 
 def read_content(files: Files, path: str) -> Iterator[bytes]:
     """Yield the verified content of the snapshot at ``path``."""
-    file = files.open_read(path)
-    try:
+    with closing(files.open_read(path)) as file:
         yield from SnapshotContent(file, bytes_max=declared_bytes(file))
-    finally:
-        file.close()

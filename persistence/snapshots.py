@@ -11,12 +11,12 @@ final name. Opening the store completes an interrupted replacement, so a replace
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from crc32c import crc32c
 
 from persistence.errors import CorruptSnapshotError, SnapshotError, UnknownVersionError
-from persistence.files import Buffer, File, Files, OsFiles, freed_later, join
+from persistence.files import Buffer, File, Files, OsFiles, file_size, freed_later, join
 from persistence.incoming import IncomingSnapshot
 from persistence.progress import Progress, no_progress
 from persistence.reserve import Reserve
@@ -41,7 +41,6 @@ from persistence.snapshot_file import (
 )
 
 __all__ = [
-    "EXTRA_BYTES_MAX",
     "SnapshotContent",
     "SnapshotInfo",
     "SnapshotMeta",
@@ -177,11 +176,12 @@ class SnapshotStore:
         A snapshot that has verified once is not read again.
         """
         for name in self._names():
-            info = self._verified.get(name)
-            if info is not None and info.size_bytes == self._size_of(name):  # a forked child may have rewritten it
+            info, path = self._verified.get(name), join(self.directory, name)
+            # A forked child may have rewritten it.
+            if info is not None and info.size_bytes == file_size(path, self.files):
                 return info
             try:
-                info = verify_snapshot(self.files, join(self.directory, name), name)
+                info = verify_snapshot(self.files, path, name)
             except CorruptSnapshotError as error:
                 self._skip(name, error)
                 continue
@@ -233,12 +233,10 @@ class SnapshotStore:
             file = self.files.open_read(join(self.directory, name))
         except FileNotFoundError:
             return None
-        try:
+        with closing(file):
             size = file.size()
             seal = file.pread(SEAL_BYTES, size - SEAL_BYTES)
             info = SnapshotInfo(name, meta, size, FOOTER.unpack_from(seal, 4)[0], seal)
-        finally:
-            file.close()
         self._verified = {item: known for item, known in self._verified.items() if item in self._names()}
         self._verified[name] = info
         return info
@@ -260,11 +258,8 @@ class SnapshotStore:
 
     def read_raw(self, info: SnapshotInfo, offset: int, length: int) -> bytes:
         """Read raw file bytes to send to a follower. Raises SnapshotError if the snapshot has been deleted."""
-        file = self.open(info)
-        try:
+        with closing(self.open(info)) as file:
             return file.pread(max(0, min(length, info.size_bytes - offset)), offset)
-        finally:
-            file.close()
 
     def open(self, info: SnapshotInfo) -> File:
         """Open the snapshot's file, which stays readable even if the snapshot is deleted later.
@@ -361,13 +356,6 @@ class SnapshotStore:
                 self.damaged.pop(name, None)
             elif name not in self.damaged:
                 kept += 1
-
-    def _size_of(self, name: str) -> int:
-        file = self.files.open_read(join(self.directory, name))
-        try:
-            return file.size()
-        finally:
-            file.close()
 
     def _names(self) -> list[str]:
         """Return the snapshot file names, newest first."""

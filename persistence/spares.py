@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 
-from persistence.files import File, Files, freed_later, join
+from persistence.files import File, Files, file_size, freed_later, join
 from persistence.reserve import Reserve
 from persistence.segment import Segment, SegmentHeader, encode_segment_header, segment_name
 
@@ -50,9 +50,7 @@ class SparePool:
                 self._adopt_ready(path, keep=keep)
 
     def _adopt_ready(self, path: str, *, keep: bool) -> None:
-        file = self._files.open_read(path)
-        size = file.size()
-        file.close()
+        size = file_size(path, self._files)
         if keep and size == self._segment_bytes and len(self._ready) < SPARES_MAX:
             self._ready.append(path)
         else:
@@ -113,11 +111,9 @@ class SparePool:
         else:
             file = self._files.open(path)
         live = join(self._directory, segment_name(header.number))
-        try:
+        with closing(file):
             file.pwrite([encode_segment_header(header)], 0)
             file.fdatasync()
-        finally:
-            file.close()
         self._files.rename(path, live)
         self._files.fsync_dir(self._directory)
         return Segment(header.number, self._files.open(live), header.marker)

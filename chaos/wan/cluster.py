@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -60,10 +60,7 @@ def distant_cluster(
 ) -> Iterator[DistantCluster]:
     """Start a cluster, and yield it once it serves. See :func:`chaos.wan.network.emulate` for the network."""
     with emulate(nodes + spares, shape, congestion) as prefixes:
-        cluster = DistantCluster(directory, prefixes, spares, **settings)
-        try:
+        with closing(DistantCluster(directory, prefixes, spares, **settings)) as cluster:
             cluster.start_all()
             cluster.wait_ready()
             yield cluster
-        finally:
-            cluster.close()

@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from persistence.archive import header_of
-from persistence.directory import read_file, write_file
-from persistence.files import join
+from persistence.directory import write_file
+from persistence.files import join, read_file
 from persistence.points import Coverage
 from persistence.storage import Storage
 from raftkv.backups.channel import RestoreTest, Result, Survey, SurveyDirectory

@@ -7,8 +7,7 @@ from typing import Any
 
 from persistence import markers
 from persistence.archive import run_starts
-from persistence.directory import read_file
-from persistence.files import Files, OsFiles, join
+from persistence.files import Files, OsFiles, join, read_file
 from persistence.points import Coverage, prune, restore_ranges, verify_files
 from persistence.storage import Storage
 from raftkv.errors import RaftKVError

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from persistence.age import parse_identities
@@ -125,9 +125,5 @@ def verify(path: str, files: Files | None = None) -> BackupInfo:
 @contextmanager
 def open_backup(path: str, files: Files | None = None) -> Iterator[Backup]:
     """Open a backup. Errors while opening or reading it are raised as RaftKVError."""
-    with translate_errors(path):
-        file = (files or OsFiles()).open_read(path)
-        try:
-            yield Backup(file)
-        finally:
-            file.close()
+    with translate_errors(path), closing((files or OsFiles()).open_read(path)) as file:
+        yield Backup(file)

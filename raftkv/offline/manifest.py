@@ -22,8 +22,8 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from persistence.directory import read_file, write_file
-from persistence.files import Files, OsFiles, join
+from persistence.directory import write_file
+from persistence.files import Files, OsFiles, join, read_file
 from persistence.storage import is_directory, parent_of
 from raftkv.errors import InvariantError, RaftKVError
 from raftkv.machine.machine import StateMachine

@@ -180,12 +180,9 @@ def load_point(text: str, files: Files | None = None, *, newest_run: bool = Fals
             raise RaftKVError(f"{path} is the backup of a sharded cluster; name one of the sources in its {MANIFEST}")
         if is_archive(path, files):
             return from_archive(path, target, files, newest_run=newest_run)
-        file = files.open_read(path)
-        try:
+        with closing(files.open_read(path)) as file:
             if is_backup(file):
                 return _reject_target(_from_open_backup(Backup(file), path), target)
-        finally:
-            file.close()
         loaded = load_snapshot(path, files)
         found = RestoredState(path, "", loaded.meta.index, loaded.meta.term, loaded.machine)
         return _reject_target(found, target)
@@ -200,13 +197,8 @@ def _reject_target(found: RestoredState, target: RestoreTarget) -> RestoredState
 # ------------------------------------------------------------------ backups and archives
 def from_backup(path: str, files: Files | None = None) -> RestoredState:
     """Load the state in a backup. Raises RaftKVError."""
-    files = files or OsFiles()
-    with translate_errors(path):
-        file = files.open_read(path)
-        try:
-            return _from_open_backup(Backup(file), path)
-        finally:
-            file.close()
+    with open_backup(path, files) as backup:
+        return _from_open_backup(backup, path)
 
 
 def _from_open_backup(backup: Backup, path: str) -> RestoredState:
@@ -520,8 +512,7 @@ def _from_node(path: str, files: Files) -> RestoredState:
 def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
     """Load the state of a stopped node whose directory the caller has locked."""
     path = directory.path
-    overlay = OverlayFiles(files)
-    try:
+    with closing(OverlayFiles(files)) as overlay:
         newest = (store := SnapshotStore(directory.snapshot_path, overlay)).newest()
         with Log.open(directory.log_path, files=overlay) as log:
             holding = examine(log, newest.meta if newest else None)
@@ -545,8 +536,6 @@ def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
 
                 start.eventual = store_from_directory(Path(path), overlay, machine.stamp_ms)
             return start
-    finally:
-        overlay.close()
 
 
 def _log_entries(log: Log, first: int) -> Iterator[ArchivedEntry]:

@@ -13,7 +13,7 @@ members come back.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -144,8 +144,7 @@ class StoppedNode:
                 f"a repair of {self._directory.path} was interrupted: run raftkv repair on it, which finishes it, then inspect "
                 f"the damaged data with --data {join(self._directory.path, aside)}"
             )
-        files = OverlayFiles(self._files)
-        try:
+        with closing(OverlayFiles(self._files)) as files:
             store = SnapshotStore(self._directory.snapshot_path, files)
             newest = store.newest()
             damage = [join(store.directory, name) + ": " + reason for name, reason in store.damaged.items()]
@@ -167,8 +166,6 @@ class StoppedNode:
                 else "the directory holds no entry and no snapshot: there is nothing to recover"
             )
             return self._report(log, newest, holding, damage, unusable)
-        finally:
-            files.close()
 
     def _report(
         self,
@@ -254,8 +251,7 @@ class StoppedNode:
 
     def _shard_number(self) -> int | None:
         """Return the number of the shard that this node belongs to. The keys are loaded only if the files mention one."""
-        files = OverlayFiles(self._files)
-        try:
+        with closing(OverlayFiles(self._files)) as files:
             newest = (store := SnapshotStore(self._directory.snapshot_path, files)).newest()
             with suppress(InvariantError):  # no node starts on a snapshot whose header it cannot read
                 if newest is not None and (number := shard_state_of(store.read(newest)).shards.number) is not None:
@@ -265,8 +261,6 @@ class StoppedNode:
                 slices = (log.entries(low, READ_ENTRIES) for low in range(first, log.last_index + 1, READ_ENTRIES))
                 if not any(_ENLIST in payload for entries in slices for payload, _, _ in entries):
                     return None
-        finally:
-            files.close()
         return from_directory(self._directory, self._files).machine.shards.number  # the order may have been refused
 
     def recover(self, cluster_id: str, new_disk_id: str) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final, Self
@@ -83,8 +83,7 @@ class Diagnosis:
 
 def examine(directory: DataDirectory, files: Files | None = None) -> Diagnosis:
     """Diagnose a directory without modifying it. Raises UnknownVersionError for unsupported formats, or OSError."""
-    overlay = OverlayFiles(files or OsFiles())
-    try:
+    with closing(OverlayFiles(files or OsFiles())) as overlay:
         store = SnapshotStore(directory.snapshot_path, overlay)
         newest = store.newest()
         unsound = ""
@@ -98,8 +97,6 @@ def examine(directory: DataDirectory, files: Files | None = None) -> Diagnosis:
         damage += (gap for gap in _gaps(directory.log_path, overlay) if all(gap.offset != it.offset for it in damage))
         damage += (Damage(join(store.directory, name), None, reason) for name, reason in store.damaged.items())
         return _diagnosis(directory, unsound, damage, newest, overlay)
-    finally:
-        overlay.close()
 
 
 def _gaps(log: str, files: Files) -> Iterator[Damage]:

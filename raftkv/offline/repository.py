@@ -27,8 +27,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from persistence.backup import SUFFIX
-from persistence.directory import read_file, write_file
-from persistence.files import Files, join
+from persistence.directory import write_file
+from persistence.files import Files, join, read_file
 from persistence.storage import Storage
 from raftkv.errors import RaftKVError
 from raftkv.machine.lineage import Epoch

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass
 
 from persistence.errors import CorruptSnapshotError
@@ -42,10 +43,8 @@ def load_snapshot(path: str, files: Files | None = None, *, into: StateMachine |
         file = (files or OsFiles()).open_read(path)
     except OSError as error:
         raise RaftKVError(f"cannot read {path}: {error.strerror or error}") from error
-    try:
+    with closing(file):
         return read_snapshot(file, into)
-    finally:
-        file.close()
 
 
 def read_snapshot(file: File, into: StateMachine | None = None) -> SnapshotState:

@@ -10,8 +10,9 @@ import pytest
 from pyrage import x25519
 
 from persistence import age, s3
-from persistence.directory import read_file, write_file
+from persistence.directory import write_file
 from persistence.errors import CorruptionError, StorageError
+from persistence.files import read_file
 from persistence.pipe import CallbackSink
 from persistence.storage import IN_MEMORY_BYTES_MAX, Storage, relative, resolve
 from raftkv.config import Settings
