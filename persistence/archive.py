@@ -45,11 +45,11 @@ from typing import Final, NamedTuple, Self
 
 from persistence.backup import PART_SUFFIX, Backup, BackupHeader, BackupInfo, ContentObserver, save_backup
 from persistence.backup import SUFFIX as BASE_SUFFIX
-from persistence.directory import to_directory_error, write_file
+from persistence.directory import directory_errors, write_file
 from persistence.entries import NO_CHAIN, ArchivedEntry, EntriesHeader, EntriesWriter, read_entries, read_header
 from persistence.entries import SUFFIX as ENTRIES_SUFFIX
-from persistence.errors import ArchiveError, CorruptionError, DirectoryLockedError
-from persistence.files import FileLock, Files, LockHeldError, OsFiles, join, read_file
+from persistence.errors import ArchiveError, CorruptionError
+from persistence.files import FileLock, Files, OsFiles, join, read_file
 
 LOCK: Final = "lock"
 INCARNATION: Final = "incarnation"
@@ -326,23 +326,12 @@ class ArchiveWriter:
         errors.
         """
         files = files or OsFiles()
-        try:
+        with directory_errors(path, "archive"):
             files.make_dir(path)
             lock = files.lock(join(path, LOCK), str(os.getpid()).encode())
-        except LockHeldError as held:
-            holder = int(held.note) if held.note.isdigit() else None
-            raise DirectoryLockedError(path, holder, "archive") from None
-        except OSError as error:
-            raise to_directory_error(error, path, "archive") from error
         writer = cls(path, cluster_id, files, lock)
-        try:
+        with directory_errors(path, "archive", undo=writer.close):
             writer._resume()
-        except OSError as error:
-            writer.close()
-            raise to_directory_error(error, path, "archive") from error
-        except BaseException:
-            writer.close()
-            raise
         return writer
 
     def _resume(self) -> None:

@@ -28,10 +28,9 @@ import errno
 import json
 import os
 import re
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
-from types import TracebackType
 from typing import NamedTuple, Self
 
 from crc32c import crc32c
@@ -79,6 +78,22 @@ def to_directory_error(error: OSError, path: str, what: str = "data directory") 
     if error.errno == errno.ENOENT and error.filename and Path(error.filename).is_symlink():
         remedy = f"{error.filename} is a dangling link; mount its target, or fix the link"
     return DirectoryError(f"cannot use {what} {path}: {remedy}")
+
+
+@contextmanager
+def directory_errors(
+    path: str, what: str = "data directory", undo: Callable[[], None] = lambda: None
+) -> Iterator[None]:
+    """Convert an OSError or a held lock into a DirectoryError. After any exception, call ``undo`` first."""
+    try:
+        yield
+    except BaseException as error:
+        undo()
+        if isinstance(error, LockHeldError):
+            raise DirectoryLockedError(path, int(error.note) if error.note.isdigit() else None, what) from None
+        if isinstance(error, OSError):
+            raise to_directory_error(error, path, what) from error
+        raise
 
 
 class Identity(NamedTuple):
@@ -167,20 +182,12 @@ class DataDirectory:
         IdentityError (wrong node, wrong cluster, newer format, or corrupt identity), or DirectoryError for OS errors.
         """
         files = files or OsFiles()
-        try:
+        with directory_errors(path):
             files.make_dir(path)
-        except OSError as error:
-            raise to_directory_error(error, path) from error
         expected = Identity(node_id, cluster_id, new_disk_id)
         directory = cls._lock_and_identify(path, files, lambda: _check_or_create(path, expected, files))
-        try:
+        with directory_errors(path, undo=directory.close):
             directory.finish_setting_aside()
-        except OSError as error:
-            directory.close()
-            raise to_directory_error(error, path) from error
-        except BaseException:
-            directory.close()
-            raise
         return directory
 
     @classmethod
@@ -191,10 +198,8 @@ class DataDirectory:
         DirectoryLockedError, IdentityError if the directory is not empty, or DirectoryError.
         """
         files = files or OsFiles()
-        try:
+        with directory_errors(path):
             files.make_dir(path)
-        except OSError as error:
-            raise to_directory_error(error, path) from error
 
         def begin() -> tuple[Identity, bool]:
             require_empty(path, files)
@@ -218,20 +223,10 @@ class DataDirectory:
     def _lock_and_identify(
         cls, path: str, files: Files, identify: Callable[[], tuple[Identity, bool]]
     ) -> DataDirectory:
-        try:
+        with directory_errors(path):
             lock = files.lock(join(path, LOCK), str(os.getpid()).encode())
-        except LockHeldError as held:
-            raise DirectoryLockedError(path, int(held.note) if held.note.isdigit() else None) from None
-        except OSError as error:
-            raise to_directory_error(error, path) from error
-        try:
+        with directory_errors(path, undo=lock.release):
             identity, created = identify()
-        except OSError as error:
-            lock.release()
-            raise to_directory_error(error, path) from error
-        except BaseException:
-            lock.release()
-            raise
         return cls(path, identity, lock, files, created=created)
 
     def begin_move(self, cluster_id: str, disk_id: str) -> None:
@@ -370,9 +365,7 @@ class DataDirectory:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 

@@ -169,15 +169,11 @@ def file_size(path: str, files: Files) -> int:
 class OsFile:
     """A file descriptor of the operating system."""
 
-    __slots__ = ("_fd", "_path")
+    __slots__ = ("_fd", "path")
 
     def __init__(self, path: str, fd: int) -> None:
-        self._path = path
+        self.path = path
         self._fd = fd
-
-    @property
-    def path(self) -> str:
-        return self._path
 
     def append(self, data: Buffer) -> None:
         self.pwrite([data], self.size())

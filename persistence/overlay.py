@@ -52,12 +52,8 @@ class OverlayFile:
     """An open file of the overlay. Syncs do nothing."""
 
     def __init__(self, path: str, content: _Content) -> None:
-        self._path = path
+        self.path = path
         self._content = content
-
-    @property
-    def path(self) -> str:
-        return self._path
 
     def append(self, data: Buffer) -> None:
         self.pwrite([data], self.size())
