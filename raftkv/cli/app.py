@@ -6,6 +6,7 @@ import inspect
 import os
 import secrets
 import sys
+from contextlib import closing
 from io import BufferedReader, TextIOWrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -23,6 +24,7 @@ from raftkv.cli.cluster.audit import audit
 from raftkv.cli.cluster.autopilot import add_autopilot_commands
 from raftkv.cli.cluster.commands import app as cluster_app
 from raftkv.cli.cluster.users import app as users_app
+from raftkv.cli.failures import exit_on_error
 from raftkv.cli.help import RootGroup
 from raftkv.cli.migrate.export import export
 from raftkv.cli.migrate.import_file import import_file
@@ -42,7 +44,7 @@ from raftkv.cli.storage.restore import restore
 from raftkv.cli.storage.snapshot import app as snapshot_app
 from raftkv.cli.storage.wal import app as wal_app
 from raftkv.config import OTHER_FLAGS, SETTINGS, Setting, load
-from raftkv.errors import ConfigError, RaftKVError
+from raftkv.errors import ConfigError
 from raftkv.revision import COMMIT
 from raftkv.util.setting_types import YesNo
 from raftkv.util.text_encoding import BOM_BYTES, encoding_of
@@ -292,8 +294,7 @@ def _cli(
         style=chosen.value,
         color=terminal and not no_color and not os.environ.get("NO_COLOR"),
     )
-    shell = Shell(options, sys.stdout.buffer)
-    try:
+    with closing(Shell(options, sys.stdout.buffer)) as shell, exit_on_error("cli", OSError, UnicodeError):
         if pipe:
             raise typer.Exit(_pipe(shell, pipe_timeout))
         if command:
@@ -307,11 +308,6 @@ def _cli(
             shell.execute_lines(_lines(sys.stdin.buffer))
         else:
             raise typer.Exit(run_prompt(shell))
-    except (RaftKVError, OSError, UnicodeError) as error:
-        print(f"raftkv cli: {getattr(error, 'message', error)}", file=sys.stderr)
-        raise typer.Exit(1) from None
-    finally:
-        shell.close()
     raise typer.Exit(1 if shell.failures else 0)
 
 
@@ -375,11 +371,8 @@ def _bench(
     endpoint.check()
     status = probe.status((endpoint.host, endpoint.port), "fast_path", password=endpoint.password, user=endpoint.user)
     fast_path = (status or {}).get("fast_path", "")
-    try:
+    with exit_on_error("bench"):
         code = bench.run(plan, names, processes, lambda rows: print(bench.report(rows, fast_path, as_json=as_json)))
-    except RaftKVError as error:
-        print(f"raftkv bench: {error.message}", file=sys.stderr)
-        raise typer.Exit(1) from None
     raise typer.Exit(code)
 
 

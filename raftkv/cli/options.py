@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable
 from enum import StrEnum
 from typing import Annotated, Any, Final, NoReturn
@@ -12,6 +11,7 @@ import typer
 
 from raftkv.admin import tls_options
 from raftkv.admin.endpoint import START_S, TIMEOUT_S, ConnectError, Endpoint
+from raftkv.cli.failures import fail
 from raftkv.errors import AuthError
 from raftkv.util.setting_types import PORT_MAX, Integer, split_address
 
@@ -84,8 +84,7 @@ def _is_flag(context: typer.Context, name: str) -> bool:
 
 
 def _fail(context: typer.Context, message: str) -> NoReturn:
-    print(f"raftkv {context.find_root().invoked_subcommand}: {message}", file=sys.stderr)
-    raise typer.Exit(1) from None
+    fail(str(context.find_root().invoked_subcommand), message)
 
 
 def _host_and_port(context: typer.Context, alias: str, address: str, host: str, port: int) -> tuple[str, int]:

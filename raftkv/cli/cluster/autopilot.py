@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftkv.admin.endpoint import Endpoint
-from raftkv.cli.cluster.commands import WAIT_S, AsJson, NodeId, WaitFor, fail
+from raftkv.cli.cluster.commands import WAIT_S, AsJson, NodeId, WaitFor
+from raftkv.cli.failures import exit_on_error, fail
 from raftkv.cli.options import connects
 from raftkv.cli.progress import Progress
 from raftkv.errors import RaftKVError
@@ -44,7 +45,7 @@ def _retry(endpoint: Endpoint, attempt: Callable[[], None], within_s: float) -> 
             time.sleep(POLL_S)
     except (RaftKVError, OSError) as error:
         show.end()
-        fail(error)
+        fail("cluster", error)
     finally:
         show.end()
 
@@ -52,13 +53,11 @@ def _retry(endpoint: Endpoint, attempt: Callable[[], None], within_s: float) -> 
 def _observe(endpoint: Endpoint) -> ShardState:
     from raftkv.admin.autopilot import observe
 
-    try:
+    with exit_on_error("cluster", OSError):
         endpoint.check()
-    except (RaftKVError, OSError) as error:
-        fail(error)
     state = observe([endpoint])
     if not state.nodes:
-        fail(RaftKVError("; ".join(state.errors.values())))
+        fail("cluster", "; ".join(state.errors.values()))
     return state
 
 
@@ -99,10 +98,10 @@ def _wait(endpoint: Endpoint, members: dict[str, str], within_s: float) -> Shard
         progress = state.waiting or "; ".join(state.errors.values()) or "a change is in progress"
         if state.leader and set(state.desired) != set(members):
             show.end()
-            fail(RaftKVError(f"the desired members were changed meanwhile, to: {', '.join(state.desired) or 'none'}"))
+            fail("cluster", f"the desired members were changed meanwhile, to: {', '.join(state.desired) or 'none'}")
         if time.monotonic() >= deadline:
             show.end()
-            fail(RaftKVError(f"the voters do not match after {within_s:g} s ({progress}); autopilot continues"))
+            fail("cluster", f"the voters do not match after {within_s:g} s ({progress}); autopilot continues")
         show(progress)
         time.sleep(POLL_S)
 

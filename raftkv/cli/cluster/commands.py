@@ -7,12 +7,14 @@ import json
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from raftkv.admin.endpoint import Endpoint
+from raftkv.cli.failures import exit_on_error, fail
 from raftkv.cli.options import connects
 from raftkv.cli.progress import Progress
 from raftkv.errors import RaftKVError
@@ -53,11 +55,6 @@ class Output:
         print(json.dumps(group.fields | more) if self.as_json else text)
 
 
-def fail(error: RaftKVError | OSError) -> NoReturn:
-    print(f"raftkv cluster: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
-    raise typer.Exit(1) from None
-
-
 def _command(name: str) -> Callable[[Callable[..., None]], None]:
     """Return a decorator that registers a subcommand with its own parameters plus the options of :class:`Output`."""
 
@@ -74,14 +71,12 @@ def _command(name: str) -> Callable[[Callable[..., None]], None]:
                 admin = Admin(
                     endpoint.address, timeout_s=endpoint.timeout_s, user=endpoint.user, password=endpoint.password
                 )
-                try:
+                with closing(admin):
                     run(admin, output, **given)
-                finally:
-                    admin.close()
             except BrokenPipeError:  # stdout's reader has exited; the root command handles this
                 raise
             except (RaftKVError, OSError) as error:
-                fail(error)
+                fail("cluster", error)
 
         parameters = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in (*own, *common)]
         call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
@@ -101,10 +96,8 @@ def _status(endpoint: Endpoint, as_json: AsJson = False) -> None:
     from raftkv.cli.cluster.survey import check_health
     from raftkv.health import UNAVAILABLE
 
-    try:
+    with exit_on_error("cluster", OSError):
         health = check_health(endpoint)
-    except (RaftKVError, OSError) as error:
-        fail(error)
     fields = {"health": health.verdict, "reasons": health.reasons, "warnings": health.warnings}
     first_ms, last_ms = health.restorable_ms or (None, None)
     more = {"round_trips_us": health.round_trips_us, "restorable_from_ms": first_ms, "restorable_to_ms": last_ms}

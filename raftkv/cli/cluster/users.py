@@ -13,6 +13,7 @@ import typer
 
 from raftkv.admin.connection import Connection
 from raftkv.admin.endpoint import Endpoint
+from raftkv.cli.failures import fail
 from raftkv.cli.options import connects
 from raftkv.errors import RaftKVError
 
@@ -80,11 +81,9 @@ def _connected(endpoint: Endpoint) -> Iterator[Connection]:
         with connection:
             yield connection
     except RaftKVError as error:
-        print(f"raftkv user: {error.message}", file=sys.stderr)
-        raise typer.Exit(1) from None
+        fail("user", error)
     except OSError as error:
-        print(f"raftkv user: {endpoint.address}: {error.strerror or error}", file=sys.stderr)
-        raise typer.Exit(1) from None
+        fail("user", f"{endpoint.address}: {error.strerror or error}")
 
 
 def _new_password(connection: Connection, *, generate: bool) -> bytes:

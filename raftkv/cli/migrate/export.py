@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from raftkv.admin.endpoint import Endpoint
-from raftkv.cli.migrate.import_file import EXIT_FAILED, RedisPassword
-from raftkv.errors import RaftKVError
+from raftkv.cli.failures import exit_on_error
+from raftkv.cli.migrate.import_file import RedisPassword
 
 
 def export(
@@ -44,7 +43,7 @@ def export(
             "exporting to a file needs a file name and includes all databases: --database applies only to a running "
             "Redis"
         )
-    try:
+    with exit_on_error("export", OSError, ValueError):
         chosen = parse_databases(database or ())
         remote = Remote(to, redis_password) if "://" in to else None
         endpoint.check()
@@ -52,9 +51,6 @@ def export(
             report = exporter.to_file(endpoint, Path(to))
         else:
             report = exporter.to_redis(endpoint, remote, remote.databases(chosen))
-    except (RaftKVError, OSError, ValueError) as error:
-        print(f"raftkv export: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
-        raise typer.Exit(EXIT_FAILED) from None
     unit = "bytes" if remote is None else "keys"
     lines = [
         f"exported {report[unit]:,} {unit} to {report['to']}",

@@ -5,14 +5,12 @@ from __future__ import annotations
 import json
 import sys
 from contextlib import nullcontext
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
 from raftkv.admin.endpoint import Endpoint
-from raftkv.errors import RaftKVError
-
-EXIT_FAILED: Final = 1
+from raftkv.cli.failures import exit_on_error
 
 RedisPassword = Annotated[
     str,
@@ -79,7 +77,7 @@ def import_file(
 
     if follow and "://" not in file:
         raise typer.BadParameter("--follow requires a running Redis: redis://HOST:PORT")
-    try:
+    with exit_on_error("import", OSError, ValueError):
         chosen = parse_databases(database or ())
         remote = Remote(file, redis_password) if "://" in file else None
         if remote is not None:
@@ -101,7 +99,4 @@ def import_file(
                     )
         with nullcontext(file) if remote is None else fetch_rdb_files(remote) as source:
             report = importer.run(source, endpoint, skip_unsupported=skip_unsupported, databases=chosen)
-    except (RaftKVError, OSError, ValueError) as error:
-        print(f"raftkv import: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
-        raise typer.Exit(EXIT_FAILED) from None
     print(json.dumps(report) if as_json else "\n".join(importer.lines(report)))

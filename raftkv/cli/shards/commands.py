@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import json
 import re
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, TypeAlias
 import typer
 
 from raftkv.admin.endpoint import Endpoint
+from raftkv.cli.failures import fail
 from raftkv.cli.options import connects
 from raftkv.errors import RaftKVError
 from raftkv.store.slots import SLOTS
@@ -77,8 +77,7 @@ def _with_options(*names: str) -> Callable[[Subcommand], Subcommand]:
 def _fail(problem: object, code: int = 1) -> NoReturn:
     from raftkv.cli.shards.render import printable
 
-    print(f"raftkv shards: {printable(str(getattr(problem, 'message', problem)))}", file=sys.stderr)
-    raise typer.Exit(code) from None
+    fail("shards", printable(str(getattr(problem, "message", problem))), code)
 
 
 @contextmanager

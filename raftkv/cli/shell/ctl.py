@@ -14,6 +14,7 @@ import typer
 from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.cluster import users
+from raftkv.cli.failures import fail
 from raftkv.cli.options import Database, OutputFormat
 from raftkv.cli.shell import verbs
 from raftkv.errors import RaftKVError, UnknownOutcomeError
@@ -58,8 +59,7 @@ def ctl(
             except OSError as error:
                 raise UnknownOutcomeError(f"{error}; the command may have taken effect") from None
     except (RaftKVError, OSError) as error:
-        print(f"raftkv ctl: {endpoint.address}: {error}", file=sys.stderr)
-        raise typer.Exit(1) from None
+        fail("ctl", f"{endpoint.address}: {error}")
     chosen = style or (OutputFormat.TABLE if call.verb in _TABLE_VERBS else OutputFormat.RAW)
     sys.stdout.buffer.write(render(reply, chosen.value))
 

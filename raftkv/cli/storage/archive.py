@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import sys
-from typing import Annotated, Any, Final, NoReturn
+from typing import Annotated, Any, Final
 
 import typer
 
+from raftkv.cli.failures import exit_on_error
 from raftkv.cli.storage.transfers import Identity, not_empty, open_storage, warn
 from raftkv.cli.tables import table
-from raftkv.errors import RaftKVError
 
 EXIT_DAMAGED: Final = 1
 EXIT_ERROR: Final = 2
@@ -28,11 +27,6 @@ Directory = Annotated[
 AsJson = Annotated[bool, typer.Option("--json", help="JSON instead of a table.")]
 
 
-def _fail(error: RaftKVError) -> NoReturn:
-    print(f"raftkv archive: {error.message}", file=sys.stderr)
-    raise typer.Exit(EXIT_ERROR) from None
-
-
 @app.command("ls")
 def _ls(directory: Directory, identity: Identity = None, as_json: AsJson = False) -> None:
     """List the archive's runs (contiguous ranges of log entries) and their base snapshots.
@@ -42,14 +36,12 @@ def _ls(directory: Directory, identity: Identity = None, as_json: AsJson = False
     """
     from raftkv.offline.archive import Inventory, list_runs
 
-    try:
+    with exit_on_error("archive", code=EXIT_ERROR):
         storage = open_storage(identity)
         inventory = Inventory(directory, storage)
         found = [
             (archive, [row | about for row in list_runs(archive, storage)]) for archive, about in inventory.archives
         ]
-    except RaftKVError as error:
-        _fail(error)
     for archive, rows in found:
         for gap in archive.gaps:
             warn(f"{archive.path}: {gap}")
@@ -86,11 +78,9 @@ def _verify(directory: Directory, identity: Identity = None, as_json: AsJson = F
     """Read and check every file. Exit code 1 if a file is damaged, missing or out of place, or there is a gap."""
     from raftkv.offline.archive import Inventory
 
-    try:
+    with exit_on_error("archive", code=EXIT_ERROR):
         inventory = Inventory(directory, open_storage(identity))
         problems = inventory.verify()
-    except RaftKVError as error:
-        _fail(error)
     if as_json:
         print(json.dumps(problems))
     else:
@@ -127,8 +117,6 @@ def _prune(
     """
     from raftkv.offline.archive import prune_newest
 
-    try:
+    with exit_on_error("archive", code=EXIT_ERROR):
         deleted = prune_newest(directory, keep_from, open_storage(identity), warn)
-    except RaftKVError as error:
-        _fail(error)
     print(json.dumps(deleted) if as_json else f"{len(deleted)} files deleted")

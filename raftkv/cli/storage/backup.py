@@ -7,11 +7,12 @@ import sys
 import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, NoReturn
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftkv.admin.endpoint import Endpoint
+from raftkv.cli.failures import exit_on_error, fail
 from raftkv.cli.options import connects
 from raftkv.cli.storage.transfers import Identity, open_storage, warn
 from raftkv.cli.tables import table
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     from raftkv.offline.backup import BackupHeader, BackupInfo, Storage
     from raftkv.offline.manifest import Manifest
 
-EXIT_FAILED: Final = 1
 
 app = typer.Typer(
     help="Back up a running cluster into one file, from any node; inspect and verify backups.\n\n"
@@ -109,7 +109,7 @@ def backup(
         raise
     except (RaftKVError, OSError) as error:
         if not (isinstance(error, ReplyError) and error.code == "SHARDED"):
-            _fail(error)
+            fail("backup", error)
         _back_up_shards(endpoint, output, storage, options, as_json=as_json)
         return
     if remote.left_out:
@@ -129,11 +129,9 @@ def _back_up_shards(endpoint: Endpoint, output: str, storage: Storage, options: 
     from raftkv.backups.take import save_shards
 
     if output == "-":
-        _fail(RaftKVError("the backup of a sharded cluster is a directory; pass its name with --output"))
-    try:
+        fail("backup", "the backup of a sharded cluster is a directory; pass its name with --output")
+    with exit_on_error("backup", OSError):
         manifest, infos = save_shards(lambda: shard_endpoints(endpoint), output, storage, options)
-    except (RaftKVError, OSError) as error:
-        _fail(error)
     for part in manifest.shards:
         info, path = infos[part.number], f"{output.rstrip('/')}/{part.source}"
         sys.stderr.write(f"{omissions(info.origin)}{path}: {info.facts.keys:,} keys, {info.size_bytes:,} bytes\n")
@@ -184,7 +182,7 @@ def combine(
     from raftkv.offline.combine import combine as make_manifest
     from raftkv.offline.manifest import write_manifest
 
-    try:
+    with exit_on_error("backup"):
         storage = open_storage(identity)
         with new_directory(output, storage):
             manifest, _, _, warnings = make_manifest(
@@ -197,8 +195,6 @@ def combine(
             for warning in warnings:
                 warn(warning)
             write_manifest(output, manifest, storage)
-    except RaftKVError as error:
-        _fail(error)
     print(json.dumps(_manifest_fields(manifest)) if as_json else _describe_manifest(manifest))
 
 
@@ -214,15 +210,13 @@ def list_scheduled(
     from raftkv.offline.backup import format_timestamp
     from raftkv.offline.restorable import stored_clusters
 
-    try:
+    with exit_on_error("backup"):
         storage = open_storage()
         if not (clusters := stored_clusters(prefix, storage)):
             raise RaftKVError(f"no cluster has written to {prefix}; pass the value of backup_to")
         found = [(cluster, history_fields(cluster)) for cluster in clusters]
         for path, problem in (item for cluster in clusters for item in cluster.problems()):
             warn(f"{path}: {problem}")
-    except RaftKVError as error:
-        _fail(error)
     backups = [(path, record, about) for cluster, about in found for path, record in cluster.backups]
     if as_json:
         print(json.dumps([msgspec.to_builtins(record) | {"path": path} | about for path, record, about in backups]))
@@ -251,7 +245,7 @@ def _print(file: str, identity: Path | None, *, check: bool, as_json: bool) -> N
     from raftkv.offline.histories import single_backup
     from raftkv.offline.manifest import MANIFEST, is_sharded_backup, read_manifest
 
-    try:
+    with exit_on_error("backup"):
         storage = open_storage(identity)
         file = single_backup(file, storage, warn)
         if is_sharded_backup(file, storage):
@@ -262,8 +256,6 @@ def _print(file: str, identity: Path | None, *, check: bool, as_json: bool) -> N
         else:
             info = (files.verify if check else files.info)(file, storage)
             found, text = fields(info), describe(info)
-    except RaftKVError as error:
-        _fail(error)
     print(json.dumps(found) if as_json else text + ("\nverified: every checksum matches" if check else ""))
 
 
@@ -320,11 +312,6 @@ def omissions(origin: BackupHeader) -> str:
             "lists them, and another node may have them intact\n"
         )
     return lines
-
-
-def _fail(error: RaftKVError | OSError) -> NoReturn:
-    print(f"raftkv backup: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
-    raise typer.Exit(EXIT_FAILED) from None
 
 
 def _to_stdout(data: bytes) -> None:

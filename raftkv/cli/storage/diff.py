@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftkv.cli.failures import exit_on_error
 from raftkv.cli.storage.transfers import Identity, open_storage
-from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.offline.diff import DiffCounts, Difference, KeySummary
@@ -46,7 +46,7 @@ def diff(
     from raftkv.offline.points import load_point
 
     counts = DiffCounts()
-    try:
+    with exit_on_error("diff", code=EXIT_ERROR):
         storage = open_storage(identity)
         old, new = load_point(a, storage), load_point(b, storage)
         for state in (old, new):
@@ -58,9 +58,6 @@ def diff(
             print(f"not compared: eventual databases ({numbers}), which only one side holds", file=sys.stderr)
         for found in differences(old.databases, new.databases, counts, os.fsencode(match), skipped):
             print(_as_json(found, keys_only=keys_only) if as_json else line(found, keys_only=keys_only))
-    except RaftKVError as error:
-        print(f"raftkv diff: {error.message}", file=sys.stderr)
-        raise typer.Exit(EXIT_ERROR) from None
     print(json.dumps(_sums(counts)) if as_json else summary(counts))
     raise typer.Exit(EXIT_DIFFERENT if counts.differ else 0)
 

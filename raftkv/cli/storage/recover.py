@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftkv.cli.failures import fail
 from raftkv.errors import RaftKVError
 from raftkv.util.clock import SystemClock
 
@@ -91,8 +92,7 @@ def recover(
 
 
 def _refuse(message: str) -> None:
-    print(f"raftkv recover: {message}", file=sys.stderr)
-    raise typer.Exit(EXIT_REFUSED)
+    fail("recover", message, EXIT_REFUSED)
 
 
 def _to_stderr(line: str) -> None:
@@ -182,8 +182,7 @@ def _confirm(report: SurvivorReport, new_id: str, echo: Callable[[str], None], *
         flush=True,
     )
     if sys.stdin.readline().strip() != report.cluster_id:
-        print("raftkv recover: not confirmed; nothing was changed", file=sys.stderr)
-        raise typer.Exit(EXIT_NOT_DONE)
+        fail("recover", "not confirmed; nothing was changed", EXIT_NOT_DONE)
 
 
 def warning(report: SurvivorReport, new_id: str) -> Iterable[str]:

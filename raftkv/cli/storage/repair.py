@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from raftkv.cli.failures import fail
 from raftkv.cli.tables import table
 from raftkv.errors import RaftKVError
 
@@ -66,8 +67,7 @@ def _repair(node: StoppedNode, *, accepted: bool, as_json: bool) -> None:
 
 
 def _refuse(message: str) -> None:
-    print(f"raftkv repair: {message}", file=sys.stderr)
-    raise typer.Exit(EXIT_REFUSED)
+    fail("repair", message, EXIT_REFUSED)
 
 
 def _confirmed(finding: Diagnosis, *, as_json: bool) -> bool:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from raftkv.cli.failures import exit_on_error
 from raftkv.cli.storage.transfers import Identity, not_empty, open_storage, warn
 from raftkv.config import SETTINGS
 from raftkv.errors import ConfigError, RaftKVError
@@ -122,7 +123,7 @@ def restore(
     The simplest way is to restore one node, start it, and add the others with `raftkv cluster add`. See docs/operations/backup.md.
     """
     directory = Path(data)
-    try:
+    with exit_on_error("restore", code=EXIT_REFUSED):
         members = _members(node_id, peers)
         _check("cluster_id", cluster_id, "--cluster-id")
         _check("node_id", node_id, "--id")
@@ -147,9 +148,6 @@ def restore(
         restored = make(
             point, str(directory), node_id=node_id, members=job.members, cluster_id=chosen, disk_id=secrets.token_hex(8)
         )
-    except RaftKVError as error:
-        print(f"raftkv restore: {error.message}", file=sys.stderr)
-        raise typer.Exit(EXIT_REFUSED) from None
     if as_json:
         print(json.dumps(asdict(restored) | job.report(point)))
         return

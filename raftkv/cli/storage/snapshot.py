@@ -10,9 +10,9 @@ from typing import Annotated, Any
 
 import typer
 
-from raftkv.cli.storage.wal import EXIT_DAMAGED, AsJson, fail
+from raftkv.cli.failures import exit_on_error
+from raftkv.cli.storage.wal import EXIT_DAMAGED, EXIT_ERROR, AsJson
 from raftkv.cli.tables import table
-from raftkv.errors import RaftKVError
 
 app = typer.Typer(
     help="Inspect a node's snapshots. Nothing is locked or changed; the node may be running.", no_args_is_help=True
@@ -36,10 +36,8 @@ def _ls(path: SnapshotPath, as_json: AsJson = False) -> None:
     """List snapshots, reading only their headers."""
     from raftkv.offline.snapshot import list_snapshots
 
-    try:
+    with exit_on_error("snapshot", code=EXIT_ERROR):
         _show(list_snapshots(path), as_json=as_json)
-    except RaftKVError as error:
-        fail("snapshot", error)
 
 
 @app.command("verify")
@@ -47,10 +45,8 @@ def _verify(path: SnapshotPath, as_json: AsJson = False) -> None:
     """Check all checksums, and decompress everything; exit code 1 on damage."""
     from raftkv.offline.snapshot import verify_snapshots
 
-    try:
+    with exit_on_error("snapshot", code=EXIT_ERROR):
         found = verify_snapshots(path)
-    except RaftKVError as error:
-        fail("snapshot", error)
     _show(found, as_json=as_json)
     raise typer.Exit(EXIT_DAMAGED if any(item["damage"] for item in found) else 0)
 
@@ -87,10 +83,8 @@ def _info(path: SnapshotPath, as_json: AsJson = False) -> None:
     """
     from raftkv.offline.snapshot import info
 
-    try:
+    with exit_on_error("snapshot", code=EXIT_ERROR):
         found = info(path)
-    except RaftKVError as error:
-        fail("snapshot", error)
     print(json.dumps(found) if as_json else "\n".join(_lines(found)))
 
 
@@ -163,10 +157,8 @@ def _dump(
     """Write all keys of a snapshot (the newest, if PATH is a directory) to standard output."""
     from raftkv.offline.snapshot import as_json, as_resp, state_of
 
-    try:
+    with exit_on_error("snapshot", code=EXIT_ERROR):
         keyspace = state_of(path).keyspace
-    except RaftKVError as error:
-        fail("snapshot", error)
     if form is DumpFormat.JSON:
         for item in as_json(keyspace):
             print(json.dumps(item, ensure_ascii=False))

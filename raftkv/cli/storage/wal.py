@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
-from typing import Annotated, Any, Final, NoReturn
+from typing import Annotated, Any, Final
 
 import typer
 
+from raftkv.cli.failures import exit_on_error
 from raftkv.cli.tables import table
-from raftkv.errors import RaftKVError
 
 EXIT_DAMAGED: Final = 1
 EXIT_ERROR: Final = 2
@@ -26,19 +25,11 @@ Directory = Annotated[
 AsJson = Annotated[bool, typer.Option("--json", help="JSON instead of a table.")]
 
 
-def fail(command: str, error: RaftKVError) -> NoReturn:
-    """Print ``error`` and exit with :data:`EXIT_ERROR`."""
-    print(f"raftkv {command}: {error.message}", file=sys.stderr)
-    raise typer.Exit(EXIT_ERROR) from None
-
-
 def _listing(path: Path) -> dict[str, Any]:
     from raftkv.offline.wal import describe_log
 
-    try:
+    with exit_on_error("wal", code=EXIT_ERROR):
         return describe_log(path)
-    except RaftKVError as error:
-        fail("wal", error)
 
 
 @app.command("ls")
@@ -115,11 +106,9 @@ def _dump(
 
     if not as_json:
         print(f"{'segment':>8} {'offset':>10} {'kind':<10} {'term':>5} {'index':>10} {'bytes':>9} {'stored':>9}  round")
-    try:
+    with exit_on_error("wal", code=EXIT_ERROR):
         for record in dump_records(directory, low, high, whole=commands):
             print(json.dumps(record) if as_json else "\n".join(_lines(record, whole=commands)))
-    except RaftKVError as error:
-        fail("wal", error)
 
 
 def _lines(one: dict[str, Any], *, whole: bool) -> list[str]:
