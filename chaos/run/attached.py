@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from chaos.cluster import POLL_S, DeadlineError, wait_until
-from chaos.run.targets import CONVERGED_WITHIN_S, PROBE_TIMEOUT_S, Ability
+from chaos.run.targets import CONVERGED_WITHIN_S, PROBE_TIMEOUT_S, Ability, Target
 from chaos.run.tier_probe import TierProbe
 from chaos.toxiproxy.mesh import Mesh
 from raftkv.admin import probe
@@ -30,7 +30,7 @@ TOXIPROXY_PORT: Final = "8474/tcp"
 T = TypeVar("T")
 
 
-class AttachedCluster:
+class AttachedCluster(Target):
     """An existing cluster at given addresses. It supports command faults, and link faults if its links go through a
     toxiproxy.
     """
@@ -53,7 +53,7 @@ class AttachedCluster:
         self._node_log = node_log
         self.tiers: Sequence[TierProbe] = ()
         self.abilities: frozenset[Ability] = frozenset({"commands", "links"} if toxiproxy else {"commands"})
-        self._mesh = _find_mesh(toxiproxy, wait_s) if toxiproxy else None
+        self.mesh = _find_mesh(toxiproxy, wait_s) if toxiproxy else None
         self.addresses: Sequence[str] = list(addresses)
         self.user, self.password = user, password
         try:
@@ -86,14 +86,6 @@ class AttachedCluster:
     @property
     def present(self) -> list[int]:
         return list(range(len(self.addresses)))
-
-    def others(self, node: int) -> list[int]:
-        return [item for item in self.present if item != node]
-
-    @property
-    def links(self) -> Mesh:
-        assert self._mesh is not None, "a network nemesis needs a cluster with proxies"
-        return self._mesh
 
     def kill(self, *indexes: int) -> None:
         raise NotImplementedError
@@ -128,8 +120,8 @@ class AttachedCluster:
             return connection.request(*args)
 
     def heal(self) -> None:
-        if self._mesh is not None:
-            self._mesh.heal()
+        if self.mesh is not None:
+            self.mesh.heal()
         self._wait_each(self._serves, "serves")
 
     def settle(self) -> None:

@@ -10,15 +10,14 @@ from random import Random
 from typing import Any
 
 from chaos.patches import NO_PATCH, Patch
-from chaos.run.targets import CONVERGED_WITHIN_S, SPARES, Ability, LocalCluster, local_settings, route_links
+from chaos.run.targets import CONVERGED_WITHIN_S, SPARES, Ability, LocalCluster, Target, local_settings, route_links
 from chaos.run.tier_probe import TierProbe
 from chaos.shards import ShardedCluster
 from chaos.toxiproxy.launch import start_server
-from chaos.toxiproxy.mesh import Mesh
 from raftkv.admin.topology import LOOPBACK, free_ports, shuffled_ports
 
 
-class ShardedTarget:
+class ShardedTarget(Target):
     """Local processes that the run starts. The nodes of all shards are numbered consecutively."""
 
     kind: str = "dev"
@@ -44,7 +43,6 @@ class ShardedTarget:
         ports = partial(free_ports, among=iter(shuffled_ports()))
         self.cluster = ShardedCluster(directory, nodes, ports=ports, proxy=True, **local_settings(wanted))
         self.shards: list[LocalCluster] = []
-        self._mesh: Mesh | None = None
         self._proxy: subprocess.Popen[bytes] | None = None
         for number in range(shards):
             shard = self.cluster.prepare(SPARES if "members" in wanted else 0)
@@ -58,7 +56,7 @@ class ShardedTarget:
             if "links" in wanted:
                 if not toxiproxy:
                     self._proxy, toxiproxy = start_server(directory)
-                self._mesh = route_links(toxiproxy, self.shards, ports, round_trip_ms)
+                self.mesh = route_links(toxiproxy, self.shards, ports, round_trip_ms)
                 for local in self.shards:  # cluster clients connect to the advertised addresses
                     for node, address in enumerate(local.addresses):
                         local.cluster.extra_env[node]["RAFTKV_ADVERTISE"] = address
@@ -76,16 +74,9 @@ class ShardedTarget:
         running = {shard: shard.present for shard in self.shards}
         return [index for index, (shard, node) in enumerate(self._nodes) if node in running[shard]]
 
-    @property
-    def links(self) -> Mesh:
-        return self.shards[0].links
-
     def leader(self) -> int:
         """Return the leader of shard 0, which coordinates the plans."""
         return self.shards[0].leader()
-
-    def others(self, node: int) -> list[int]:
-        return [item for item in self.present if item != node]
 
     def kill(self, *indexes: int) -> None:
         for index in indexes:  # otherwise the later shards would run on while the first one's processes exit
@@ -135,8 +126,8 @@ class ShardedTarget:
 
     def close(self) -> None:
         self.cluster.close()
-        if self._mesh is not None:
-            self._mesh.close()
+        if self.mesh is not None:
+            self.mesh.close()
         if self._proxy is not None:
             self._proxy.terminate()
             self._proxy.wait()

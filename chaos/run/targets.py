@@ -64,6 +64,7 @@ class Target(Protocol):
     password: str
     tiers: Sequence[TierProbe]
     """One probe per node if the target's abilities include ``tier``, and otherwise none."""
+    mesh: Mesh | None = None
 
     @property
     def present(self) -> list[int]:
@@ -76,14 +77,15 @@ class Target(Protocol):
 
     def others(self, node: int) -> list[int]:
         """Return the members other than ``node`` whose process should currently respond."""
-        ...
+        return [item for item in self.present if item != node]
 
     @property
     def links(self) -> Mesh:
         """The proxies between the nodes and from clients to nodes. Available only if the target's abilities include
         ``links``.
         """
-        ...
+        assert self.mesh is not None, "a network nemesis needs a cluster with proxies"
+        return self.mesh
 
     def kill(self, *indexes: int) -> None:
         """Kill nodes with SIGKILL.
@@ -134,7 +136,7 @@ class Target(Protocol):
     def close(self) -> None: ...
 
 
-class LocalCluster:
+class LocalCluster(Target):
     """A cluster that the run starts, with one process per node. For network faults, every link goes through a
     toxiproxy.
     """
@@ -184,7 +186,6 @@ class LocalCluster:
                 self.use_release(node, other=True)
         if "versions" in wanted and (limit := highest_version(other)) and limit < LATEST:
             self.cluster.env["RAFTKV_MAX_CLUSTER_VERSION"] = str(limit)  # or the other release could never join
-        self.mesh: Mesh | None = None
         self._proxy: subprocess.Popen[bytes] | None = None
         self._powers: list[Power] = []
         self.disks = [FailingDisk(directory / f"disk{node}") for node in range(nodes + spares)]
@@ -242,11 +243,6 @@ class LocalCluster:
     def present(self) -> list[int]:
         return self.cluster.running
 
-    @property
-    def links(self) -> Mesh:
-        assert self.mesh is not None, "a network nemesis needs a cluster with proxies"
-        return self.mesh
-
     def kill(self, *indexes: int) -> None:
         self.cluster.kill(*indexes)
 
@@ -264,9 +260,6 @@ class LocalCluster:
 
     def leader(self) -> int:
         return self.cluster.leader(self.timeout_s)
-
-    def others(self, node: int) -> list[int]:
-        return [item for item in self.present if item != node]
 
     def status(self, node: int) -> dict[str, str] | None:
         return probe.status(self.cluster.members[node].client, "role", "term", password=self.password)

@@ -13,13 +13,12 @@ from typing import Any, Final, TypeVar
 
 from chaos.cluster import wait_until
 from chaos.power import Power, build
-from chaos.run.targets import CONVERGED_WITHIN_S, Ability
+from chaos.run.targets import CONVERGED_WITHIN_S, Ability, Target
 from chaos.run.tier_probe import TierProbe
 from chaos.sentinel.config import SERVICE, Deployment
 from chaos.sentinel.network import OWN_ADDRESS, Host, SentinelMesh, check_routing, own_ip
 from chaos.sentinel.process import Process
 from chaos.toxiproxy.launch import start_server
-from chaos.toxiproxy.mesh import Mesh
 from raftkv.admin.connection import ReplyError, as_fields
 from raftkv.admin.topology import LOOPBACK, free_ports
 from raftkv.errors import ConfigError
@@ -30,7 +29,7 @@ _TROUBLE_FLAGS: Final = frozenset({"s_down", "o_down", "disconnected", "failover
 T = TypeVar("T")
 
 
-class RedisTarget:
+class RedisTarget(Target):
     """Each node is a server and, unless it is the only node, a Sentinel. The leader is the primary.
 
     Kills, restarts and partitions strike both processes of a node. A pause strikes only the server, because a Sentinel
@@ -67,7 +66,6 @@ class RedisTarget:
         self.sentinel_addresses = [f"{LOOPBACK}:{host.sentinel_port}" for host in self._hosts if deployment.sentinel]
         self._down: set[int] = set()
         self._paused: set[int] = set()
-        self._mesh: Mesh | None = None
         self._powers: list[Power] = []
         self._cleanup = ExitStack()
         try:
@@ -120,10 +118,10 @@ class RedisTarget:
         if not toxiproxy:
             proxy, toxiproxy = start_server(directory)
             self._cleanup.callback(_terminate, proxy)
-        self._mesh = SentinelMesh(toxiproxy, self._hosts)
-        self._cleanup.callback(self._mesh.close)
+        self.mesh = SentinelMesh(toxiproxy, self._hosts)
+        self._cleanup.callback(self.mesh.close)
         if round_trip_ms:
-            self._mesh.add_round_trip(round_trip_ms)
+            self.mesh.add_round_trip(round_trip_ms)
 
     def _start_all(self) -> None:
         for process in (*self.servers, *self.sentinels):
@@ -143,14 +141,6 @@ class RedisTarget:
     @property
     def present(self) -> list[int]:
         return [node for node in range(len(self.names)) if node not in self._down | self._paused]
-
-    @property
-    def links(self) -> Mesh:
-        assert self._mesh is not None, "a network nemesis needs a cluster with proxies"
-        return self._mesh
-
-    def others(self, node: int) -> list[int]:
-        return [item for item in self.present if item != node]
 
     def _processes(self, *nodes: int) -> list[Process]:
         return [group[node] for group in (self.servers, self.sentinels) if group for node in nodes]
@@ -256,8 +246,8 @@ class RedisTarget:
 
     # ------------------------------------------------------------ afterwards
     def heal(self) -> None:
-        if self._mesh is not None:
-            self._mesh.heal()
+        if self.mesh is not None:
+            self.mesh.heal()
         for node in sorted(self._paused):
             self.resume(node)
         for node in sorted(self._down):

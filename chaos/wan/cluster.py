@@ -59,8 +59,10 @@ def distant_cluster(
     directory: Path, nodes: int, spares: int, shape: Callable[[int, int], Shape], congestion: str, **settings: object
 ) -> Iterator[DistantCluster]:
     """Start a cluster, and yield it once it serves. See :func:`chaos.wan.network.emulate` for the network."""
-    with emulate(nodes + spares, shape, congestion) as prefixes:
-        with closing(DistantCluster(directory, prefixes, spares, **settings)) as cluster:
-            cluster.start_all()
-            cluster.wait_ready()
-            yield cluster
+    with (
+        emulate(nodes + spares, shape, congestion) as prefixes,
+        closing(DistantCluster(directory, prefixes, spares, **settings)) as cluster,
+    ):
+        cluster.start_all()
+        cluster.wait_ready()
+        yield cluster
