@@ -233,14 +233,11 @@ class Cluster:
 
     def _wait_plan(self, admin: ShardAdmin, wake: int) -> bool:
         """Wait until no plan is running. Return False if a stop was requested."""
-        progress = Progress.on_stderr()
-        try:
+        with Progress.on_stderr() as progress:
             while not self.stop_requests and is_running(status := admin.status()):
                 progress(progress_text(status))
                 self._report_exits()
                 self._sleep(wake, READY_POLL_S)
-        finally:
-            progress.end()
         return not self.stop_requests
 
     def _examples(self, leader_member: Member) -> list[tuple[str, str]]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 PROGRESS_INTERVAL_S: Final = 5.0
@@ -23,12 +24,19 @@ class Progress:
         self._printed_at = -PROGRESS_INTERVAL_S
 
     @classmethod
-    def on_stderr(cls) -> Progress:
+    @contextmanager
+    def on_stderr(cls) -> Iterator[Progress]:
+        """Show progress on standard error until the block ends."""
+
         def write(text: str) -> None:
             sys.stderr.write(text)
             sys.stderr.flush()
 
-        return cls(write, terminal=sys.stderr.isatty(), monotonic=time.monotonic)
+        progress = cls(write, terminal=sys.stderr.isatty(), monotonic=time.monotonic)
+        try:
+            yield progress
+        finally:
+            progress.end()
 
     def __call__(self, text: str) -> None:
         if self._terminal:

@@ -29,10 +29,10 @@ Wait = Annotated[
 ]
 
 
-def _retry(endpoint: Endpoint, attempt: Callable[[], None], within_s: float) -> None:
+def _retry(endpoint: Endpoint, attempt: Callable[[], None]) -> None:
     """Repeat ``attempt`` while it fails for a reason that may pass, and show that reason. Exit if it does not."""
-    deadline, show = time.monotonic() + within_s, Progress.on_stderr()
-    try:
+    deadline = time.monotonic() + endpoint.timeout_s
+    with exit_on_error("cluster", OSError), Progress.on_stderr() as show:
         endpoint.check()
         while True:
             try:
@@ -43,11 +43,6 @@ def _retry(endpoint: Endpoint, attempt: Callable[[], None], within_s: float) -> 
                     raise
                 show(error.message)
             time.sleep(POLL_S)
-    except (RaftKVError, OSError) as error:
-        show.end()
-        fail("cluster", error)
-    finally:
-        show.end()
 
 
 def _observe(endpoint: Endpoint) -> ShardState:
@@ -81,29 +76,29 @@ def _show(state: ShardState, as_json: bool) -> None:
 def _set(endpoint: Endpoint, members: dict[str, str]) -> None:
     from raftkv.admin.autopilot import set_members
 
-    _retry(endpoint, lambda: set_members([endpoint], members), endpoint.timeout_s)
+    _retry(endpoint, lambda: set_members([endpoint], members))
 
 
 def _wait(endpoint: Endpoint, members: dict[str, str], within_s: float) -> ShardState:
     """Wait until the voters are ``members``. The given node may be removed meanwhile, so the others are asked too."""
     from raftkv.admin.autopilot import observe
 
-    deadline, show, nodes = time.monotonic() + within_s, Progress.on_stderr(), {endpoint: None}
-    while True:
-        state = observe(list(nodes))
-        nodes |= dict.fromkeys(map(endpoint.at, state.client_addresses))
-        if state.settled and set(state.desired) == set(members):
-            show.end()
-            return state
-        progress = state.waiting or "; ".join(state.errors.values()) or "a change is in progress"
-        if state.leader and set(state.desired) != set(members):
-            show.end()
-            fail("cluster", f"the desired members were changed meanwhile, to: {', '.join(state.desired) or 'none'}")
-        if time.monotonic() >= deadline:
-            show.end()
-            fail("cluster", f"the voters do not match after {within_s:g} s ({progress}); autopilot continues")
-        show(progress)
-        time.sleep(POLL_S)
+    deadline, nodes = time.monotonic() + within_s, {endpoint: None}
+    with exit_on_error("cluster"), Progress.on_stderr() as show:
+        while True:
+            state = observe(list(nodes))
+            nodes |= dict.fromkeys(map(endpoint.at, state.client_addresses))
+            if state.settled and set(state.desired) == set(members):
+                return state
+            progress = state.waiting or "; ".join(state.errors.values()) or "a change is in progress"
+            if state.leader and set(state.desired) != set(members):
+                raise RaftKVError(
+                    f"the desired members were changed meanwhile, to: {', '.join(state.desired) or 'none'}"
+                )
+            if time.monotonic() >= deadline:
+                raise RaftKVError(f"the voters do not match after {within_s:g} s ({progress}); autopilot continues")
+            show(progress)
+            time.sleep(POLL_S)
 
 
 def _members(
@@ -130,7 +125,7 @@ def _on(endpoint: Endpoint, as_json: AsJson = False) -> None:
     """Turn autopilot on with the current voters, and the learners that await promotion. If it is on, change nothing."""
     from raftkv.admin.autopilot import keep_members
 
-    _retry(endpoint, lambda: keep_members([endpoint]), endpoint.timeout_s)
+    _retry(endpoint, lambda: keep_members([endpoint]))
     _show(_observe(endpoint), as_json)
 
 
@@ -152,7 +147,7 @@ def _restart_permit(endpoint: Endpoint, node: NodeId, as_json: AsJson = False) -
     """
     from raftkv.admin.autopilot import request_restart
 
-    _retry(endpoint, lambda: request_restart([endpoint], node), endpoint.timeout_s)
+    _retry(endpoint, lambda: request_restart([endpoint], node))
     print(json.dumps({"granted": node}) if as_json else f"{node} may restart now")
 
 

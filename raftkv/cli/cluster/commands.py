@@ -156,11 +156,8 @@ def _join(admin: Admin, output: Output, args: list[str], text: str, *, wait_s: f
         output.show(group, advice, start=start_command(node, address, cluster))
         return
     print(advice, file=sys.stderr if output.as_json else sys.stdout, flush=True)
-    show = Progress.on_stderr()
-    try:
+    with Progress.on_stderr() as show:
         group = admin.wait(node, within_s=wait_s, on_progress=show, monotonic=time.monotonic)
-    finally:
-        show.end()
     output.show(group, f"{node} is a voter now", start=start_command(node, address, cluster))
 
 

@@ -162,22 +162,21 @@ class Changes:
 
     def _follow(self, revision: int = 0) -> Json:
         """Show the progress until no plan is running at ``revision`` of the directory or later. Return the status."""
-        began, progress = time.monotonic(), Progress.on_stderr()
+        began = time.monotonic()
         try:
-            while is_running(status := self.admin.status()) or status["revision"] < revision:
-                if self.wait_s and time.monotonic() - began >= self.wait_s:
-                    text = render.progress_text(status)
-                    raise StillRunningError(f"not finished after {self.wait_s:g} s: {text}. {CONTINUES}")
-                progress(render.progress_text(status))
-                time.sleep(POLL_S)
+            with Progress.on_stderr() as progress:
+                while is_running(status := self.admin.status()) or status["revision"] < revision:
+                    if self.wait_s and time.monotonic() - began >= self.wait_s:
+                        text = render.progress_text(status)
+                        raise StillRunningError(f"not finished after {self.wait_s:g} s: {text}. {CONTINUES}")
+                    progress(render.progress_text(status))
+                    time.sleep(POLL_S)
         except (OSError, RaftKVError) as error:
             if isinstance(error, StillRunningError | BrokenPipeError):
                 raise
             raise RaftKVError(
                 f"the progress cannot be read: {getattr(error, 'message', error)}. {CONTINUES}"
             ) from error
-        finally:
-            progress.end()
         return status
 
     def _say_slots(self, status: Json) -> None:

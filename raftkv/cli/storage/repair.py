@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftkv.cli.failures import fail
+from raftkv.cli.failures import exit_on_error, fail
 from raftkv.cli.tables import table
 from raftkv.errors import RaftKVError
 
@@ -40,11 +40,8 @@ def repair(
     """
     from raftkv.offline.repair import StoppedNode
 
-    try:
-        with StoppedNode(str(data)) as node:
-            _repair(node, accepted=accept, as_json=as_json)
-    except RaftKVError as error:
-        _refuse(error.message)
+    with exit_on_error("repair", code=EXIT_REFUSED), StoppedNode(str(data)) as node:
+        _repair(node, accepted=accept, as_json=as_json)
 
 
 def _repair(node: StoppedNode, *, accepted: bool, as_json: bool) -> None:
@@ -55,35 +52,27 @@ def _repair(node: StoppedNode, *, accepted: bool, as_json: bool) -> None:
         _print_done(finding, node.aside_path, as_json=as_json)
         return
     if not finding.unsound:
-        _refuse(f"nothing that {finding.node_id} needs is damaged in {finding.path}; start it. Nothing was changed")
+        raise RaftKVError(
+            f"nothing that {finding.node_id} needs is damaged in {finding.path}; start it. Nothing was changed"
+        )
     if not as_json:
         print("\n".join(format_finding(finding)))
     if finding.members:
         require_other_voter(finding, {})
-    if not accepted and not _confirmed(finding, as_json=as_json):
-        raise typer.Exit(EXIT_NOT_DONE)
+    if not accepted:
+        _confirm(finding, as_json=as_json)
     node.set_aside(secrets.token_hex(8))
     _print_done(finding, node.aside_path, as_json=as_json)
 
 
-def _refuse(message: str) -> None:
-    fail("repair", message, EXIT_REFUSED)
-
-
-def _confirmed(finding: Diagnosis, *, as_json: bool) -> bool:
+def _confirm(finding: Diagnosis, *, as_json: bool) -> None:
     if as_json:
         print(json.dumps({"done": False, "aside": "", **asdict(finding)}))
     if not sys.stdin.isatty():
-        print(
-            "raftkv repair: no terminal to ask for confirmation; pass --yes to confirm. Nothing was changed",
-            file=sys.stderr,
-        )
-        return False
+        fail("repair", "no terminal to ask for confirmation; pass --yes to confirm. Nothing was changed", EXIT_NOT_DONE)
     print(f"To continue, type the id of the node ({finding.node_id}): ", end="", file=sys.stderr, flush=True)
-    if sys.stdin.readline().strip() == finding.node_id:
-        return True
-    print("raftkv repair: not confirmed; nothing was changed", file=sys.stderr)
-    return False
+    if sys.stdin.readline().strip() != finding.node_id:
+        fail("repair", "not confirmed; nothing was changed", EXIT_NOT_DONE)
 
 
 def format_finding(finding: Diagnosis) -> Iterator[str]:
