@@ -258,7 +258,7 @@ class IncomingSnapshot:
         Raises SnapshotError if the snapshot is incomplete (the transfer can continue), or CorruptSnapshotError if it is
         corrupt (see :meth:`advance`). Existing snapshots are unaffected in both cases.
         """
-        while self.advance(_discard, CHUNK_BYTES):
+        while self.advance(lambda _piece: None, CHUNK_BYTES):
             pass
         self.sync()
         return self.publish()
@@ -279,7 +279,3 @@ class IncomingSnapshot:
         if self._file is None:
             raise SnapshotError(f"the transfer of snapshot {self.name} has ended")
         return self._file
-
-
-def _discard(_piece: bytes) -> None:
-    return None

@@ -41,34 +41,26 @@ class Reserve:
         self._path = join(directory, RESERVE)
         self._files = files
         self._lock = threading.Lock()
-        self._held = files.exists(self._path)
-        self._held_bytes = file_size(self._path, files) if self._held else 0
-        self._allocated = False
-        self._spent = False
-
-    @property
-    def held(self) -> bool:
+        self.held = files.exists(self._path)
         """Whether the reserve file exists and can be released."""
-        return self._held
+        self._held_bytes = file_size(self._path, files) if self.held else 0
+        self._allocated = False
+        self.spent = False
+        """Whether the reserve file was deleted to free disk space and has not been recreated yet. In that case, writes
+        that the node can do without, such as preallocating a segment, must not use the freed space.
+        """
 
     @property
     def held_bytes(self) -> int:
         """The size of the reserve file. A file left by an earlier process may differ from ``size_bytes``."""
-        return self._held_bytes if self._held else 0
+        return self._held_bytes if self.held else 0
 
     @property
     def needs_allocation(self) -> bool:
         """Whether :meth:`allocate` should be called: the reserve file has not been allocated yet, or has been released,
         or an operation has run out of disk space. The disk itself is not examined.
         """
-        return bool(self.shortage) or self._spent or not self._allocated
-
-    @property
-    def spent(self) -> bool:
-        """Whether the reserve file was deleted to free disk space and has not been recreated yet. In that case, writes
-        that the node can do without, such as preallocating a segment, must not use the freed space.
-        """
-        return self._spent
+        return bool(self.shortage) or self.spent or not self._allocated
 
     def allocate(self) -> bool:
         """Create the file that reserves disk space. Return False if space is short; no partial file is left behind.
@@ -81,10 +73,10 @@ class Reserve:
             if not self.size_bytes:
                 self._drop()
             elif not self._claim(self._path):
-                self._held = self._allocated = False
+                self.held = self._allocated = False
                 return False
-            self._held, self._held_bytes = self.size_bytes > 0, self.size_bytes
-            self._allocated, self._spent = True, False
+            self.held, self._held_bytes = self.size_bytes > 0, self.size_bytes
+            self._allocated, self.spent = True, False
             if self.shortage and self.size_bytes:
                 probe = self._path + PROBE_SUFFIX
                 if not self._claim(probe):
@@ -110,9 +102,9 @@ class Reserve:
         return True
 
     def _drop(self) -> None:
-        if self._held:
+        if self.held:
             self._files.unlink(self._path)
-            self._held = False
+            self.held = False
 
     def release_if_full(self, error: OSError, what: str) -> bool:
         """Release the reserve if the operation ``what`` failed on a full disk. Return whether to retry."""
@@ -120,8 +112,8 @@ class Reserve:
             return False
         with self._lock:
             self.shortage = f"{what}: {os.strerror(error.errno or 0)}"
-            self._spent = True
-            released = self._held
+            self.spent = True
+            released = self.held
             self._drop()
             return released
 

@@ -20,10 +20,6 @@ _SPLICES: Final = (
 )
 
 
-def _with_footer(body: bytes) -> bytes:
-    return with_footer(body)
-
-
 def _string(data: bytes) -> bytes:
     return length(len(data)) + data
 
@@ -43,7 +39,7 @@ def compact_payloads() -> list[bytes]:
         b"\x00\xc1\x39\x30",  # an integer
         b"\x00\xc3\x05\x14\x00a\xe0\x0a\x00",  # LZF
     ]
-    return [_with_footer(body) for body in bodies]
+    return [with_footer(body) for body in bodies]
 
 
 def damaged(rng: Random, payloads: Iterable[bytes]) -> bytes:
@@ -53,4 +49,4 @@ def damaged(rng: Random, payloads: Iterable[bytes]) -> bytes:
         at = rng.randrange(len(body) + 1)
         piece = rng.choice(_SPLICES) if rng.random() < 0.6 else rng.randbytes(1)
         body[at : at + rng.choice((0, 1, 1, len(piece), len(piece)))] = piece
-    return _with_footer(bytes(body))
+    return with_footer(bytes(body))

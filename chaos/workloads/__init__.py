@@ -95,7 +95,6 @@ __all__ = [
     "FINAL_READS",
     "FUNDS",
     "WORKLOADS",
-    "FinalRead",
     "Mixed",
     "Session",
     "Workload",

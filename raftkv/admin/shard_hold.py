@@ -6,14 +6,12 @@ import json
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
 from typing import Any, Final, Protocol, Self
 
 from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.endpoint import Endpoint
 from raftkv.errors import RaftKVError
 from raftkv.protocol.typed import ErrorText
-from raftkv.util.setting_types import split_address
 
 LEASE_MS: Final = 30_000
 RENEW_S: Final = 5.0
@@ -54,8 +52,7 @@ def shard_endpoints(endpoint: Endpoint) -> dict[int, Endpoint]:
         if not members:
             raise RaftKVError(f"shard {shard['number']} has no known client address; see raftkv shards status")
         best = max(members, key=lambda member: (member["node_id"] == shard["leader"], member["reachable"]))
-        host, port = split_address(best["client_address"])
-        found[shard["number"]] = replace(endpoint, host=host, port=port)
+        found[shard["number"]] = endpoint.at(best["client_address"])
     return found
 
 

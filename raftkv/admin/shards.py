@@ -16,7 +16,6 @@ from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.endpoint import RETRY_S, Endpoint
 from raftkv.client.conversion import report
 from raftkv.errors import RaftKVError, UnknownOutcomeError
-from raftkv.util.setting_types import split_address
 
 Json = dict[str, Any]
 TRANSIENT_CODES: Final = frozenset({"TRYAGAIN", "CLUSTERDOWN", "LOADING"})
@@ -156,8 +155,7 @@ class ShardAdmin:
             return self._endpoint.connect(timeout_s)
         addresses = [self._endpoint.address, *self._clusters]
         address = addresses[self._turn % len(addresses)]
-        host, port = split_address(address)
-        node = replace(self._endpoint, host=host, port=port, timeout_s=min(CONNECT_S, timeout_s), retry=False)
+        node = replace(self._endpoint.at(address), timeout_s=min(CONNECT_S, timeout_s), retry=False)
         connection = None
         try:
             connection = node.connect(timeout_s)

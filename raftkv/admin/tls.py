@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 PREFIX: Final = "RAFTKVCLI_"
 """Prefix of the client's variables. ``RAFTKV_`` is reserved for node settings."""
 _FILES: Final = {"cacert": "ssl_ca_certs", "cert": "ssl_certfile", "key": "ssl_keyfile"}
-_NOTHING: Final = dict.fromkeys(("tls", "insecure", *_FILES), "")
 
 
 def arguments() -> dict[str, Any]:

@@ -88,9 +88,9 @@ def is_restored_id(cluster_id: str, name: str | None = None) -> bool:
     return re.fullmatch(rf"{start}\.[0-9a-f]{{{STATE_HASH_DIGITS}}}", cluster_id) is not None
 
 
-def check_destination(path: str, files: Files | None = None) -> None:
+def check_destination(path: str) -> None:
     """Raise RaftKVError if no data directory can be created at ``path``. Call this before the slow state load."""
-    files = files or OsFiles()
+    files = OsFiles()
     with translate_errors(path):
         if files.exists(path):
             require_empty(path, files)

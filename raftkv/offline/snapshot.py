@@ -7,7 +7,7 @@ import heapq
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -116,9 +116,6 @@ class _Totals:
         self.bytes += size
         self.expiring += expires
 
-    def to_dict(self) -> dict[str, int]:
-        return {"keys": self.keys, "elements": self.elements, "bytes": self.bytes, "expiring": self.expiring}
-
 
 @dataclass(slots=True)
 class _Analysis:
@@ -176,12 +173,12 @@ def info(path: Path) -> dict[str, Any]:
         **_shard(state.machine.shards),
         **_extensions(state.keyspace),
         "expired": found.expired,
-        "types": [{"db": db, "type": kind, **sums.to_dict()} for (db, kind), sums in sorted(found.kinds.items())],
+        "types": [{"db": db, "type": kind, **asdict(sums)} for (db, kind), sums in sorted(found.kinds.items())],
         "largest": [
             {"db": db, "key": argument_text(key), "type": kind, "elements": count, "bytes": size}
             for size, db, key, kind, count in sorted(found.largest, reverse=True)
         ],
-        "prefixes": [{"prefix": argument_text(prefix), **sums.to_dict()} for prefix, sums in prefixes],
+        "prefixes": [{"prefix": argument_text(prefix), **asdict(sums)} for prefix, sums in prefixes],
     }
 
 

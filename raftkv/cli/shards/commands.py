@@ -7,7 +7,6 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn, TypeAlias
 
 import typer
@@ -17,7 +16,6 @@ from raftkv.cli.failures import fail
 from raftkv.cli.options import connects
 from raftkv.errors import RaftKVError
 from raftkv.store.slots import SLOTS
-from raftkv.util.setting_types import split_address
 
 if TYPE_CHECKING:
     from raftkv.cli.shards.changes import Changes
@@ -136,7 +134,7 @@ def _add(
     if len(addresses) > 1 and (options["dry_run"] or not options["wait"]):
         raise typer.BadParameter("each plan depends on the one before, so --dry-run and --no-wait take one address")
     try:
-        nodes = [replace(endpoint, host=host, port=port) for host, port in map(split_address, addresses)]
+        nodes = [endpoint.at(address) for address in addresses]
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="HOST:PORT") from None
     with _changes(endpoint, **options) as changes:
