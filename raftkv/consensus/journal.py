@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, overload
 
 from pysyncobj.journal import Journal
 
+from persistence.records import HardState
 from raftkv.consensus.transport.messages import Entry
 from raftkv.errors import InvariantError
 
@@ -29,15 +30,6 @@ One such read is applied per tick, so a follower with a large apply backlog stil
 NOTHING_KEPT = 1 << 62
 REGULAR: Final = 0
 """First byte of an entry that the state machine applies; the engine's no-op is 1."""
-
-
-class HardState(Protocol):
-    """The Raft state that must survive a restart, besides the entries."""
-
-    @property
-    def term(self) -> int: ...
-    @property
-    def voted_for(self) -> str | None: ...
 
 
 class WriteAheadLog(Protocol):

@@ -14,6 +14,8 @@ from threading import Lock, Thread
 from typing import Final, Protocol
 
 from persistence.apply_progress import ApplyProgress
+from persistence.snapshot_file import SnapshotInfo
+from persistence.snapshots import SnapshotStore
 from raftkv.consensus.background import run_in_background
 from raftkv.consensus.core import Timing
 from raftkv.consensus.journal import WriteAheadLog
@@ -23,8 +25,7 @@ from raftkv.consensus.repair.rebuild import Machine
 from raftkv.consensus.replica import Replica
 from raftkv.consensus.replication import TIMER_SLACK_S
 from raftkv.consensus.snapshots.compaction import CompactionPolicy
-from raftkv.consensus.snapshots.manager import Store, Writer
-from raftkv.consensus.snapshots.sender import Info
+from raftkv.consensus.snapshots.manager import Writer
 from raftkv.consensus.timeout_check import TimeoutCheck
 from raftkv.consensus.transport.links import Links, NodeIdentity, PeerInfo
 from raftkv.consensus.transport.messages import Application
@@ -87,10 +88,10 @@ class RaftNode:
         listen: tuple[str, int],
         secret: RotatingSecret,
         log: CommittedLog,
-        store: Store,
+        store: SnapshotStore,
         writer: Writer,
         machine: Machine,
-        loaded: Info | None,
+        loaded: SnapshotInfo | None,
         clock: Clock,
         timing: Timing,
         compaction: CompactionPolicy,

@@ -21,6 +21,8 @@ from msgspec import Struct
 
 from persistence.apply_progress import ApplyProgress
 from persistence.errors import LogFailedError
+from persistence.snapshot_file import SnapshotInfo
+from persistence.snapshots import SnapshotStore
 from raftkv.consensus import seams
 from raftkv.consensus.appends import AppendGuard
 from raftkv.consensus.background import BackgroundRunner, run_inline
@@ -47,8 +49,7 @@ from raftkv.consensus.repair.state_repair import StateRepair
 from raftkv.consensus.repair.verification import DigestVerifier
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.snapshots.compaction import CompactionPolicy, Retention
-from raftkv.consensus.snapshots.manager import Snapshots, Store, Writer, describe_log_gap
-from raftkv.consensus.snapshots.sender import Info
+from raftkv.consensus.snapshots.manager import Snapshots, Writer, describe_log_gap
 from raftkv.consensus.stall import StallGuard
 from raftkv.consensus.syncing import SyncWaiters
 from raftkv.consensus.transport.messages import (
@@ -121,10 +122,10 @@ class Replica:
         former: tuple[str, ...] = (),
         waits_to_join: bool = False,
         log: WriteAheadLog,
-        store: Store,
+        store: SnapshotStore,
         writer: Writer,
         machine: Machine,
-        loaded: Info | None = None,
+        loaded: SnapshotInfo | None = None,
         wire: Wire,
         monotonic: Callable[[], float],
         wall_ms: Callable[[], int],

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from persistence.snapshot_file import SnapshotMeta
 from raftkv.consensus.journal import WriteAheadLog
 from raftkv.consensus.membership.configuration import Configuration, unwrap
 from raftkv.consensus.membership.manager import configurations
 from raftkv.consensus.snapshots.manager import NO_OP, continues_from, describe_log_gap
-from raftkv.consensus.snapshots.sender import Meta
 from raftkv.errors import InvariantError
 
 
@@ -33,7 +33,7 @@ class SurvivorState:
     """The previous configuration, or the latest if there is no earlier one."""
 
 
-def examine(log: WriteAheadLog, snapshot: Meta | None) -> SurvivorState:
+def examine(log: WriteAheadLog, snapshot: SnapshotMeta | None) -> SurvivorState:
     """Summarize a log and its snapshot. Raises InvariantError if they do not match or an entry is corrupt."""
     gap = describe_log_gap(log, snapshot.index if snapshot else 0)
     if gap:
@@ -47,7 +47,7 @@ def examine(log: WriteAheadLog, snapshot: Meta | None) -> SurvivorState:
     return SurvivorState(log.last_index, log.last_term, newest, before)
 
 
-def force_new_cluster(log: WriteAheadLog, snapshot: Meta | None, node_id: str, disk: str) -> int:
+def force_new_cluster(log: WriteAheadLog, snapshot: SnapshotMeta | None, node_id: str, disk: str) -> int:
     """Make ``node_id``, with disk id ``disk``, the only member. Return the index of the durable configuration entry.
 
     Safe to repeat after a crash at any point. Raises the same errors as :func:`examine`.

@@ -19,10 +19,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from persistence.snapshot_file import SnapshotInfo
 from raftkv.consensus.core import Core
 from raftkv.consensus.snapshots.manager import Snapshots
 from raftkv.consensus.snapshots.receiver import Staged
-from raftkv.consensus.snapshots.sender import Info
 from raftkv.consensus.transport.messages import RepairReply, RepairRequest
 
 REQUEST_INTERVAL_S: Final = 0.05
@@ -155,7 +155,7 @@ class StateRepair:
         """
         return self._core.committed >= index and not self._snapshots.is_writing
 
-    def install(self, info: Info, staged: Staged) -> None:
+    def install(self, info: SnapshotInfo, staged: Staged) -> None:
         """Replace this replica's state with the received snapshot, whose file is already durable under its final name,
         and resume apply.
         """

@@ -6,10 +6,11 @@ import mmap
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
+from persistence.snapshots import SnapshotWriter
 from raftkv.errors import BadValue, BadValuesError
 from raftkv.serialization import encode_msgpack
 from raftkv.util import forked
@@ -21,11 +22,6 @@ values cannot be serialized.
 _LENGTH_BYTES: Final = 4
 
 T = TypeVar("T")
-
-
-class _File(Protocol):
-    def write(self, chunk: bytes) -> None: ...
-    def commit(self) -> Any: ...
 
 
 class _Mailbox(Generic[T]):
@@ -57,7 +53,7 @@ class ForkedWriter:
 
     def __init__(
         self,
-        begin: Callable[[int, int, bytes], _File],
+        begin: Callable[[int, int, bytes], SnapshotWriter],
         adopt: Callable[[int, int, bytes], object],
         discard: Callable[[int, int, bytes], object],
     ) -> None:

@@ -19,7 +19,8 @@ from typing import Any, Final, Protocol
 from pysyncobj.config import SERIALIZER_STATE
 
 from persistence.errors import SnapshotError
-from persistence.snapshot_file import EXTRA_BYTES_MAX
+from persistence.snapshot_file import EXTRA_BYTES_MAX, SnapshotInfo, SnapshotMeta
+from persistence.snapshots import SnapshotStore
 from raftkv.consensus.background import BackgroundRunner, run_inline
 from raftkv.consensus.core import Core
 from raftkv.consensus.journal import WriteAheadLog
@@ -29,29 +30,19 @@ from raftkv.consensus.replication import Replication
 from raftkv.consensus.snapshots.receiver import (
     RETRY_S,
     RETRY_S_MAX,
-    Incoming,
     SnapshotReceiver,
     Staged,
     empty_append,
 )
-from raftkv.consensus.snapshots.sender import Info, Meta, SnapshotSender
+from raftkv.consensus.snapshots.sender import SnapshotSender
 from raftkv.consensus.transport.messages import Entry
 from raftkv.errors import BadValuesError
-from raftkv.replicator import OpenSnapshot, SnapshotFile
+from raftkv.replicator import OpenSnapshot
 
 NO_OP: Final = b"\x01"
 """The payload of pysyncobj's no-op entry. It also stands in for the second-to-last entry that a snapshot covers, which
 is never sent.
 """
-
-
-class Store(Protocol):
-    """The part of :class:`persistence.snapshots.SnapshotStore` that consensus uses."""
-
-    def newest(self) -> Info | None: ...
-    def read(self, info: Any) -> Iterator[bytes]: ...
-    def open(self, info: Any) -> SnapshotFile: ...
-    def receive(self, name: str, total_bytes: int, seal: bytes) -> Incoming: ...
 
 
 class Writer(Protocol):
@@ -89,10 +80,10 @@ class Snapshots:
         core: Core,
         replication: Replication,
         membership: Membership,
-        store: Store,
+        store: SnapshotStore,
         writer: Writer,
         state: State,
-        loaded: Info | None = None,
+        loaded: SnapshotInfo | None = None,
         background: BackgroundRunner = run_inline,
     ) -> None:
         """``loaded`` is the snapshot that has already been loaded into the state machine."""
@@ -281,7 +272,7 @@ class Snapshots:
             last, before = log.entry(meta.index), log.entry(meta.index - 1)
         return None, last, before, []
 
-    def adopt_repair(self, info: Info, staged: Staged) -> None:
+    def adopt_repair(self, info: SnapshotInfo, staged: Staged) -> None:
         """Replace this replica's untrusted state with another member's snapshot, which is already loaded into
         ``staged``.
 
@@ -295,11 +286,11 @@ class Snapshots:
             self._membership.reset(configuration)
         self._core.engine.skip_to(info.meta.index)
 
-    def _use(self, info: Info | None) -> None:
+    def _use(self, info: SnapshotInfo | None) -> None:
         self.previous_index = self.index
         self.newest = info
 
-    def setTransmissionData(self, data: Info) -> bool:  # noqa: N802 -- the engine's name
+    def setTransmissionData(self, data: SnapshotInfo) -> bool:  # noqa: N802 -- the engine's name
         self._use(data)
         return True
 
@@ -309,7 +300,7 @@ class Snapshots:
     def cancelTransmisstion(self, _node: object) -> None:  # noqa: N802 -- the engine's name
         return None
 
-    def _install(self, peer: str, term: int, info: Info, staged: Staged) -> None:
+    def _install(self, peer: str, term: int, info: SnapshotInfo, staged: Staged) -> None:
         """Switch to the leader's complete snapshot ``info``, whose content has been loaded into ``staged``."""
         core, index = self._core, info.meta.index
         self._staged, self.is_unconfirmed_copy = staged, True
@@ -324,7 +315,7 @@ class Snapshots:
             core.log.sync()
 
 
-def continues_from(log: WriteAheadLog, meta: Meta) -> bool:
+def continues_from(log: WriteAheadLog, meta: SnapshotMeta) -> bool:
     """Return whether the log holds the last two entries that the snapshot ``meta`` covers. The last one must have the
     term recorded in the snapshot.
 

@@ -24,12 +24,12 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from persistence.errors import CorruptSnapshotError
+from persistence.incoming import IncomingSnapshot
 from persistence.reserve import is_disk_full
-from persistence.snapshot_file import snapshot_name
+from persistence.snapshot_file import SnapshotInfo, snapshot_name
 from raftkv.consensus.background import BackgroundRunner
 from raftkv.consensus.core import Core
-from raftkv.consensus.snapshots.sender import Info
-from raftkv.consensus.snapshots.write_behind import PartialFile, WriteBehind
+from raftkv.consensus.snapshots.write_behind import WriteBehind
 from raftkv.consensus.transport.messages import REPAIR_TERM, SnapshotAck, SnapshotChunk
 from raftkv.errors import InvariantError
 
@@ -40,19 +40,6 @@ RELEASE_UNITS: Final = 64
 RETRY_S: Final = 1.0
 RETRY_S_MAX: Final = 60.0
 """The backoff after a failed snapshot write doubles from RETRY_S up to this limit."""
-
-
-class Incoming(PartialFile, Protocol):
-    """A snapshot file being received (:class:`persistence.incoming.IncomingSnapshot`)."""
-
-    @property
-    def resumed_bytes(self) -> int: ...
-    @property
-    def is_complete(self) -> bool: ...
-    def advance(self, sink: Callable[[bytes], object], limit: int) -> bool: ...
-    def sync(self) -> None: ...
-    def publish(self, *, replacing: bool = False) -> Info: ...
-    def abort(self) -> None: ...
 
 
 class Staged(Protocol):
@@ -89,14 +76,14 @@ class Repair(Protocol):
         ...
 
     def can_install(self, index: int) -> bool: ...
-    def install(self, info: Info, staged: Staged) -> None: ...
+    def install(self, info: SnapshotInfo, staged: Staged) -> None: ...
     def try_next_source(self) -> None: ...
 
 
 class _Transfer:
     """An incoming snapshot: its file, the state being built from it, and the sender and term."""
 
-    def __init__(self, message: SnapshotChunk, incoming: Incoming, writer: WriteBehind, staged: Staged) -> None:
+    def __init__(self, message: SnapshotChunk, incoming: IncomingSnapshot, writer: WriteBehind, staged: Staged) -> None:
         self.index, self.last_term = message.index, message.last_term
         self.total_bytes, self.seal = message.total_bytes, message.seal
         self.incoming = incoming
@@ -134,9 +121,9 @@ class SnapshotReceiver:
     def __init__(
         self,
         core: Core,
-        receive: Callable[[str, int, bytes], Incoming],
+        receive: Callable[[str, int, bytes], IncomingSnapshot],
         stage: Callable[[], Staged],
-        install: Callable[[str, int, Info, Staged], None],
+        install: Callable[[str, int, SnapshotInfo, Staged], None],
         background: BackgroundRunner,
     ) -> None:
         """``install(peer, term, info, staged)`` is called with a fully received snapshot. It replaces the node's state

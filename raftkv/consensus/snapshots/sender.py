@@ -15,9 +15,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
 from persistence.errors import SnapshotError
+from persistence.snapshot_file import SnapshotInfo
 from raftkv.consensus.background import BackgroundRunner
 from raftkv.consensus.core import Core
 from raftkv.consensus.replication import Replication
@@ -36,37 +37,9 @@ VERIFY_FAILURES_MAX: Final = 3
 """After this many verification failures at a follower, the file is assumed corrupt and a new snapshot is written."""
 
 
-class Meta(Protocol):
-    """A snapshot's last index and term. ``extra`` holds its configuration and the payload of its last entry."""
-
-    @property
-    def index(self) -> int: ...
-    @property
-    def term(self) -> int: ...
-    @property
-    def extra(self) -> bytes: ...
-
-
-class Info(Protocol):
-    """A complete snapshot on disk. Its size and ``seal`` (the checksums at the end of the file) identify the file
-    uniquely.
-    """
-
-    @property
-    def meta(self) -> Meta: ...
-    @property
-    def name(self) -> str: ...
-    @property
-    def size_bytes(self) -> int: ...
-    @property
-    def content_bytes(self) -> int: ...
-    @property
-    def seal(self) -> bytes: ...
-
-
 @dataclass(slots=True)
 class _Sending:
-    info: Info
+    info: SnapshotInfo
     file: ReadAheadFile
     repairs: bool
     """Whether the transfer replaces the peer's untrusted state, rather than catching up a follower that is behind the
@@ -86,8 +59,8 @@ class SnapshotSender:
         self,
         core: Core,
         replication: Replication,
-        newest: Callable[[], Info | None],
-        open_file: Callable[[Info], SnapshotFile],
+        newest: Callable[[], SnapshotInfo | None],
+        open_file: Callable[[SnapshotInfo], SnapshotFile],
         write_another: Callable[[], None],
         background: BackgroundRunner,
     ) -> None:
@@ -199,7 +172,7 @@ class SnapshotSender:
     def _end(self, peer: str) -> None:
         self._sending.pop(peer).file.close()
 
-    def _discard_suspect(self, peer: str, info: Info) -> None:
+    def _discard_suspect(self, peer: str, info: SnapshotInfo) -> None:
         """Stop sending ``peer`` a snapshot file that seems corrupt. If that file is this node's newest snapshot, have
         this node write a new one.
         """

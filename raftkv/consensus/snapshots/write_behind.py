@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from persistence.errors import SnapshotError
+from persistence.incoming import IncomingSnapshot
 from raftkv.consensus.background import BackgroundRunner
 
 QUEUE_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -20,21 +21,10 @@ REWRITE_BYTES: Final = 4 * 1024 * 1024
 """How much of a resumed file is written again at a time, between new chunks."""
 
 
-class PartialFile(Protocol):
-    """The writing side of :class:`persistence.incoming.IncomingSnapshot`."""
-
-    @property
-    def offset(self) -> int: ...
-    @property
-    def is_rewritten(self) -> bool: ...
-    def write(self, offset: int, data: bytes) -> None: ...
-    def rewrite_resumed(self, limit: int) -> None: ...
-
-
 class WriteBehind:
     """Queues consecutive chunks, and writes them in order with one background job at a time."""
 
-    def __init__(self, file: PartialFile, background: BackgroundRunner, on_written: Callable[[int], None]) -> None:
+    def __init__(self, file: IncomingSnapshot, background: BackgroundRunner, on_written: Callable[[int], None]) -> None:
         """:meth:`step` calls ``on_written`` with the number of chunks of each job that has finished."""
         self._on_written = on_written
         self._file = file
