@@ -112,7 +112,7 @@ class BlockedCommand:
         """Return whether the session is known to have stored the reply to a resent pop.
 
         Unblocking ends only one attempt. An earlier one may still wait on a connection that its node takes for open, and
-        would pop an element for nobody. So the pop is resent until it gets a reply without being unblocked.
+        would pop an element and lose it. So the pop is resent until it gets a reply without being unblocked.
         """
         if self._has_unblocked and reply in NILS:
             self._unblock_after_s *= 2  # a stored nil must be able to arrive first

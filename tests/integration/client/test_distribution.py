@@ -65,7 +65,7 @@ def test_the_wheel_has_every_module_that_it_imports_and_no_server(wheel, python)
     modules = {re.sub(r"(/__init__)?\.pyi?", "", name).replace("/", ".") for name in sources}
     assert {".".join(name.split(".")[:2]) for name in modules} == {
         "raftkv",
-        *(f"raftkv.{name}" for name in ("client", "errors", "protocol", "tls", "util")),
+        *(f"raftkv.{name}" for name in ("client", "errors", "protocol", "routing", "tls", "util")),
     }
     nodes = [node for source in sources.values() for node in ast.walk(ast.parse(source))]
     imported = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module.startswith("raftkv")}
