@@ -72,7 +72,7 @@ def parse_range(name: bytes, low: bytes, high: bytes) -> tree.Range:
         number = parse_float(word.removeprefix(b"("), f"Syntax error: '{printable_arg(word)}' is not a number")
         bounds.append(math.nextafter(number, inward) if word.startswith(b"(") else number)
         is_empty |= word.startswith(b"(") and number == inward  # no number lies beyond infinity
-    return tree.Range(name, math.inf, -math.inf) if is_empty else tree.Range(name, *bounds)
+    return tree.Range(name, math.inf, -math.inf) if is_empty else tree.Range(name, bounds[0], bounds[1])
 
 
 def _check_tuning(name: bytes, value: bytes) -> None:
