@@ -432,7 +432,7 @@ def search_options(log):
         FT.SEARCH i red FILTER n 1 2 _PARTIAL; FT.SEARCH j x; FT.SEARCH j x RETURN 1 $.a[-1]; FT.INFO i
         FT.CREATE skipping SKIPINITIALSCAN SCHEMA t TEXT
     """)
-    log.pipeline([b"HSET", b"d3", b"x", b"x" * 200_000])
+    log.pipeline([b"HSET", b"d3", b"x", b"x" * 250_000])
     log.run(f"FT.SEARCH i red RETURN 900 {repeated('x AS x#', 300)}")  # exceeds the budget
     log.pipeline(f"HSET d4 {repeated('f# #', 900)}; HPEXPIRE d4 1 FIELDS 900 {repeated('f#', 900)}")
     log.run("FT.SEARCH i @g:{c}")  # while expired fields await removal
