@@ -54,7 +54,7 @@ def test_dev_skips_a_taken_api_port_unless_it_was_requested():
 
 def test_a_backlog_of_pushes_is_parsed_in_parts_and_the_rest_counts_as_unread():
     async def play():
-        connection = LocalConnection(Mock(), Mock(), Mock(reply_limit=None))
+        connection = LocalConnection(Mock(), Mock(), Mock(output=Mock(reply_limit=None)))
         backlog = b"".join(b">1\r\n:%d\r\n" % number for number in range(PUSHES_MAX + 1))
         connection.write(backlog)
         assert await connection.next_push() == [0]
