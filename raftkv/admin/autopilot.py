@@ -61,6 +61,11 @@ class ShardState:
     """Why the other nodes did not, by address."""
     health: Health = field(default_factory=Health)
 
+    @property
+    def missing_version(self) -> int:
+        """The cluster version that the group lacks for autopilot and the setting ``shard_only``, or 0."""
+        return 0 if self.cluster_version in AUTOPILOT else AUTOPILOT.start
+
 
 @dataclass(frozen=True, slots=True)
 class _Report:

@@ -8,9 +8,10 @@ from typing import Final
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, Route
 from raftkv.errors import CommandError
+from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, OWNED, key_slot
-from raftkv.versions import CROSS_SHARD, LATEST
+from raftkv.versions import LATEST
 
 _GLOB_SYNTAX: Final = re.compile(rb"[*?[\\]")
 HASH_TAG_ADVICE: Final = "give them a common hash tag, as in {user:1}:name and {user:1}:email"
@@ -73,9 +74,10 @@ def writes_prefix(command: Command | None, argv: Argv) -> bool:
     return command.key_prefixes is not None and bool(command.key_prefixes(argv))
 
 
-def check_prefix(command: Command | None, argv: Argv, version: int) -> None:
+@versioned
+def check_prefix(command: Command | None, argv: Argv, _version: int) -> None:
     """Refuse a write to a key prefix that would run on this shard alone."""
-    if version in CROSS_SHARD and writes_prefix(command, argv):
+    if writes_prefix(command, argv):
         raise CommandError(
             f"{argv[0].upper().decode()} with a prefix needs every shard, so send it to the proxy port, outside "
             "transactions and scripts"

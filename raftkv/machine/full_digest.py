@@ -12,7 +12,6 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.snapshot import StagedSnapshot
 from raftkv.serialization import encode_msgpack
 from raftkv.store.digest import scan
-from raftkv.versions import TIERING
 
 
 def full_digest(machine: StateMachine) -> tuple[int, list[BadValue]]:
@@ -28,5 +27,5 @@ def full_digest(machine: StateMachine) -> tuple[int, list[BadValue]]:
     state = msgspec.structs.replace(header.state, version=0, audit_round=0, parts=parts)
     digest = xxh3_64(encode_msgpack(state))
     bad: list[BadValue] = []
-    digest.update(scan(machine.keyspace, bad, by_value_digests=machine.cluster_version in TIERING))
+    digest.update(scan(machine.keyspace, bad, by_value_digests=machine.may_tier))
     return digest.intdigest(), bad

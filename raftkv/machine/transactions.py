@@ -35,6 +35,11 @@ class Host(Protocol):
     watches: Watches
 
 
+def as_all_or_nothing(writes: Sequence[Argv], version: int) -> list[Argv]:
+    """Return a transaction's commands with :data:`ALL_OR_NOTHING`, if they need it and the cluster accepts it."""
+    return [*writes, [ALL_OR_NOTHING]] if len(writes) > 1 and version in ALL_OR_NOTHING_TRANSACTIONS else [*writes]
+
+
 def run_transaction(host: Host, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
     """Run ``commands`` atomically, and return their replies. Return a nil array if a key that ``group`` watches has
     changed, or an error if the transaction is refused; no command has run in either case.

@@ -26,7 +26,6 @@ from raftkv.store.keyspace import Keyspace
 from raftkv.store.spilling import Spiller
 from raftkv.util.system_memory import memory_available
 from raftkv.util.temporary import LockedDirectory, large_files_directory
-from raftkv.versions import TIERING
 
 RESIDENT_SHARE: Final = 4
 """A state may keep 1 / RESIDENT_SHARE of the machine's memory. ``raftkv diff`` loads two."""
@@ -55,7 +54,7 @@ class TemporaryTier:
         return Placement(self._store, self._limit(memory_settings)) if self._has_engine else None
 
     def after_entry(self, machine: StateMachine) -> None:
-        if machine.cluster_version in TIERING:
+        if machine.may_tier:
             self.trim(machine.keyspace, machine.memory.settings)
         else:
             _check_memory(self._available)

@@ -11,7 +11,6 @@ from raftkv.operator import traffic, volumes
 from raftkv.operator.observation import Observation, Shard, is_deleted
 from raftkv.operator.record import ShardRecord
 from raftkv.operator.steps import Progress, SetMembers
-from raftkv.versions import AUTOPILOT
 
 REMOVED: Final = "this node was removed"
 """How the reason begins for which a removed member halts."""
@@ -34,10 +33,10 @@ def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Prog
         progress.events.append(f"{name} is founded as {record.cluster_id}; from now on, empty pods only join")
     record = replace(record, phase="running", voters=_voters(shard, state, record))
     wanted = shard.names.members(replicas)
-    if state.cluster_version not in AUTOPILOT:
+    if state.missing_version:
         if set(state.voters) != set(wanted):
             progress.waiting.append(
-                f"{name} needs cluster version {AUTOPILOT.start} to change its members, and has "
+                f"{name} needs cluster version {state.missing_version} to change its members, and has "
                 f"{state.cluster_version}; upgrade spec.image"
             )
         return record

@@ -11,7 +11,6 @@ from raftkv.operator.observation import Observation
 from raftkv.operator.record import Record
 from raftkv.operator.spec import Json
 from raftkv.operator.steps import ChangeShards, Progress
-from raftkv.versions import AUTOPILOT
 
 
 def is_moving(seen: Observation) -> bool:
@@ -84,7 +83,7 @@ def _found(seen: Observation, record: Record, progress: Progress) -> Record:
         return record
     progress.events.append(f"Founding {name}")
     progress.waiting.append(f"{name} is starting")
-    shard_only = first is not None and first.cluster_version in AUTOPILOT
+    shard_only = first is not None and not first.missing_version
     return record.with_shard(index, new_shard(seen, index, shard_only=shard_only))
 
 

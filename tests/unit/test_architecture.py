@@ -189,7 +189,7 @@ _COMPARES: Final = r" (?:[<>]=?|[=!]=) "
 VERSION_COMPARISON: Final = re.compile(
     rf"{_COMPARES}V\d+\b|\bV\d+{_COMPARES}|\bsince\(V?\d|(?:cluster_|ctx\.|context\.)version{_COMPARES}\d"
 )
-FILES_WITH_CAPABILITIES_MAX: Final = 46
+FILES_WITH_CAPABILITIES_MAX: Final = 30
 """How many other files may ask for a capability. Only ever lower it."""
 
 _MACHINE_ROOTS: Final = ("wo" + "rk", "ro" + "ot", r"home/\w+", "Us" + "ers", "tmp" + "/v")

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from raftkv.commands import counters, dump_restore, geo, hash_scan
+from raftkv.commands import counters, dump_restore, geo, hash_scan, slots
 from raftkv.commands.hashes import fields, ttls
 from raftkv.commands.json import writes
 from raftkv.commands.json.args import DocumentEditor
@@ -29,6 +29,11 @@ from raftkv.store.stream import Stream
 def _as_of(newer: Rule, command: Command, version: int) -> Command:
     command = newer(command, version)
     return replace(command, arity=2) if command.name == "BRANCH.DROP" else command
+
+
+@replaces(slots.check_prefix)
+def _check_prefix(*_: object) -> None:
+    """A write to a prefix ran on one shard alone."""
 
 
 @amends(geo._matches_in_cells)

@@ -30,7 +30,6 @@ from raftkv.server.client_state import Client, PendingGroup, PendingRequest, com
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import PeerCalls
-from raftkv.versions import MEMBER_CALLS
 
 RETRY_DELAY_S: Final = 1.0
 """The delay between retries of background work that must eventually succeed."""
@@ -289,7 +288,7 @@ class AclReplicator(Component):
 
     async def _confirmed(self, peer: str, index: int) -> None:
         async with asyncio.timeout(PEER_CONNECT_TIMEOUT_S):
-            while not self._raft.supports(peer, MEMBER_CALLS):
+            while not self._calls.can_call(peer):
                 self._linked.clear()
                 await self._linked.wait()
         await _await_callback(lambda done: self._calls.call(peer, "users", index, lambda _, error: done(error)))

@@ -23,7 +23,6 @@ from raftkv.machine.users import UserTable, change_group
 from raftkv.protocol.encoder import encode
 from raftkv.server.catalog.publisher import Publisher
 from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, Task, gather
-from raftkv.versions import CROSS_SHARD
 
 CALL_S: Final = 10.0
 """The timeout of a request to another shard."""
@@ -159,7 +158,7 @@ class CatalogControl:
         if name.startswith((b"SCHEMA.SET", b"FT.")) and not await self._others_have_version_10():
             order = replace(order, as_version_9=True)
         if name == b"HISTORY.KEEP" and not (
-            self._replica.machine.cluster_version in CROSS_SHARD and await self._others_have_version_10()
+            self._replica.machine.may_span_shards and await self._others_have_version_10()
         ):
             raise CommandError("history needs cluster version 10 on every shard; upgrade or start their nodes")
         reply = await self._commit(order)

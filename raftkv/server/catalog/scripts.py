@@ -18,7 +18,6 @@ from raftkv.machine.catalog import CacheScript, catalog_group
 from raftkv.protocol.encoder import encode
 from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.shards import Method, ShardControl, gather
-from raftkv.versions import CROSS_SHARD
 
 LOAD_S: Final = 1.5
 """How long SCRIPT LOAD waits for shard 0. All waits together must be shorter than the timeouts of clients."""
@@ -113,7 +112,7 @@ class ScriptSharing:
         return text
 
     async def _serve_cache(self, order: CacheScript) -> bool:
-        if self._replica.machine.cluster_version not in CROSS_SHARD:
+        if not self._replica.machine.may_span_shards:
             raise CommandError("copying a script needs cluster version 10; upgrade the nodes of this shard")
         await self._replica.commit_group(catalog_group(order))
         return True

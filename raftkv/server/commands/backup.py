@@ -19,7 +19,6 @@ from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help
 from raftkv.server.context import Node, ServerContext
 from raftkv.server.disk import PIECE_BYTES_MAX
-from raftkv.versions import EVENTUAL_CHUNKS
 
 _SINCE = "raftkv 0.1.0"
 _LEASE_MS_MAX: Final = 600_000
@@ -79,12 +78,9 @@ async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
 
 async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, Reply]]:
     """Write a snapshot of the eventual databases for a backup. Return the snapshot and the reply fields that describe
-    it.
-
-    Return (None, {}) if there are no eventual databases or the cluster version is below 4. Below that version, backups
-    must stay readable by the previous release.
+    it, or (None, {}) if backups have no such part.
     """
-    if node.eventual is None or not node.eventual.store.views or node.machine.cluster_version not in EVENTUAL_CHUNKS:
+    if node.eventual is None or not node.eventual.belongs_in_backups:
         return None, {}
     from raftkv.server.eventual import catch_up, write_snapshot
 

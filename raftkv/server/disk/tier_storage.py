@@ -18,7 +18,6 @@ from raftkv.server.disk.tier_sharing import share_with_children
 from raftkv.server.memory import effective_settings, memory_available, tier_limit
 from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.database.loads import REQUEST_SHARE
-from raftkv.versions import TIERING
 
 MISSING_PACKAGE: Final = "maxmemory-policy tier needs the package rocksdict (pip install 'raftkv[tier]')"
 EXIT_UNSUPPORTED: Final = 2
@@ -127,7 +126,7 @@ class TierStorage:
         return Placement(store, max(limit - self.live_bytes(), 0) // 2, wait)
 
     def after_entry(self, machine: StateMachine, /) -> None:
-        if machine.cluster_version not in TIERING:
+        if not machine.may_tier:
             return
         revision, tier = self._rebuilds.get(machine, (None, None))
         if revision != machine.memory.revision:

@@ -390,6 +390,11 @@ class EventualDatabases:
             else:
                 self._run_group(alone, checks[0])
 
+    @property
+    def belongs_in_backups(self) -> bool:
+        """Whether there are eventual databases, and the release of every member can read a backup with them."""
+        return bool(self.store.views) and self._machine.cluster_version in EVENTUAL_CHUNKS
+
     def _raise_format(self) -> None:
         version = self._machine.cluster_version
         if version in EVENTUAL_CHUNKS:

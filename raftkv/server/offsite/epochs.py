@@ -13,9 +13,13 @@ from raftkv.machine.lineage import Epoch, Fork, Lineage
 from raftkv.server.client_state import PendingGroup
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.disk import last_up_to_term, stamp_after
-from raftkv.versions import TIMELINES
+from raftkv.versions import INCARNATIONS, TIMELINES
 
 RETRY_S: Final = 1.0
+UPGRADE_S: Final = 10.0
+"""How long a node that has started may take to reach the cluster version before it reports an error."""
+_UPGRADE: Final = "needs cluster version {}; upgrade every node, and raise max_cluster_version if it is set"
+NEEDS_EPOCHS: Final = _UPGRADE.format(TIMELINES.start)
 
 
 class Epochs:
@@ -27,6 +31,11 @@ class Epochs:
         self._own: Epoch | None = None
         self._is_proposing = False
         self._retry_at = 0.0
+
+    def missing_upgrade(self, now: float) -> str:
+        """Return the error for a cluster that is too old to identify its history at all, or an empty string."""
+        is_stuck = self._node.machine.cluster_version not in INCARNATIONS and now > self._node.started + UPGRADE_S
+        return f"it {_UPGRADE.format(INCARNATIONS.start)}" if is_stuck else ""
 
     def establish(self) -> Lineage | None:
         """Return the lineage under which this leader may write, or None while its epoch is being committed."""

@@ -33,21 +33,17 @@ from raftkv.server.disk import BackupState, RestoreState, SharedArchiver
 from raftkv.server.offsite.backups import ScheduledBackups, further_shards
 from raftkv.server.offsite.directory_check import DirectoryCheck
 from raftkv.server.offsite.encryption import EncryptionCheck
-from raftkv.server.offsite.epochs import Epochs
+from raftkv.server.offsite.epochs import NEEDS_EPOCHS, Epochs
 from raftkv.server.offsite.restore_test import RestoreTester
 from raftkv.server.offsite.survey import Surveyor
 from raftkv.server.runtime import Component
 from raftkv.server.shards import Done, Method
-from raftkv.versions import INCARNATIONS, TIMELINES
 
 POLL_S: Final = 1.0
-UPGRADE_S: Final = 10.0
-"""How long a node that has started may take to reach the cluster version before it reports an error."""
 TIMELINE_WAIT_S: Final = 10.0
 """How long a new leader waits for other shards. It then goes on if it has joined the timeline, or reports an error."""
 DRAIN_S: Final = 1.0
 _DRAIN_POLL_S: Final = 0.01
-_UPGRADE: Final = "needs cluster version {}; upgrade every node, and raise max_cluster_version if it is set"
 
 
 class _Status(Struct, frozen=True):
@@ -142,12 +138,8 @@ class OffsiteCopies(Component):
         """Return whether this node leads, but has to wait before it writes."""
         node = self._node
         if not self._raft.is_leader or not self._raft.replica.membership.incarnation or node.shards.data_refusal():
-            if (
-                self._raft.is_leader
-                and node.machine.cluster_version not in INCARNATIONS
-                and now > node.started + UPGRADE_S
-            ):
-                self._report(f"it {_UPGRADE.format(INCARNATIONS.start)}")
+            if self._raft.is_leader and (problem := self._epochs.missing_upgrade(now)):
+                self._report(problem)
             self._leads_since = inf
             self._shards.clear()
             self._encryption.reset()
@@ -215,7 +207,7 @@ class OffsiteCopies(Component):
     def _found_fork(self, destination: Destination, error: ForkError) -> RaftKVError:
         """Note that a new timeline is needed, and return the error to report until then."""
         if not destination.lineage.epochs:
-            return RaftKVError(f"{error.message}. A new timeline {_UPGRADE.format(TIMELINES.start)}")
+            return RaftKVError(f"{error.message}. A new timeline {NEEDS_EPOCHS}")
         self._conflict = error
         return RaftKVError(
             f"{error.message}; {'shard 0' if destination.group.shard else 'the leader'} is to begin a new timeline"
@@ -241,7 +233,7 @@ class OffsiteCopies(Component):
         if head.timeline != lineage.timeline:
             self._epochs.fork(lineage, Fork(0, head.fork_ms), "shard 0 has begun it", head.timeline)
             if not lineage.epochs:
-                self._report(f"the timeline of shard 0 {_UPGRADE.format(TIMELINES.start)}")
+                self._report(f"the timeline of shard 0 {NEEDS_EPOCHS}")
         return head.timeline == lineage.timeline
 
     def _are_shards_checked(self, lineage: Lineage, now: float) -> bool:

@@ -22,7 +22,7 @@ from raftkv.errors import BusyError, CommandError, PartialError, RaftKVError, Un
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import RESULT
-from raftkv.machine.transactions import ALL_OR_NOTHING
+from raftkv.machine.transactions import as_all_or_nothing
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import Raw, Reply
@@ -44,7 +44,6 @@ from raftkv.server.reads import Readers
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes import Forwarder
 from raftkv.util.clock import Clock
-from raftkv.versions import ALL_OR_NOTHING_TRANSACTIONS
 
 
 class ClientPause(Protocol):
@@ -147,9 +146,7 @@ class Attempt:
             return failure or Raw(reply)
         index = self._watched_from
         watches = () if index is None else tuple(WatchedKey(client.db, key, index) for key in [*invocation.keys_read])
-        commands = [*writes]
-        if len(writes) > 1 and node.machine.cluster_version in ALL_OR_NOTHING_TRANSACTIONS:
-            commands.append([ALL_OR_NOTHING])
+        commands = as_all_or_nothing(writes, node.machine.cluster_version)
         if session is not None:
             commands.append([RESULT, reply])
         try:

@@ -48,7 +48,6 @@ from raftkv.server.proxy.spanning import Handler, spanning_handler
 from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
 from raftkv.server.proxy.transactions import Transactions, check_portable, check_queued, first_slot_in, needs_shard
 from raftkv.store.slots import key_slot
-from raftkv.versions import CROSS_SHARD
 
 _ENDS: Final = frozenset({"EXEC", "RAFT.ONCE"})
 _SCRIPT_LOAD: Final = "SCRIPT LOAD"
@@ -340,9 +339,7 @@ class ProxyDispatcher(Dispatcher):
         was sharded, which have an index in this shard's log, but not for those that an upstream connection holds.
         """
         client = self.client
-        return bool(client.watch_shards) or (
-            self.node.machine.cluster_version in CROSS_SHARD and all(client.watches.values())
-        )
+        return bool(client.watch_shards) or (self.node.machine.may_span_shards and all(client.watches.values()))
 
     async def _watch(self, resolved: ResolvedCommand) -> Reply:
         """Register the keys through the coordinator. A shard below cluster version 10 needs a connection of its own."""

@@ -48,7 +48,6 @@ from raftkv.server.proxy.context import (
 from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.proxy.session_pipeline import SessionPipeline
 from raftkv.server.shards import ShardIdentity
-from raftkv.versions import CROSS_SHARD
 
 _DECLINED: Final = RaftKVError("the shard does not admit one of the commands")
 _NEVER_STORED: Final = frozenset({BusyError.code, NodeStoppedError.code, NoLeaderError.code, SessionError.code})
@@ -165,7 +164,7 @@ class UpstreamReceiver(Dispatcher):
 
     # ------------------------------------------------------------ sessions
     def run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
-        if self._announced.upkeep is not None and self.node.machine.cluster_version in CROSS_SHARD:
+        if self._announced.upkeep is not None and self.node.machine.may_span_shards:
             self._do_upkeep(self._announced.upkeep)
         elif self._request is None:
             super().run(commands, raw, first)
@@ -240,7 +239,7 @@ class UpstreamReceiver(Dispatcher):
 
     # ------------------------------------------------------------ commands
     def send(self, kind: int, request: PendingRequest) -> None:
-        if self._announced.scripts and self.node.machine.cluster_version in CROSS_SHARD and not self.client.eventual:
+        if self._announced.scripts and self.node.machine.may_span_shards and not self.client.eventual:
             _mark_scripts(request, restricted=self.client.rights is not None)
         super().send(kind, request)
 

@@ -24,7 +24,6 @@ from raftkv.server.connections import transact
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
 from raftkv.store.slots import SLOTS, key_slot
-from raftkv.versions import CROSS_SHARD
 
 Handler: TypeAlias = Callable[[Router, Sender, Argv], Awaitable[Reply]]
 
@@ -59,7 +58,7 @@ def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaita
         case Route.CURSOR, _:
             run = _scan
         case Route.QUERY, _:
-            run = _query if command.version in CROSS_SHARD else _query_of_any_version
+            run = _query_of_any_version if command.name == "FT.SEARCH" else _query
         case Route.REPORT, _:
             run = _report
         case Route.SCRIPT_CACHE, _:
@@ -155,7 +154,7 @@ async def _query(routing: Routing, router: Router, sender: Sender, argv: Argv) -
 
 async def _query_of_any_version(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
     """Use the protocol of version 9 while any shard may run that release. Each shard is upgraded by itself."""
-    if router.node.machine.cluster_version in CROSS_SHARD:
+    if router.node.machine.may_span_shards:
         try:
             return await _query(routing, router, sender, argv)
         except RaftKVError as error:

@@ -8,25 +8,18 @@ writes, and responds once another member has all of its operations. A member tha
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Final
 
 from raftkv.consensus.node import RaftNode
 from raftkv.machine.machine import StateMachine
+from raftkv.server.writes.calls import PeerCalls
 from raftkv.util.clock import Clock
-from raftkv.versions import MEMBER_CALLS
 
 DRAIN_HOLD_S: Final = 5.0
 """After this long, a drained member asks a quorum whether it is still a member, and if so accepts writes again."""
 DRAIN_VALID_S: Final = 2.0
 """How long the leader treats a completed drain as valid."""
-
-
-class PeerCaller(Protocol):
-    """Sends calls to members (see :class:`raftkv.server.writes.PeerCalls`)."""
-
-    def call(self, peer: str, task: Any, index: int, done: Callable[[Any, Any], None]) -> None: ...
 
 
 class MemberDrain:
@@ -36,8 +29,7 @@ class MemberDrain:
     to drain, and records when the member has finished.
     """
 
-    def __init__(self, raft: RaftNode, machine: StateMachine, calls: PeerCaller, clock: Clock) -> None:
-        self._raft = raft
+    def __init__(self, raft: RaftNode, machine: StateMachine, calls: PeerCalls, clock: Clock) -> None:
         self._machine = machine
         self._calls = calls
         self._clock = clock
@@ -51,9 +43,7 @@ class MemberDrain:
 
         Poll until this method returns True.
         """
-        if not (
-            self._machine.eventual and self._raft.supports(member, MEMBER_CALLS)
-        ):  # nothing to drain, or no way to ask
+        if not (self._machine.eventual and self._calls.can_call(member)):  # nothing to drain, or no way to ask
             return True
         drained_at = self._drained_at.get(member, -math.inf)
         if drained_at is None:

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode
 from raftkv.server.proxy import spanning
 from raftkv.server.proxy.router import decode
@@ -28,7 +29,9 @@ def test_shards_of_both_versions_answer_together(monkeypatch, versions, protocol
         return dict(enumerate(decode(encode(shard.apply(argv, version=version)[0], 3)) for shard, version in shards))
 
     monkeypatch.setattr(spanning, "_read_all_slots", read_all_slots)
-    router = SimpleNamespace(node=SimpleNamespace(machine=SimpleNamespace(cluster_version=versions[0]), cursors=None))
+    machine = StateMachine()
+    machine.cluster_version = versions[0]
+    router = SimpleNamespace(node=SimpleNamespace(machine=machine, cursors=None))
     handler = spanning.spanning_handler("FT.SEARCH", eventual=False)
     reply = asyncio.run(handler(router, SimpleNamespace(user="default"), to_argv("FT.SEARCH idx * SORTBY n DESC")))
     assert (reply.resp2, asked) == ([2, b"k1", {b"n": b"1"}, b"k0", {b"n": b"0"}], protocols)

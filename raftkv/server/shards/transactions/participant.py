@@ -35,7 +35,6 @@ from raftkv.server.shards.transactions.reads import read_last, read_prepared
 from raftkv.server.shards.transactions.request import Caller
 from raftkv.server.shards.transactions.values import read_values
 from raftkv.store.slots import key_slot
-from raftkv.versions import CROSS_SHARD
 
 _OUTCOME: Final = msgspec.msgpack.Decoder(Outcome)
 
@@ -89,9 +88,9 @@ class Participant:
 
     async def _check_version(self) -> None:
         replica = self._replica
-        if replica.machine.cluster_version not in CROSS_SHARD:
+        if not replica.machine.may_span_shards:
             await replica.commit_group(Group(TICK, 0, 0, b""))  # an entry raises the version if the members allow
-            if replica.machine.cluster_version not in CROSS_SHARD:
+            if not replica.machine.may_span_shards:
                 raise too_old(replica.state.number or 0)
 
     async def _commit(self, order: orders.TransactionOrder) -> Outcome:
