@@ -19,6 +19,7 @@ from pysyncobj.journal import Journal
 from persistence.records import HardState
 from raftkv.consensus.transport.messages import Entry
 from raftkv.errors import InvariantError
+from raftkv.util.callbacks import ignore
 
 SLICE_ENTRIES_MAX = 64
 SLICE_BYTES_MAX = 128 * 1024
@@ -83,10 +84,6 @@ class WriteAheadLog(Protocol):
     def request_fsync(self) -> None: ...
 
 
-def _ignore(*_: object) -> None:
-    return None
-
-
 class JournalAdapter(Journal):
     """Implements pysyncobj's log storage interface, ``Journal``, on a WriteAheadLog.
 
@@ -102,9 +99,9 @@ class JournalAdapter(Journal):
         """Returns the first index that compaction must retain (:mod:`raftkv.consensus.snapshots.compaction`)."""
         self._first: Entry = (b"", -1, -1)
         self._commit_at_start = max(snapshot_index, 1)
-        self.on_control_entry: Callable[[int, bytes], None] = _ignore
+        self.on_control_entry: Callable[[int, bytes], None] = ignore
         """Called for each entry that is not for the state machine, such as a configuration, when it is appended."""
-        self.on_truncated: Callable[[int], None] = _ignore
+        self.on_truncated: Callable[[int], None] = ignore
         """Called with the first removed index when the log is truncated."""
         self.committed: Callable[[], int] = lambda: 0
         """Returns the highest index known to be committed. Entries up to it are never truncated."""

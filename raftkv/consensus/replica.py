@@ -82,6 +82,7 @@ from raftkv.consensus.transport.messages import (
     Vote,
 )
 from raftkv.errors import RaftKVError
+from raftkv.util.callbacks import ignore
 
 Applied = Callable[[object, RaftKVError | None], None]
 
@@ -221,7 +222,7 @@ class Replica:
         core.log.first_unread = self.retention.first_unread
         self.state_repair.on_repaired.append(self._fail_covered)
         membership.propose = self.propose
-        membership.transfer_leadership = lambda: self.transfer.start("", _ignore_error)
+        membership.transfer_leadership = lambda: self.transfer.start("", ignore)
         self.transfer.rank = self.placement.rank
         membership.on_voters = self.reads.voters_changed
         membership.step_down = self._step_down
@@ -644,10 +645,6 @@ class Replica:
             core.log.compact_to(keep_from)
             core.journal.view_first = core.log.first_index
             core.log.request_sync()
-
-
-def _ignore_error(_error: RaftKVError | None) -> None:
-    return None
 
 
 def _log_failed(error: Exception) -> str:

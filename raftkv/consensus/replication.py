@@ -29,6 +29,7 @@ from typing import Final
 from raftkv.consensus.core import Core
 from raftkv.consensus.durability import DurabilityGuard
 from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Heartbeat
+from raftkv.util.callbacks import ignore
 
 WINDOW_BYTES: Final = 16 * 1024 * 1024
 """The limit on bytes in flight to one follower. While its window is full, the follower gets only heartbeats."""
@@ -100,10 +101,6 @@ class Progress:
 _last_sent: Final[Callable[[Progress], float]] = attrgetter("last_sent")
 
 
-def _noop(*_: object) -> None:
-    return None
-
-
 class Replication:
     """Replicates the leader's log. Keeps one Progress per follower, reset in every term."""
 
@@ -117,10 +114,10 @@ class Replication:
         self._down: set[str] = set()
         self.leaving: tuple[str, ...] = ()
         """Removed members that have not yet learned of their removal."""
-        self.on_left: Callable[[], None] = _noop
+        self.on_left: Callable[[], None] = ignore
         self._fastest: list[str] = []
         """The voters that form a majority with this leader and get each entry at once."""
-        self.on_flush_due: Callable[[float], object] = _noop
+        self.on_flush_due: Callable[[float], object] = ignore
         """Arranges one call of :meth:`flush` after the given number of seconds."""
         self.since_backlog_s: Callable[[str], float] = lambda _peer: math.inf
         """Returns the time since entries or snapshot chunks last waited in the link to a peer; 0 while they do."""

@@ -31,11 +31,11 @@ from raftkv.consensus.transport.messages import (
     TimeoutNow,
     Vote,
 )
+from raftkv.util.callbacks import ignore
 
 if TYPE_CHECKING:
     from raftkv.consensus.leadership import LeadershipTransfer
     from raftkv.consensus.replication import Replication
-    from raftkv.errors import RaftKVError
 
 CHECK_GAP_S_MAX: Final = 0.2
 """At most this much of the time between two stall checks counts as waiting for the disk, unless ticks are normally
@@ -108,12 +108,8 @@ class StallGuard:
             core.count("stalled_without_successor")
             return
         core.count("stalled_hand_overs")
-        self._transfer.start(successor, _ignore_error, committed=not self.stalled)
+        self._transfer.start(successor, ignore, committed=not self.stalled)
 
     def must_drop(self, message: Any) -> bool:
         """Return whether ``message`` must be dropped while the disk is stalled."""
         return type(message) in BLOCKING_MESSAGES or getattr(message, "term", 0) > self._core.term
-
-
-def _ignore_error(_error: RaftKVError | None) -> None:
-    return None

@@ -45,6 +45,7 @@ from raftkv.consensus.membership.later_voters import FORGOTTEN, describe_forgott
 from raftkv.consensus.membership.readmission import Readmission, is_former
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.replicator import Promote, Remove, SetDesired
+from raftkv.util.callbacks import ignore
 
 if TYPE_CHECKING:
     from persistence.directory import DataDirectory
@@ -157,15 +158,15 @@ class Membership:
         self.step_down: Callable[[], None] = _unset
         self.on_change: Callable[[Configuration], None] | None = None
         self.on_voters: Callable[[], None] | None = None
-        self.on_peer_rejected: Callable[[str], None] = _ignore_peer
+        self.on_peer_rejected: Callable[[str], None] = ignore
         """Called when a connected peer is no longer admitted, so that its links are closed and reopened."""
         self.may_remove: Callable[[str], bool] = lambda _member: True
         """Returns whether a member that is being replaced may be removed now. Polled until it returns True."""
-        self.on_readmission_blocked: Callable[[str], None] = _ignore_peer
+        self.on_readmission_blocked: Callable[[str], None] = ignore
         """Called with the reason why a member cannot be readmitted."""
-        self.on_superseded: Callable[[str], None] = _ignore_peer
+        self.on_superseded: Callable[[str], None] = ignore
         """Called with :attr:`superseded` when that is set."""
-        self._record_refusal: Callable[[str], None] = _ignore_peer
+        self._record_refusal: Callable[[str], None] = ignore
         self.record_former_disk: Callable[[str], tuple[str, ...]] = _unset
         """Durably adds a disk id to this node's former ones, and returns them all. Raises OSError."""
         self.new_incarnation: Callable[[], str] = lambda: ""
@@ -716,7 +717,7 @@ class Membership:
         incarnation = "" if self.latest.incarnation else self.new_incarnation()
         # A restart forgets the commit index. A second entry with the ID proves that the first one was committed.
         if updates or incarnation or self.index == self._incarnation_index:
-            self.change(Register(tuple(updates), incarnation), _ignored)
+            self.change(Register(tuple(updates), incarnation), ignore)  # the leader retries automatic changes
 
     def _on_readmit_done(self, _result: object, error: RaftKVError | None) -> None:
         reason = "" if error is None or isinstance(error, BusyError) else error.message
@@ -759,15 +760,15 @@ class Membership:
         core = self._core
         if core.monotonic() >= self._transfer_due:
             self._transfer_due = core.monotonic() + TRANSFER_RETRY_TIMEOUTS * core.timing.election_max_s
-            self.change(Remove(core.node_id), _ignored)
+            self.change(Remove(core.node_id), ignore)
 
     def _promote(self, learner: str, replaces: str) -> None:
         if replaces == self._core.node_id:
             self.hand_over()
         elif replaces and self.latest.get(replaces) is not None:
-            self.change(Remove(replaces), _ignored)
+            self.change(Remove(replaces), ignore)
         else:
-            self.change(Promote(learner), _ignored)
+            self.change(Promote(learner), ignore)
 
 
 def configurations(log: WriteAheadLog, covered: int) -> Iterator[Configuration]:
@@ -783,13 +784,5 @@ def _is_new_node(old: Member | None, new: Member) -> bool:
     return old is None or (old.voter and not new.voter) or old.disk not in {"", new.disk}
 
 
-def _ignore_peer(_peer: str) -> None:
-    return None
-
-
 def _unset(*_: object) -> NoReturn:
     raise AssertionError
-
-
-def _ignored(_result: object, _error: RaftKVError | None) -> None:
-    """Ignore the result of an automatic change, which the leader retries anyway."""

@@ -48,6 +48,7 @@ from raftkv.consensus.snapshots.receiver import Staged
 from raftkv.consensus.transport.messages import ApplyStatus
 from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, ApplyFailedError, CommandError, InvariantError, Position
 from raftkv.replicator import Applied
+from raftkv.util.callbacks import ignore
 from raftkv.versions import REPAIR
 
 RELEASE_UNITS: Final = 512
@@ -60,10 +61,6 @@ class ApplyPausedError(Exception):
     """The log entry was not applied, because this replica has paused apply to recover from a failure. The caller offers
     the entry again when apply resumes.
     """
-
-
-def _ignore(*_: object) -> None:
-    return None
 
 
 class ApplyRecovery:
@@ -89,9 +86,9 @@ class ApplyRecovery:
         self._transfer = transfer
         self._repair = repair
         self._propose = propose
-        self.on_failure: Callable[[ApplyFailedError], None] = _ignore
+        self.on_failure: Callable[[ApplyFailedError], None] = ignore
         """Called for each exception in apply."""
-        self.on_event: Callable[[str, int], object] = _ignore
+        self.on_event: Callable[[str, int], object] = ignore
         """Called with the name of a recovery step and the index of the entry."""
         self.understands: Callable[[str], bool] = lambda _peer: True
         """Whether a peer knows :class:`ApplyStatus`. An older node would drop the link."""
@@ -284,7 +281,7 @@ class ApplyRecovery:
             return
         may_abort = is_committed and not self._repair_if_possible() and core.is_leader
         if may_abort and not self._holdouts() and not self._applied_before:
-            self._abort(_ignore)
+            self._abort(ignore)
         # Restore a valid state while paused: it can be backed up, and can repair a replica that failed at an earlier
         # entry.
         if not self._repair.active:
@@ -415,7 +412,7 @@ class ApplyRecovery:
             peer for peer in self._applied_by() if peer in core.peers and not self._statuses[peer].paused
         ]:
             self._transfer_at = core.monotonic() + TRANSFER_INTERVAL_S
-            self._transfer.start(successors[0], _ignore)
+            self._transfer.start(successors[0], ignore)
 
     # ------------------------------------------------------------ messages
     def _status(self) -> ApplyStatus:

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.consensus.transport.handshake import HandshakeError
 from raftkv.tls.errors import is_plain
 from raftkv.tls.names import member_name_error
 from raftkv.tls.port import TlsPort
@@ -62,11 +63,8 @@ class Connector:
         """Open a connection. Raises OSError."""
         return await asyncio.open_connection(host, port)
 
-    def certificate_error(self, _writer: asyncio.StreamWriter, _peer: str, /) -> str:
-        """Return why the connection's certificate does not identify this peer, or an empty string if it is
-        acceptable.
-        """
-        return ""
+    def check_certificate(self, _writer: asyncio.StreamWriter, _peer: str, /) -> None:
+        """Raise HandshakeError if the connection needs a certificate that identifies this peer, and has none."""
 
 
 class TlsConnector(Connector):
@@ -90,7 +88,7 @@ class TlsConnector(Connector):
                 raise
         return await super().dial(host, port)
 
-    def certificate_error(self, writer: asyncio.StreamWriter, peer: str, /) -> str:
-        if self._port.required or isinstance(writer.transport, TlsTransport):
-            return member_name_error(writer.get_extra_info("peercert"), peer, self._domain)
-        return ""
+    def check_certificate(self, writer: asyncio.StreamWriter, peer: str, /) -> None:
+        is_needed = self._port.required or isinstance(writer.transport, TlsTransport)
+        if is_needed and (problem := member_name_error(writer.get_extra_info("peercert"), peer, self._domain)):
+            raise HandshakeError(problem)

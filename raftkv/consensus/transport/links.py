@@ -50,6 +50,7 @@ from raftkv.errors import ProtocolError
 from raftkv.replicator import Report
 from raftkv.tls.errors import explain, is_tls_failure
 from raftkv.tls.port import HANDSHAKE_BYTE
+from raftkv.util.callbacks import ignore
 from raftkv.util.secret_files import RotatingSecret
 from raftkv.util.setting_types import listening_hosts
 from raftkv.versions import LATEST, PLACEMENT, V1
@@ -206,21 +207,21 @@ class Links:
         self._refused_last = ""
         self._accepting: set[asyncio.Task[None]] = set()
         self.dropped = 0
-        self.on_message: Callable[[str, Message], None] = _ignore
-        self.on_read: Callable[[], None] = _ignore
+        self.on_message: Callable[[str, Message], None] = ignore
+        self.on_read: Callable[[], None] = ignore
         """Called after all messages of one read from a connection have been delivered."""
-        self.on_application: Callable[[str, bytes], None] = _ignore
-        self.on_link: Callable[[str, bool], None] = _ignore
+        self.on_application: Callable[[str, bytes], None] = ignore
+        self.on_link: Callable[[str, bool], None] = ignore
         """Called when the outbound connection to a peer opens or closes."""
         self._severed: set[str] = set()
         """Members from which this node is deliberately partitioned (fault injection)."""
-        self.on_inbound: Callable[[str, bool], None] = _ignore
+        self.on_inbound: Callable[[str, bool], None] = ignore
         """Called when the inbound connection from a peer opens or closes. Messages in flight are lost on close."""
-        self.on_bytes: Callable[[str], None] = _ignore
+        self.on_bytes: Callable[[str], None] = ignore
         """Called when a peer sends data other than a complete consensus message: a partial frame or
         application data.
         """
-        self.on_partial_frame: Callable[[str], None] = _ignore
+        self.on_partial_frame: Callable[[str], None] = ignore
         """Called when a read ends in the middle of a message, so that more of the peer's data is on its way."""
 
     # ------------------------------------------------------------ lifecycle
@@ -440,13 +441,11 @@ class Links:
 
     async def _dial(self, peer: str, purpose: str, attempt: int) -> Outbound:
         if peer in self._severed:
-            msg = f"this node is cut off from {peer} (FAULT CUT)"
-            raise HandshakeError(msg)
+            raise HandshakeError(f"this node is cut off from {peer} (FAULT CUT)")
         route = self.address_book.routes.get(peer, "")
         addresses = [route] if route else self.addresses(peer)
         if not addresses:
-            msg = f"no address of {peer} is known"
-            raise HandshakeError(msg)
+            raise HandshakeError(f"no address of {peer} is known")
         target = TunnelTarget(self.me.cluster_id, peer, addresses[attempt % len(addresses)])
         greeted = await self.address_book.connect(target, partial(self._greet, target, purpose))
         try:
@@ -462,15 +461,14 @@ class Links:
         self, target: TunnelTarget, purpose: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> Greeted:
         peer, address = target.node_id, target.address
-        self._check_certificate(writer, peer)
+        self.address_book.connector.check_certificate(writer, peer)
         nonce = self._nonce()
         hello = self._hello() | {"version": PROTOCOL_VERSION, "cluster": self.me.cluster_id, "to": peer, "nonce": nonce}
         hello["purpose"] = purpose
         writer.write(MAGIC + pack_message(hello))
         reply = await read_message(reader)
         if reply.get("node") != peer:
-            msg = f"{address} is node {reply.get('node')!r}, not {peer!r}"
-            raise HandshakeError(msg)
+            raise HandshakeError(f"{address} is node {reply.get('node')!r}, not {peer!r}")
         proof = self._proofs.answer(peer, reply, self._transcript(nonce, str(reply.get("nonce", ""))))
         return Greeted(reader, writer, reply, proof)
 
@@ -551,15 +549,13 @@ class Links:
         node as a member.
         """
         if magic[0] == HANDSHAKE_BYTE:
-            msg = "it connected with TLS, and this node has tls_peers = no"
-            raise HandshakeError(msg)
+            raise HandshakeError("it connected with TLS, and this node has tls_peers = no")
         if magic != MAGIC:
-            msg = "not a raftkv peer (wrong magic); clients use the other port"
-            raise HandshakeError(msg)
+            raise HandshakeError("not a raftkv peer (wrong magic); clients use the other port")
         hello = await read_message(reader)
         peer, boot = str(hello.get("node")), str(hello.get("boot"))
         self._check_hello(hello, peer, boot)
-        self._check_certificate(writer, peer)
+        self.address_book.connector.check_certificate(writer, peer)
         nonce = self._nonce()
         transcript = self._transcript(str(hello.get("nonce", "")), nonce)
         reply = await self._proofs.challenge(peer, self._hello() | {"nonce": nonce}, transcript, reader, writer)
@@ -574,31 +570,26 @@ class Links:
 
     def _check_hello(self, hello: dict[str, Any], peer: str, boot: str) -> None:
         if hello.get("version") != PROTOCOL_VERSION:
-            msg = f"peer protocol version {hello.get('version')!r}, this node speaks {PROTOCOL_VERSION}"
-            raise HandshakeError(msg)
+            raise HandshakeError(f"peer protocol version {hello.get('version')!r}, this node speaks {PROTOCOL_VERSION}")
         if hello.get("cluster") != self.me.cluster_id:
-            msg = (
+            raise HandshakeError(
                 f"cluster id {hello.get('cluster')!r}, but node {self.me.node_id!r} belongs to "
                 f"{self.me.cluster_id!r}: the data is from another cluster, or from before a recovery; check "
                 "cluster_id and the data directory"
             )
-            raise HandshakeError(msg)
         if hello.get("to") != self.me.node_id:
-            msg = f"meant for node {hello.get('to')!r}, this is {self.me.node_id!r}"
-            raise HandshakeError(msg)
+            raise HandshakeError(f"meant for node {hello.get('to')!r}, this is {self.me.node_id!r}")
         if not _NODE_ID.fullmatch(peer):
-            msg = f"{peer[:128]!r} is not a node id"
-            raise HandshakeError(msg)
+            raise HandshakeError(f"{peer[:128]!r} is not a node id")
         if peer in self._severed:
-            msg = f"{self.me.node_id} is cut off from {peer} (FAULT CUT)"
-            raise HandshakeError(msg)
+            raise HandshakeError(f"{self.me.node_id} is cut off from {peer} (FAULT CUT)")
         if peer == self.me.node_id:
-            msg = f"node id {peer!r} is this node's own: two nodes were started with the same --id"
-            raise HandshakeError(msg)
+            raise HandshakeError(f"node id {peer!r} is this node's own: two nodes were started with the same --id")
         old = self._inbound.get(peer)
         if old is not None and old[0] != boot and not old[2].transport.is_closing():
-            msg = f"another process is connected as node {peer!r}: two nodes were started with the same --id"
-            raise HandshakeError(msg)
+            raise HandshakeError(
+                f"another process is connected as node {peer!r}: two nodes were started with the same --id"
+            )
 
     def inbound_lost(self, peer: str, protocol: _InboundProtocol) -> None:
         """Handle the closing of an inbound connection."""
@@ -628,10 +619,6 @@ class Links:
             "from_version_1": self.from_version_1,
         }
 
-    def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
-        if doubt := self.address_book.connector.certificate_error(writer, peer):
-            raise HandshakeError(doubt)
-
     def _nonce(self) -> str:
         return f"{self._rng.getrandbits(256):064x}"
 
@@ -658,9 +645,6 @@ class Links:
         self.info[peer] = PeerInfo(client, http, boot, address, version, limit, hello.get("from_version_1") is True)
         if version < (needed := self.cluster_version()):
             self.admission.revoke_handshake(peer)
-            msg = f"node {peer!r} supports cluster version {version}, and this cluster is at {needed}: upgrade {peer}"
-            raise HandshakeError(msg)
-
-
-def _ignore(*_: object) -> None:
-    return None
+            raise HandshakeError(
+                f"node {peer!r} supports cluster version {version}, and this cluster is at {needed}: upgrade {peer}"
+            )

@@ -87,7 +87,7 @@ class Tunnels:
         return reader, writer
 
     async def _greet(self, target: TunnelTarget, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Greeted:
-        self._check_certificate(writer, target.node_id)
+        self._address_book.connector.check_certificate(writer, target.node_id)
         set_socket_options(writer)
         nonce = secrets.token_hex(32)
         hello = {"cluster": target.cluster_id, "to": target.node_id, "node": self._node_id, "nonce": nonce}
@@ -104,7 +104,7 @@ class Tunnels:
         if (hello.get("cluster"), hello.get("to")) != (self._cluster_id, self._node_id):
             raise HandshakeError(f"that address belongs to node {self._node_id!r} of cluster {self._cluster_id!r}")
         peer, nonce = str(hello.get("node")), secrets.token_hex(32)
-        self._check_certificate(writer, peer)
+        self._address_book.connector.check_certificate(writer, peer)
         transcript = _transcript(self._cluster_id, self._node_id, str(hello.get("nonce", "")), nonce)
         reply = await self._proofs.challenge(peer, {"nonce": nonce, "locates": True}, transcript, reader, writer)
         self._address_book.on_authenticated(peer, writer)
@@ -127,10 +127,6 @@ class Tunnels:
     def close(self) -> None:
         """Refuse further tunnels. Those that are open belong to their protocols."""
         self.serve = _refuse
-
-    def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
-        if doubt := self._address_book.connector.certificate_error(writer, peer):
-            raise HandshakeError(doubt)
 
     # ------------------------------------------------------------ finding a node that has moved
     def _start_search(self, target: TunnelTarget) -> None:
