@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.config.redis_compat import IGNORED_REDIS_SETTINGS
 from raftkv.config.schema import SETTINGS
 from raftkv.errors import ConfigError
-from raftkv.util.setting_types import PORT_MAX, Integer, YesNo, join_address, split_address
+from raftkv.util.setting_types import PORT_MAX, Integer, SettingType, YesNo, join_address, split_address
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,11 +155,11 @@ def add_value(given: dict[str, RawSetting], name: str, one: RawSetting) -> None:
 def translate(given: Mapping[str, RawSetting]) -> dict[str, RawSetting]:
     """Translate aliases to raftkv's setting names. Raises one ConfigError that lists all unsupported settings."""
     translated = {name: setting for name, setting in given.items() if name in SETTINGS}
-    off = {name for name in (*_SWITCHES, *_ALWAYS_ON) if name in given and not _is_on(name, given[name])}
+    off = {name for name in (*_SWITCHES, *_ALWAYS_ON) if name in given and not _read(YesNo(), name, given[name])}
     left_out = {name for switch in off & _SWITCHES.keys() for name in _SWITCHES[switch][0]}
     for name, setting in given.items():
         if name in _REDIS_TUNING:
-            _check_redis_tuning(name, setting)
+            _read(_REDIS_TUNING[name], name, setting)
         if name in RENAMED and name not in left_out:
             value = _VALUES.get(name, {}).get(str(setting.value).lower(), setting.value)
             add_value(translated, RENAMED[name], replace(setting, value=value))
@@ -185,16 +185,9 @@ def _advice(name: str, one: RawSetting, translated: Mapping[str, RawSetting]) ->
     return _UNSUPPORTED.get(name)
 
 
-def _check_redis_tuning(name: str, one: RawSetting) -> None:
+def _read(kind: SettingType, name: str, one: RawSetting) -> object:
     try:
-        _REDIS_TUNING[name].read(one.value)
-    except ValueError as error:
-        raise _invalid_error(name, one, error) from None
-
-
-def _is_on(name: str, one: RawSetting) -> bool:
-    try:
-        return YesNo().read(one.value)
+        return kind.read(one.value)
     except ValueError as error:
         raise _invalid_error(name, one, error) from None
 

@@ -83,8 +83,17 @@ class SettingType(Protocol):
         ...
 
 
+class _Scalar:
+    """The base of the types whose values are shown as Python prints them."""
+
+    __slots__ = ()
+
+    def show(self, value: object) -> str:
+        return "" if value is None else str(value)
+
+
 @dataclass(frozen=True, slots=True)
-class Integer:
+class Integer(_Scalar):
     """An integer within an inclusive range."""
 
     low: int
@@ -98,16 +107,12 @@ class Integer:
         if isinstance(raw, str) and _INTEGER.match(raw):
             raw = int(raw)
         if not isinstance(raw, int) or isinstance(raw, bool):
-            msg = "argument couldn't be parsed into an integer"
-            raise ValueError(msg)
+            raise ValueError("argument couldn't be parsed into an integer")
         return _in_range(raw, self.low, self.high)
-
-    def show(self, value: int) -> str:
-        return str(value)
 
 
 @dataclass(frozen=True, slots=True)
-class Size:
+class Size(_Scalar):
     """A number of bytes, with an optional unit."""
 
     low: int
@@ -123,29 +128,20 @@ class Size:
             if found is not None and found[2] in _SIZE_UNITS:
                 raw = int(found[1]) * _SIZE_UNITS[found[2]]
         if not isinstance(raw, int) or isinstance(raw, bool):
-            msg = "argument must be a memory value"
-            raise ValueError(msg)
+            raise ValueError("argument must be a memory value")
         return _in_range(raw, self.low, self.high)
-
-    def show(self, value: int) -> str:
-        return str(value)
 
 
 @dataclass(frozen=True, slots=True)
-class MemoryLimit:
+class MemoryLimit(_Scalar):
     """A memory limit: a number of bytes, or a percentage such as ``75%``."""
 
-    @property
-    def allowed(self) -> str:
-        return "bytes, with units as in Redis (512mb), or 1% to 100% of what the container or machine has"
+    allowed = "bytes, with units as in Redis (512mb), or 1% to 100% of what the container or machine has"
 
     def read(self, raw: object) -> int | str:
         if isinstance(raw, str) and raw.endswith("%"):
             return f"{Integer(1, 100).read(raw[:-1])}%"
         return Size(0, 2**63 - 1).read(raw)
-
-    def show(self, value: int | str) -> str:
-        return str(value)
 
     @staticmethod
     def in_bytes(value: int | str, available: int) -> int:
@@ -154,7 +150,7 @@ class MemoryLimit:
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class Choice(_Scalar):
     """One of a fixed set of keywords."""
 
     options: tuple[str, ...]
@@ -166,35 +162,28 @@ class Choice:
     def read(self, raw: object) -> str:
         if isinstance(raw, str) and raw.lower() in self.options:
             return raw.lower()
-        msg = "argument(s) must be one of the following: " + ", ".join(self.options)
-        raise ValueError(msg)
-
-    def show(self, value: str) -> str:
-        return value
+        raise ValueError("argument(s) must be one of the following: " + ", ".join(self.options))
 
 
 @dataclass(frozen=True, slots=True)
 class YesNo:
     """A boolean."""
 
-    @property
-    def allowed(self) -> str:
-        return "yes or no"
+    allowed = "yes or no"
 
     def read(self, raw: object) -> bool:
         if isinstance(raw, bool):
             return raw
         if isinstance(raw, str) and raw.lower() in ("yes", "true", "1", "no", "false", "0"):
             return raw.lower() in ("yes", "true", "1")
-        msg = "argument must be 'yes' or 'no'"
-        raise ValueError(msg)
+        raise ValueError("argument must be 'yes' or 'no'")
 
     def show(self, value: bool) -> str:
         return "yes" if value else "no"
 
 
 @dataclass(frozen=True, slots=True)
-class TriState:
+class TriState(_Scalar):
     """A setting that is ``yes``, ``no`` or ``optional``. If it is left empty, other settings determine its value."""
 
     choice: Choice = Choice(("no", "optional", "yes"))
@@ -209,12 +198,9 @@ class TriState:
         except ValueError:
             return "" if raw == "" else self.choice.read(raw)
 
-    def show(self, value: str) -> str:
-        return value
-
 
 @dataclass(frozen=True, slots=True)
-class Name:
+class Name(_Scalar):
     """A short identifier."""
 
     pattern: str
@@ -224,11 +210,7 @@ class Name:
     def read(self, raw: object) -> str:
         if isinstance(raw, str) and ((self.optional and not raw) or re.fullmatch(self.pattern, raw, re.ASCII)):
             return raw
-        msg = f"argument must be {self.allowed}"
-        raise ValueError(msg)
-
-    def show(self, value: str) -> str:
-        return value
+        raise ValueError(f"argument must be {self.allowed}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,25 +229,19 @@ class Names:
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class Address(_Scalar):
     """A ``host:port`` address. An IPv6 address is written in brackets."""
 
     optional: bool = False
 
-    @property
-    def allowed(self) -> str:
-        return f"host:port or [IPv6 address]:port, port from 1 to {PORT_MAX}"
+    allowed = f"host:port or [IPv6 address]:port, port from 1 to {PORT_MAX}"
 
     def read(self, raw: object) -> str:
         if self.optional and raw == "":
             return ""
         if not isinstance(raw, str):
-            msg = f"argument must be {self.allowed}"
-            raise ValueError(msg)
+            raise ValueError(f"argument must be {self.allowed}")
         return join_address(*split_address(raw))
-
-    def show(self, value: str) -> str:
-        return value
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,8 +259,7 @@ class Databases:
         try:
             return tuple(sorted({_in_range(int(word), 0, self.count - 1) for word in words}))
         except (TypeError, ValueError):
-            msg = f"argument must be {self.allowed}"
-            raise ValueError(msg) from None
+            raise ValueError(f"argument must be {self.allowed}") from None
 
     def show(self, value: tuple[int, ...]) -> str:
         return ",".join(map(str, value))
@@ -294,19 +269,15 @@ class Databases:
 class Members:
     """The members of the cluster: node id to peer address; as text ``n1=host:port,n2=host:port``."""
 
-    @property
-    def allowed(self) -> str:
-        return "id=host:port,id=host:port,... (in TOML also a table), each id of a-z 0-9 - and at most 32 characters"
+    allowed = "id=host:port,id=host:port,... (in TOML also a table), each id of a-z 0-9 - and at most 32 characters"
 
     def read(self, raw: object) -> dict[str, str]:
         members: dict[str, str] = {}
         for node_id, address in _pairs(raw, "id=host:port"):
             if not _NODE_ID.match(node_id):
-                msg = f"'{node_id}' is not a node id (a-z 0-9 -, at most 32 characters)"
-                raise ValueError(msg)
+                raise ValueError(f"'{node_id}' is not a node id (a-z 0-9 -, at most 32 characters)")
             if node_id in members:
-                msg = f"member '{node_id}' is listed twice"
-                raise ValueError(msg)
+                raise ValueError(f"member '{node_id}' is listed twice")
             members[node_id] = join_address(*split_address(address))
         return dict(sorted(members.items()))
 
@@ -319,14 +290,12 @@ def _pairs(raw: object, form: str) -> list[tuple[str, str]]:
     if isinstance(raw, Mapping):
         return [(str(name), str(value)) for name, value in raw.items()]
     if not isinstance(raw, str):
-        msg = f"argument must be {form},..."
-        raise ValueError(msg)
+        raise ValueError(f"argument must be {form},...")
     pairs = []
     for part in raw.split(",") if raw.strip() else []:
         name, equals, value = part.strip().partition("=")
         if not equals:
-            msg = f"'{part.strip()}' is not {form}"
-            raise ValueError(msg)
+            raise ValueError(f"'{part.strip()}' is not {form}")
         pairs.append((name.strip(), value.strip()))
     return pairs
 
@@ -361,8 +330,9 @@ class DatabaseNames:
                 names.count, raw = Integer(self.count_min, self.count_max).read(first.strip()), rest
         for name, number in _pairs(raw, "name=number"):
             if not _DATABASE_NAME.match(name) or name in names:
-                msg = f"'{name}' is a duplicate, does not start with a letter, or has characters other than letters, digits, _ and -"
-                raise ValueError(msg)
+                raise ValueError(
+                    f"'{name}' is a duplicate, does not start with a letter, or has characters other than letters, digits, _ and -"
+                )
             names[name] = Integer(0, (names.count or self.count_max) - 1).read(number)
         return names
 
@@ -372,7 +342,7 @@ class DatabaseNames:
 
 
 @dataclass(frozen=True, slots=True)
-class FilePath:
+class FilePath(_Scalar):
     """A path in the file system."""
 
     optional: bool = False
@@ -385,46 +355,33 @@ class FilePath:
         if self.optional and (raw is None or raw == ""):
             return None
         if not isinstance(raw, (str, Path)) or not str(raw) or "\0" in str(raw):
-            msg = "argument must be a path"
-            raise ValueError(msg)
+            raise ValueError("argument must be a path")
         return Path(raw)
-
-    def show(self, value: Path | None) -> str:
-        return "" if value is None else str(value)
 
 
 @dataclass(frozen=True, slots=True)
-class Location:
+class Location(_Scalar):
     """A directory as a Path, or an S3 prefix as text without a trailing slash."""
 
-    @property
-    def allowed(self) -> str:
-        return "a path, s3://BUCKET/PREFIX, or nothing"
+    allowed = "a path, s3://BUCKET/PREFIX, or nothing"
 
     def read(self, raw: object) -> Path | str | None:
         if not (isinstance(raw, str) and re.match(r"\w+://", raw)):
             return FilePath(optional=True).read(raw)
         if not _S3_PREFIX.match(url := raw.rstrip("/")):
-            msg = "argument must be s3://BUCKET/PREFIX, without //, . or .. in the prefix"
-            raise ValueError(msg)
+            raise ValueError("argument must be s3://BUCKET/PREFIX, without //, . or .. in the prefix")
         return url
-
-    def show(self, value: Path | str | None) -> str:
-        return "" if value is None else str(value)
 
 
 @dataclass(frozen=True, slots=True)
 class Password:
     """A secret; shown as ``***``."""
 
-    @property
-    def allowed(self) -> str:
-        return f"text of at most {SECRET_LENGTH_MAX} characters, without line breaks; empty: none"
+    allowed = f"text of at most {SECRET_LENGTH_MAX} characters, without line breaks; empty: none"
 
     def read(self, raw: object) -> Secret:
         if not isinstance(raw, str) or len(raw) > SECRET_LENGTH_MAX or any(char in raw for char in "\0\r\n"):
-            msg = "argument must be " + self.allowed
-            raise ValueError(msg)
+            raise ValueError("argument must be " + self.allowed)
         return raw if isinstance(raw, Secret) else Secret(raw)
 
     def show(self, value: Secret) -> str:
@@ -433,8 +390,7 @@ class Password:
 
 def _in_range(value: int, low: int, high: int) -> int:
     if not low <= value <= high:
-        msg = f"argument must be between {low} and {high} inclusive"
-        raise ValueError(msg)
+        raise ValueError(f"argument must be between {low} and {high} inclusive")
     return value
 
 
@@ -456,11 +412,9 @@ def split_address(text: str) -> tuple[str, int]:
         numeric = not host.replace(".", "").strip("0123456789")
         valid = is_ip_address(host) if numeric else _HOST_NAME.match(host) is not None
     if not colon or not valid:
-        msg = f"'{text}' is not host:port or [IPv6 address]:port"
-        raise ValueError(msg)
+        raise ValueError(f"'{text}' is not host:port or [IPv6 address]:port")
     if not (port_text.isascii() and port_text.isdigit() and len(port_text) <= 5 and 1 <= int(port_text) <= PORT_MAX):
-        msg = f"the port of '{text}' is not a number from 1 to {PORT_MAX}"
-        raise ValueError(msg)
+        raise ValueError(f"the port of '{text}' is not a number from 1 to {PORT_MAX}")
     return host, int(port_text)
 
 
