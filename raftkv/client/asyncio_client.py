@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
@@ -163,78 +163,41 @@ class AsyncRaftKV(AsyncCommands[T]):
                 if time.monotonic() >= until:
                     raise
 
-    async def scan_iter(
+    def scan_iter(
         self, match: Word | None = None, count: int | None = None, type_: str | None = None, *, _type: str | None = None
     ) -> AsyncIterator[T]:
         """Iterate over the keys with SCAN. A key that exists for the whole iteration is returned at least once.
 
         ``_type`` is redis-py's name for ``type_``.
         """
-        cursor = 0
-        while True:
-            cursor, keys = await self.scan(cursor, match=match, count=count, type_=type_ or _type)
-            for key in keys:
-                yield key
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.scan, match=match, count=count, type_=type_ or _type))
 
-    async def sscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> AsyncIterator[T]:
+    def sscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> AsyncIterator[T]:
         """Iterate over the members of a set with SSCAN."""
-        cursor = 0
-        while True:
-            cursor, found = await self.sscan(name, cursor, match=match, count=count)
-            for item in found:
-                yield item
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.sscan, name, match=match, count=count))
 
-    async def hscan_iter(
-        self, name: Word, match: Word | None = None, count: int | None = None
-    ) -> AsyncIterator[tuple[T, T]]:
+    def hscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> AsyncIterator[tuple[T, T]]:
         """Iterate over the fields and values of a hash with HSCAN."""
-        cursor = 0
-        while True:
-            cursor, found = await self.hscan(name, cursor, match=match, count=count)
-            for item in found.items():
-                yield item
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.hscan, name, match=match, count=count), dict.items)
 
-    async def zscan_iter(
+    def zscan_iter(
         self, name: Word, match: Word | None = None, count: int | None = None, score_cast_func: Shape = float
     ) -> AsyncIterator[tuple[T, Any]]:
         """Iterate over the members and scores of a sorted set with ZSCAN."""
-        cursor = 0
-        while True:
-            cursor, found = await self.zscan(name, cursor, match=match, count=count)
-            for member, score in found:
-                yield member, score_cast_func(score)
-            if cursor == 0:
-                return
+        scan = partial(self.zscan, name, match=match, count=count)
+        return _scan_all(scan, lambda page: ((member, score_cast_func(score)) for member, score in page))
 
-    async def branch_diff_iter(
+    def branch_diff_iter(
         self, name: Word, *, match: Word | None = None, count: int | None = None
     ) -> AsyncIterator[BranchChange[T]]:
         """Iterate over the keys that a merge of a branch would change, with BRANCH.DIFF."""
-        cursor = 0
-        while True:
-            cursor, changes = await self.branch_diff(name, cursor, match=match, count=count)
-            for change in changes:
-                yield change
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.branch_diff, name, match=match, count=count))
 
-    async def schema_scan_iter(
+    def schema_scan_iter(
         self, name: Word, *, match: Word | None = None, count: int | None = None
     ) -> AsyncIterator[Violation[T]]:
         """Iterate over the existing keys that violate a schema, with SCHEMA.SCAN."""
-        cursor = 0
-        while True:
-            cursor, violations = await self.schema_scan(name, cursor, match=match, count=count)
-            for violation in violations:
-                yield violation
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.schema_scan, name, match=match, count=count))
 
     def changes(
         self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | str | None = None
@@ -302,6 +265,17 @@ class AsyncRaftKV(AsyncCommands[T]):
             for probe in self._policy.nearest.take_probes():
                 self._pool.start(partial(drive, probe, self._pool))
         await drive(self._policy.run(requests), self._pool)
+
+
+async def _scan_all(scan: Callable[[int], Any], items_of: Callable[[Any], Iterable[Any]] = list) -> AsyncIterator[Any]:
+    """Yield the items of every page. ``scan`` takes a cursor, and returns the next cursor and a page."""
+    cursor = 0
+    while True:
+        cursor, page = await scan(cursor)
+        for item in items_of(page):
+            yield item
+        if cursor == 0:
+            return
 
 
 async def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
@@ -171,64 +171,34 @@ class RaftKV(Commands[T]):
 
         ``_type`` is redis-py's name for ``type_``.
         """
-        cursor = 0
-        while True:
-            cursor, keys = self.scan(cursor, match=match, count=count, type_=type_ or _type)
-            yield from keys
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.scan, match=match, count=count, type_=type_ or _type))
 
     def sscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> Iterator[T]:
         """Iterate over the members of a set with SSCAN."""
-        cursor = 0
-        while True:
-            cursor, found = self.sscan(name, cursor, match=match, count=count)
-            yield from found
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.sscan, name, match=match, count=count))
 
     def hscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> Iterator[tuple[T, T]]:
         """Iterate over the fields and values of a hash with HSCAN."""
-        cursor = 0
-        while True:
-            cursor, found = self.hscan(name, cursor, match=match, count=count)
-            yield from found.items()
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.hscan, name, match=match, count=count), dict.items)
 
     def zscan_iter(
         self, name: Word, match: Word | None = None, count: int | None = None, score_cast_func: Shape = float
     ) -> Iterator[tuple[T, Any]]:
         """Iterate over the members and scores of a sorted set with ZSCAN."""
-        cursor = 0
-        while True:
-            cursor, found = self.zscan(name, cursor, match=match, count=count)
-            for member, score in found:
-                yield member, score_cast_func(score)
-            if cursor == 0:
-                return
+        scan = partial(self.zscan, name, match=match, count=count)
+        return _scan_all(scan, lambda page: ((member, score_cast_func(score)) for member, score in page))
 
     def branch_diff_iter(
         self, name: Word, *, match: Word | None = None, count: int | None = None
     ) -> Iterator[BranchChange[T]]:
         """Iterate over the keys that a merge of a branch would change, with BRANCH.DIFF."""
-        cursor = 0
-        while True:
-            cursor, changes = self.branch_diff(name, cursor, match=match, count=count)
-            yield from changes
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.branch_diff, name, match=match, count=count))
 
     def schema_scan_iter(
         self, name: Word, *, match: Word | None = None, count: int | None = None
     ) -> Iterator[Violation[T]]:
         """Iterate over the existing keys that violate a schema, with SCHEMA.SCAN."""
-        cursor = 0
-        while True:
-            cursor, violations = self.schema_scan(name, cursor, match=match, count=count)
-            yield from violations
-            if cursor == 0:
-                return
+        return _scan_all(partial(self.schema_scan, name, match=match, count=count))
 
     def changes(
         self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | str | None = None
@@ -290,6 +260,16 @@ class RaftKV(Commands[T]):
             for probe in self._policy.nearest.take_probes():
                 self._pool.start(partial(drive, probe, self._pool))
         drive(self._policy.run(requests), self._pool)
+
+
+def _scan_all(scan: Callable[[int], Any], items_of: Callable[[Any], Iterable[Any]] = list) -> Iterator[Any]:
+    """Yield the items of every page. ``scan`` takes a cursor, and returns the next cursor and a page."""
+    cursor = 0
+    while True:
+        cursor, page = scan(cursor)
+        yield from items_of(page)
+        if cursor == 0:
+            return
 
 
 def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:

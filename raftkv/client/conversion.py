@@ -143,11 +143,6 @@ def named(reply: Mapping[Any, Any]) -> dict[str, Any]:
     return {text(name): value for name, value in reply.items()}
 
 
-def members(reply: list[Any]) -> set[Any]:
-    """Convert a list reply to a set."""
-    return set(reply)
-
-
 def pairs(reply: list[Any]) -> list[tuple[Any, Any]]:
     """Convert a list of two-element lists to a list of tuples."""
     return [(first, second) for first, second in reply]

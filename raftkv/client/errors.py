@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.errors import RaftKVError, UnknownOutcomeError
-from raftkv.protocol.decoder import ResponseError
+from raftkv.protocol.decoder import ResponseError as ResponseError  # noqa: PLC0414 -- a re-export
 
 
 class WatchError(RaftKVError):
@@ -96,22 +96,3 @@ def typed_error(reply: ResponseError) -> ResponseError:
     if reply.code == "EXECABORT" and reply.message.startswith(_DISCARDED + "REJECTED "):
         return RejectedError(reply.message.removeprefix(_DISCARDED))
     return _CLASSES[reply.code](str(reply)) if reply.code in _CLASSES else reply
-
-
-__all__ = [
-    "ClosedError",
-    "ConflictError",
-    "ConnectionLostError",
-    "CrossSlotError",
-    "LockError",
-    "LockNotOwnedError",
-    "NoAnswerError",
-    "NoHistoryError",
-    "RejectedError",
-    "ResponseError",
-    "SessionExpiredError",
-    "TlsError",
-    "TooOldError",
-    "WatchError",
-    "typed_error",
-]

@@ -52,7 +52,7 @@ from raftkv.client.nodes import STATUS, Nodes, can_serve
 from raftkv.client.read_tokens import ReadTokens
 from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
 from raftkv.client.router import NOT_IN_TRANSACTION, Router, keep_key_order
-from raftkv.client.tls import Contexts, TlsOptions
+from raftkv.client.tls import Contexts, TlsOptions, check_tls_required
 from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
     AuthError,
@@ -240,6 +240,15 @@ class Policy:
             commands.insert(1, [b"READ", *options.reads.encode().split()])  # first, so that SELECT needs no leader
         commands.append(STATUS)
         return encode_commands(commands), len(commands)
+
+    def check_greeting(self, effect: Exchange, greeting: Outcome) -> None:
+        """Raise RaftKVError unless a new connection, whose handshake ended in ``greeting``, can serve ``effect``."""
+        check_tls_required(effect.address, greeting.replies)
+        if greeting.error is not None:
+            raise greeting.error
+        is_usable = self.check_handshake(effect.address, greeting.replies, is_background=effect.is_background)
+        if not is_usable and effect.needs_leader:
+            raise NoLeaderError(f"{effect.address} is not the leader")
 
     def check_handshake(self, address: str, replies: Sequence[Any], *, is_background: bool = False) -> bool:
         """Check the handshake replies. Return False if the connection should be dropped because another node is leader,

@@ -17,8 +17,7 @@ from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
 from raftkv.client.policy import Policy
 from raftkv.client.pool import Slots, Waiter
-from raftkv.client.tls import check_tls_required
-from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
+from raftkv.errors import BusyError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
 from raftkv.tls.errors import explain, is_tls_failure
@@ -362,13 +361,7 @@ class Pool:
         try:
             connect_until = self._policy.options.connect_until(time.monotonic(), until)
             connection = Connection(address, connect_until, self._policy.tls.current())
-            greeting = connection.exchange(*self._policy.hello(), until)
-            check_tls_required(address, greeting.replies)
-            if greeting.error is not None:
-                raise greeting.error
-            is_usable = self._policy.check_handshake(address, greeting.replies, is_background=effect.is_background)
-            if not is_usable and effect.needs_leader:
-                raise NoLeaderError(f"{address} is not the leader")
+            self._policy.check_greeting(effect, connection.exchange(*self._policy.hello(), until))
         except BaseException:
             if connection is not None:
                 connection.close()

@@ -13,8 +13,7 @@ from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
 from raftkv.client.policy import Policy
 from raftkv.client.pool import Slots
 from raftkv.client.sockets import READ_BYTES, connection_error, excuse_short_timeout, split_address, surplus_outcome
-from raftkv.client.tls import check_tls_required
-from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
+from raftkv.errors import BusyError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
 from raftkv.tls.errors import is_tls_failure
@@ -299,13 +298,7 @@ class Pool:
         try:
             connect_until = self._policy.options.connect_until(asyncio.get_running_loop().time(), until)
             connection = await Connection.open(address, connect_until, self._policy.tls.current())
-            greeting = await connection.exchange(*self._policy.hello(), until)
-            check_tls_required(address, greeting.replies)
-            if greeting.error is not None:
-                raise greeting.error
-            is_usable = self._policy.check_handshake(address, greeting.replies, is_background=effect.is_background)
-            if not is_usable and effect.needs_leader:
-                raise NoLeaderError(f"{address} is not the leader")
+            self._policy.check_greeting(effect, await connection.exchange(*self._policy.hello(), until))
         except BaseException:
             if connection is not None:
                 connection.close()

@@ -9,6 +9,7 @@ from enum import Enum
 from typing import Any, cast
 
 from raftkv.client.commands.caller import Caller, T, flags, option, optional
+from raftkv.client.commands.strings import set_options
 from raftkv.client.conversion import (
     Duration,
     Timestamp,
@@ -209,7 +210,7 @@ class HashCommands(Caller[T]):
         persist: bool = False,
     ) -> list[T | None]:
         """Return the values of fields, and set their expiry or, with ``persist``, remove it."""
-        return self._call("HGETEX", key, *_expiry(ex, px, exat, pxat), *flags(persist=persist), *_named(fields))
+        return self._call("HGETEX", key, *set_options(ex, px, exat, pxat), *flags(persist=persist), *_named(fields))
 
     def hsetex(
         self,
@@ -232,17 +233,8 @@ class HashCommands(Caller[T]):
             data_persist_option.value if isinstance(data_persist_option, Enum) else data_persist_option
         )
         words = [*_fields(items, value), *flatten_items(mapping or {})]
-        options = [*optional(condition), *flags(keepttl=keepttl), *_expiry(ex, px, exat, pxat)]
+        options = [*optional(condition), *flags(keepttl=keepttl), *set_options(ex, px, exat, pxat)]
         return self._call("HSETEX", key, *options, "FIELDS", len(words) // 2, *words, shape=bool)
-
-
-def _expiry(ex: Duration | None, px: Duration | None, exat: Timestamp | None, pxat: Timestamp | None) -> list[Word]:
-    return [
-        *option("EX", None if ex is None else in_seconds(ex)),
-        *option("PX", None if px is None else in_millis(px)),
-        *option("EXAT", None if exat is None else at_second(exat)),
-        *option("PXAT", None if pxat is None else at_millisecond(pxat)),
-    ]
 
 
 def _named(fields: tuple[Word, ...]) -> list[Word]:

@@ -59,7 +59,8 @@ class KeyCommands(Caller[T]):
         self, cursor_: int = 0, *, match: Word | None = None, count: int | None = None, type_: str | None = None
     ) -> tuple[int, list[T]]:
         """Return the next cursor (0 at the end) and a batch of keys."""
-        return self._call("SCAN", cursor_, *_scan(match, count), *option("TYPE", type_), shape=cursor)
+        words = [*option("MATCH", match), *option("COUNT", count), *option("TYPE", type_)]
+        return self._call("SCAN", cursor_, *words, shape=cursor)
 
     def randomkey(self) -> T | None:
         """Return a random key."""
@@ -204,7 +205,3 @@ class KeyCommands(Caller[T]):
     def object_encoding(self, key: Word) -> T | None:
         """Return the name of the encoding that Redis would use for the value (OBJECT ENCODING)."""
         return self._call("OBJECT", "ENCODING", key)
-
-
-def _scan(match: Word | None, count: int | None) -> list[Word]:
-    return [*option("MATCH", match), *option("COUNT", count)]

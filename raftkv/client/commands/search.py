@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.conversion import Word, flatten_items, is_ok, members, named, report, text
+from raftkv.client.conversion import Word, flatten_items, is_ok, named, report, text
 
 Params: TypeAlias = "Mapping[str, Word | Sequence[float]]"
 """The values of a query's parameters. A list of numbers is sent as a FLOAT32 vector."""
@@ -146,7 +146,7 @@ class Search:
 
     def tagvals(self, tagfield: Word) -> Any:
         """Return the set of tags in a field."""
-        return self._client._call("FT.TAGVALS", self._name, tagfield, shape=members)
+        return self._client._call("FT.TAGVALS", self._name, tagfield, shape=set)
 
     def dropindex(self, delete_documents: bool = False) -> Any:
         """Drop the index, and optionally delete its documents."""

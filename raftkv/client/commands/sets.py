@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Any, overload
 
 from raftkv.client.commands.caller import Caller, T, option
-from raftkv.client.conversion import Word, Words, bools, cursor, flatten, members, with_count
+from raftkv.client.conversion import Word, Words, bools, cursor, flatten, with_count
 
 
 class SetCommands(Caller[T]):
@@ -31,7 +31,7 @@ class SetCommands(Caller[T]):
 
     def smembers(self, key: Word) -> set[T]:
         """Return all members."""
-        return self._call("SMEMBERS", key, shape=members)
+        return self._call("SMEMBERS", key, shape=set)
 
     def scard(self, key: Word) -> int:
         """Return the number of members."""
@@ -47,7 +47,7 @@ class SetCommands(Caller[T]):
 
     def spop_many(self, key: Word, count: int) -> set[T]:
         """Remove and return up to ``count`` members."""
-        return self._call("SPOP", key, count, shape=members)
+        return self._call("SPOP", key, count, shape=set)
 
     @overload
     def srandmember(self, key: Word, number: None = None) -> T | None: ...
@@ -67,15 +67,15 @@ class SetCommands(Caller[T]):
 
     def sinter(self, *keys: Words) -> set[T]:
         """Return the intersection of the sets."""
-        return self._call("SINTER", *flatten(keys), shape=members)
+        return self._call("SINTER", *flatten(keys), shape=set)
 
     def sunion(self, *keys: Words) -> set[T]:
         """Return the union of the sets."""
-        return self._call("SUNION", *flatten(keys), shape=members)
+        return self._call("SUNION", *flatten(keys), shape=set)
 
     def sdiff(self, *keys: Words) -> set[T]:
         """Return the members of the first set that are in none of the other sets."""
-        return self._call("SDIFF", *flatten(keys), shape=members)
+        return self._call("SDIFF", *flatten(keys), shape=set)
 
     def sinterstore(self, destination: Word, *keys: Words) -> int:
         """Store the result of :meth:`sinter`, and return its size."""

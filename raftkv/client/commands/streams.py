@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Any
 
 from raftkv.client.commands.caller import Caller, T, flags, option, optional
-from raftkv.client.conversion import Word, flatten, flatten_items, is_ok, text
+from raftkv.client.conversion import Word, flatten, flatten_items, is_ok, named
 
 
 class StreamCommands(Caller[T]):
@@ -255,7 +255,7 @@ def _pending_entries(reply: list[Any]) -> list[dict[str, Any]]:
 
 def _description(reply: dict[Any, Any]) -> dict[str, Any]:
     """Convert an XINFO map. Only its field names become ``str``, because the values hold user data."""
-    found = {text(name): value for name, value in reply.items()}
+    found = named(reply)
     for name, value in found.items():
         if name in {"first-entry", "last-entry"} and value is not None:
             found[name] = _entries([value])[0]

@@ -51,7 +51,7 @@ class StringCommands(Caller[T]):
         """Set ``key`` to ``value``, with an optional expiry. Return False if a condition prevented the write: ``nx``,
         ``xx``, or a comparison with the current value (``ifeq``, ``ifne``) or its :meth:`digest` (``ifdeq``, ``ifdne``).
         """
-        words = _options(ex, px, exat, pxat, nx, xx, keepttl) + _comparison(ifeq, ifne, ifdeq, ifdne)
+        words = set_options(ex, px, exat, pxat, nx, xx, keepttl) + _comparison(ifeq, ifne, ifdeq, ifdne)
         return self._call("SET", key, value, *words, shape=is_ok)
 
     def put(self, key: Word, value: Word) -> bool:
@@ -76,7 +76,7 @@ class StringCommands(Caller[T]):
         ifdne: Word | None = None,
     ) -> T | None:
         """Like :meth:`set`, but return the old value (SET ... GET)."""
-        words = _options(ex, px, exat, pxat, nx, xx, keepttl) + _comparison(ifeq, ifne, ifdeq, ifdne)
+        words = set_options(ex, px, exat, pxat, nx, xx, keepttl) + _comparison(ifeq, ifne, ifdeq, ifdne)
         return self._call("SET", key, value, *words, "GET")
 
     def delex(
@@ -124,7 +124,7 @@ class StringCommands(Caller[T]):
         persist: bool = False,
     ) -> T | None:
         """Return the value of ``key``, and set its expiry or, with ``persist``, remove it."""
-        return self._call("GETEX", key, *_options(ex, px, exat, pxat), *flags(persist=persist))
+        return self._call("GETEX", key, *set_options(ex, px, exat, pxat), *flags(persist=persist))
 
     def mget(self, *keys: Words) -> list[T | None]:
         """Return the values of ``keys``, in order."""
@@ -152,7 +152,7 @@ class StringCommands(Caller[T]):
         return 0 instead unless none or all of them exist.
         """
         condition: Any = getattr(data_persist_option, "value", data_persist_option)
-        words = [*([condition] if condition else []), *_options(ex, px, exat, pxat, keepttl=keepttl)]
+        words = [*([condition] if condition else []), *set_options(ex, px, exat, pxat, keepttl=keepttl)]
         return self._call("MSETEX", len(mapping), *flatten_items(mapping), *words)
 
     def append(self, key: Word, value: Word) -> int:
@@ -220,7 +220,7 @@ class StringCommands(Caller[T]):
             *option("LBOUND", lbound),
             *option("UBOUND", ubound),
         ]
-        words += [*_options(ex, px, exat, pxat), *flags(saturate=saturate, persist=persist, enx=enx)]
+        words += [*set_options(ex, px, exat, pxat), *flags(saturate=saturate, persist=persist, enx=enx)]
         kind = int if byfloat is None else float
         return self._call("INCREX", name, *words, shape=lambda reply: list(map(kind, reply)))
 
@@ -239,7 +239,7 @@ def _comparison(ifeq: Word | None, ifne: Word | None, ifdeq: Word | None, ifdne:
     return [*option("IFEQ", ifeq), *option("IFNE", ifne), *option("IFDEQ", ifdeq), *option("IFDNE", ifdne)]
 
 
-def _options(
+def set_options(
     ex: Duration | None,
     px: Duration | None,
     exat: Timestamp | None,
@@ -248,7 +248,7 @@ def _options(
     xx: bool = False,
     keepttl: bool = False,
 ) -> list[Word]:
-    """Return the options of SET or GETEX. SET is too frequent to call ``option`` for each."""
+    """Return the options of SET and similar commands. SET is too frequent to call ``option`` for each."""
     words: list[Word] = []
     if ex is not None:
         words += "EX", in_seconds(ex)

@@ -165,7 +165,8 @@ class Sender:
     def flush(self) -> None:
         """Start sending the queued commands. Call :meth:`wait` to wait for the acknowledgement."""
         if self._commands:
-            self._submit(self._commands)
+            self.wait()
+            self._sending = self._thread.submit(self._send, self.client(self._database), self._commands)
             self._commands, self._bytes = [], 0
 
     def wait(self) -> None:
@@ -173,10 +174,6 @@ class Sender:
         if self._sending is not None:
             sending, self._sending = self._sending, None
             sending.result()
-
-    def _submit(self, batch: list[list[bytes]]) -> None:
-        self.wait()
-        self._sending = self._thread.submit(self._send, self.client(self._database), batch)
 
     def _send(self, client: RaftKV[bytes], batch: list[list[bytes]]) -> None:
         pipeline = client.pipeline(transaction=False)
