@@ -411,7 +411,7 @@ def a_loaded_set_has_another_order(monkeypatch):
 
     def reordering(store, stub, record):
         value = decode(store, stub, record)
-        return SET.build(sorted(value)) if stub.kind == SET.number else value
+        return SET.from_elements(sorted(value)) if stub.kind == SET.number else value
 
     monkeypatch.setattr(ColdStore, "decode", reordering)
 

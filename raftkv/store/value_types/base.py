@@ -260,10 +260,6 @@ class ContainerType(ValueType[T]):
     """The container's overhead per element, for :meth:`estimate_memory`."""
 
     @abstractmethod
-    def build(self, elements: list[Any], /) -> T:
-        """Create a container of the elements."""
-
-    @abstractmethod
     def objects(self, value: T, count: int, /) -> Iterable[bytes | float]:
         """Return the strings and scores of the first ``count`` elements, for :meth:`estimate_memory`."""
 
@@ -272,7 +268,7 @@ class ContainerType(ValueType[T]):
         return size
 
     def from_elements(self, elements: list[Any], /) -> T:
-        value = self.build(elements)
+        value: T = self.value_class(elements)
         if not 0 < len(value) == len(elements):
             raise PayloadError(f"the payload holds a {self.name} that is empty, or has an element twice")
         return value

@@ -66,9 +66,6 @@ class HashType(ContainerType[HashValue]):
     def elements(self, value: HashValue, /) -> list[_Field]:
         return list(value.items())
 
-    def build(self, elements: list[_Field], /) -> HashValue:
-        return HashValue(elements)
-
     def add_commands(self, key: bytes, elements: list[_Field], /) -> list[list[bytes]]:
         return [[b"HSET", key, *chain.from_iterable(elements)]]
 

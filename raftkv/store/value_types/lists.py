@@ -69,9 +69,6 @@ class ListType(ContainerType[ListValue]):
     def elements(self, value: ListValue, /) -> list[bytes]:
         return list(value)
 
-    def build(self, elements: list[bytes], /) -> ListValue:
-        return ListValue(elements)
-
     def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
         return [[b"RPUSH", key, *elements]]
 

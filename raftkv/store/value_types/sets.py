@@ -56,9 +56,6 @@ class SetType(ContainerType[IndexedSet]):
     def elements(self, value: IndexedSet, /) -> list[bytes]:
         return list(value)
 
-    def build(self, elements: list[bytes], /) -> IndexedSet:
-        return IndexedSet(elements)
-
     def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
         return [[b"SADD", key, *elements]]
 

@@ -99,9 +99,6 @@ class SortedSetType(ContainerType[ZSet]):
     def elements(self, value: ZSet, /) -> list[_Member]:
         return list(value.scores.items())
 
-    def build(self, elements: list[_Member], /) -> ZSet:
-        return ZSet(elements)
-
     def add_commands(self, key: bytes, elements: list[_Member], /) -> list[list[bytes]]:
         return [[b"ZADD", key, *chain.from_iterable((_score_text(score), member) for member, score in elements)]]
 
