@@ -66,10 +66,9 @@ _ENTRY: Final = struct.Struct("!BBQ")
 _GROUP: Final = struct.Struct("!BBII")
 _COUNT: Final = struct.Struct("!H")
 _WATCH: Final = struct.Struct("!BQI")
-_OPEN: Final = struct.Struct("!Q")
 _RUN: Final = struct.Struct("!16sQQB")
-_DIGEST: Final = struct.Struct("!QQ")
-_FORWARDED: Final = struct.Struct("!QQQ")
+_NUMBERS: Final = {OPEN: struct.Struct("!Q"), DIGEST: struct.Struct("!QQ"), FORWARDED: struct.Struct("!QQQ")}
+"""The layout of ``Group.numbers``, by the kind of group."""
 _NO_WATCHES: Final = _COUNT.pack(0)
 _ENTRY_BYTES: Final = _ENTRY.size
 _GROUP_BYTES: Final = _GROUP.size
@@ -162,13 +161,7 @@ def _encode_head(group: Group) -> bytes:
         for key in group.watches:
             parts += (_WATCH.pack(key.database, key.index, len(key.key)), key.key)
         return b"".join(parts)
-    if group.kind == OPEN:
-        return _OPEN.pack(*group.numbers)
-    if group.kind == DIGEST:
-        return _DIGEST.pack(*group.numbers)
-    if group.kind == FORWARDED:
-        return _FORWARDED.pack(*group.numbers)
-    return b""
+    return _NUMBERS[group.kind].pack(*group.numbers) if group.kind in _NUMBERS else b""
 
 
 def timestamp_of(entry: bytes) -> int:
@@ -235,15 +228,9 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
                 return new_group((PLAIN, database, commands, body[at:], (), run, (kind - _PIPELINE,)))
         if kind == TXN:
             watches, at = _decode_watches(body, at)
-        elif kind == OPEN:
-            numbers = _OPEN.unpack_from(body, at)
-            at += _OPEN.size
-        elif kind == DIGEST:
-            numbers = _DIGEST.unpack_from(body, at)
-            at += _DIGEST.size
-        elif kind == FORWARDED:
-            numbers = _FORWARDED.unpack_from(body, at)
-            at += _FORWARDED.size
+        elif (layout := _NUMBERS.get(kind)) is not None:
+            numbers = layout.unpack_from(body, at)
+            at += layout.size
     except struct.error as error:
         msg = f"log entry holds a group of kind {outer} that ends inside its head ({error})"
         raise InvariantError(msg) from error
