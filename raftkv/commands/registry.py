@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence, Sized
 from copy import copy
 from dataclasses import dataclass, field, replace
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypedDict, Unpack
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.cluster_wide import guarded_handler
@@ -402,16 +402,10 @@ class Command:
     def categories(self) -> list[str]:
         """Return the sorted ACL categories, without ``@``, derived from the flags and group as in Redis."""
         found = set((self.acl_categories or _GROUP_CATEGORY.get(self.group, self.group)).split())
-        if "write" in self.flags:
-            found.add("write")
+        found |= self.flags & {"write", "admin", "pubsub", "blocking", "fast", "dangerous"}
         if "readonly" in self.flags and self.group not in {"scripting", "cluster"}:
             found.add("read")
-        for flag in ("admin", "pubsub", "blocking", "fast"):
-            if flag in self.flags:
-                found.add(flag)
         if "admin" in self.flags:
-            found.add("dangerous")
-        if "dangerous" in self.flags:
             found.add("dangerous")
         if "fast" not in self.flags:
             found.add("slow")
@@ -435,6 +429,33 @@ TABLE: dict[bytes, Command] = {}
 """The commands by upper-case and lower-case name. Use :func:`lookup` for mixed-case names."""
 
 
+class _Details(TypedDict, total=False):
+    """The optional fields of :class:`Command` that a declaration sets as they are."""
+
+    syntax: str
+    complexity: str
+    key_finder: KeyFinder | None
+    blocking: Blocking | None
+    new_options: NewOptions | None
+    call_key_flags: Callable[[Argv], str] | None
+    keyword_keys: tuple[KeywordKeys, ...]
+    alias_of: str
+    reads_any_key: Condition
+    key_prefixes: KeyPrefixes | None
+    wraps: Callable[[Argv], Argv] | None
+    checks_writes: bool
+    takes_session: bool
+    ignores_values: Condition
+    events: EventRule | None
+    script_cost: Cost | None
+    growth: Growth | None
+    pads_to: Callable[[Argv], int] | None
+    increments: Condition
+    if_absent: Condition
+    cross_database: Condition
+    removes: Removes | None
+
+
 def command(
     name: str,
     *,
@@ -444,33 +465,12 @@ def command(
     since: str,
     summary: str,
     keys: tuple[int, int, int] = (0, 0, 0),
-    syntax: str = "",
-    complexity: str = "O(1)",
     scope: Scope = "data",
-    key_finder: KeyFinder | None = None,
-    blocking: Blocking | None = None,
     version: int = V1,
-    new_options: NewOptions | None = None,
     key_flags: str | tuple[str, ...] = (),
-    call_key_flags: Callable[[Argv], str] | None = None,
-    keyword_keys: tuple[KeywordKeys, ...] = (),
     acl_categories: str = "",
-    alias_of: str = "",
-    reads_any_key: Condition = never,
-    key_prefixes: KeyPrefixes | None = None,
-    wraps: Callable[[Argv], Argv] | None = None,
-    checks_writes: bool = False,
-    takes_session: bool = False,
-    ignores_values: Condition = never,
-    events: EventRule | None = None,
-    script_cost: Cost | None = None,
-    growth: Growth | None = None,
-    pads_to: Callable[[Argv], int] | None = None,
-    increments: Condition = never,
-    if_absent: Condition = never,
-    cross_database: Condition = never,
-    removes: Removes | None = None,
     routing: Routing | None = None,
+    **details: Unpack[_Details],
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that registers a command handler. :class:`Command` describes the arguments.
 
@@ -493,37 +493,16 @@ def command(
             group=group,
             since=since,
             summary=summary,
-            syntax=syntax,
-            complexity=complexity,
             scope=scope,
-            key_finder=key_finder,
-            blocking=blocking,
             parent=parent,
             write=write,
             version=version,
-            new_options=new_options,
             key_flags=(key_flags,) if isinstance(key_flags, str) else key_flags,
-            call_key_flags=call_key_flags,
-            keyword_keys=keyword_keys,
             acl_categories=acl_categories or (container.acl_categories if container else ""),
-            alias_of=alias_of,
-            reads_any_key=reads_any_key,
-            key_prefixes=key_prefixes,
-            wraps=wraps,
-            checks_writes=checks_writes,
-            takes_session=takes_session,
-            ignores_values=ignores_values,
-            events=events,
-            script_cost=script_cost,
-            growth=growth,
-            pads_to=pads_to,
-            increments=increments,
-            if_absent=if_absent,
-            cross_database=cross_database,
-            removes=removes,
             routing=routing,
+            **details,
         )
-        if routing is None and scope == "data" and not keys[0] and key_finder is None:
+        if routing is None and scope == "data" and not keys[0] and declared.key_finder is None:
             msg = f"command {name} has no keys, so it must declare its routing"
             raise ValueError(msg)
         if routing is not None and routing.route is Route.CATALOG:
