@@ -40,6 +40,11 @@ def syntax_error() -> CommandError:
     return CommandError("syntax error")
 
 
+def wrong_arity(argv: list[bytes]) -> CommandError:
+    """Return the error for a number of arguments that the declared arity cannot exclude."""
+    return CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
+
+
 class _IntParser(Protocol):
     def __call__(self, raw: bytes, message: str = ..., *, low: int = ..., high: int = ...) -> int: ...
 
@@ -133,3 +138,18 @@ def parse_expiry(raw: bytes, option: bytes, now_ms: int, name: str) -> int:
     if at_ms > INT64_MAX:
         raise invalid_expire(name)
     return at_ms
+
+
+def parse_mpop(argv: list[bytes], first: bytes, last: bytes) -> tuple[list[bytes], bool, int]:
+    """Parse the arguments of LMPOP or ZMPOP into (keys, whether to pop from the end named ``first``, count)."""
+    end = parse_int(argv[1], "numkeys should be greater than 0", low=1) + 2
+    if end >= len(argv) or argv[end].upper() not in (first, last):
+        raise syntax_error()
+    options, count = argv[end + 1 :], 1
+    if options:
+        if len(options) < 2 or options[0].upper() != b"COUNT":
+            raise syntax_error()
+        count = parse_int(options[1], "count should be greater than 0", low=1)
+        if len(options) > 2:
+            raise syntax_error()
+    return argv[2:end], argv[end].upper() == first, count

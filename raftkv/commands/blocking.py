@@ -13,13 +13,12 @@ from functools import lru_cache
 from typing import Any, Final
 
 from raftkv.commands import costs, longdouble
-from raftkv.commands.args import INT64_MAX, format_float
+from raftkv.commands.args import INT64_MAX, format_float, parse_mpop
 from raftkv.commands.events import emits, list_move_events, multi_pop_events
 from raftkv.commands.key_finders import counted_keys_after_timeout
-from raftkv.commands.lists import is_left, move, parse_mpop, pop_first
+from raftkv.commands.lists import is_left, move, pop_first
 from raftkv.commands.registry import Argv, Blocking, Context, command
-from raftkv.commands.zsets.members import parse_mpop as parse_zmpop
-from raftkv.commands.zsets.members import pop_from, zset_at
+from raftkv.commands.zsets.members import pop_first_scored, pop_from, zset_at
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 
@@ -112,7 +111,7 @@ def brpop(ctx: Context, argv: Argv) -> Reply:
 
 def _undo_mpop(argv: Argv, reply: Any) -> list[Argv]:
     key, taken = reply
-    return [[b"LPUSH" if parse_mpop(argv[1:])[1] else b"RPUSH", key, *reversed(taken)]]
+    return [[b"LPUSH" if parse_mpop(argv[1:], b"LEFT", b"RIGHT")[1] else b"RPUSH", key, *reversed(taken)]]
 
 
 @command(
@@ -132,7 +131,7 @@ def _undo_mpop(argv: Argv, reply: Any) -> list[Argv]:
     blocking=Blocking(_leading_timeout, "list", counted_keys_after_timeout, _one_counted_key, _undo_mpop),
 )
 def blmpop(ctx: Context, argv: Argv) -> Reply:
-    keys, left, count = parse_mpop(argv[1:])
+    keys, left, count = parse_mpop(argv[1:], b"LEFT", b"RIGHT")
     _leading_timeout(argv)
     found = pop_first(ctx, keys, count, left=left)
     return NIL_ARRAY if found is None else list(found)
@@ -283,10 +282,6 @@ def bzpopmax(ctx: Context, argv: Argv) -> Reply:
     ),
 )
 def bzmpop(ctx: Context, argv: Argv) -> Reply:
-    keys, lowest, count = parse_zmpop(argv[1:])
+    keys, lowest, count = parse_mpop(argv[1:], b"MIN", b"MAX")
     _leading_timeout(argv)
-    for key in keys:
-        zset = zset_at(ctx, key)
-        if zset is not None:
-            return [key, [list(entry) for entry in pop_from(ctx, key, zset, count, lowest=lowest)]]
-    return NIL_ARRAY
+    return pop_first_scored(ctx, keys, count, lowest=lowest)

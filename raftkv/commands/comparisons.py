@@ -9,6 +9,7 @@ from typing import Final
 from xxhash import xxh3_64_hexdigest
 
 from raftkv.commands import costs
+from raftkv.commands.args import wrong_arity
 from raftkv.commands.events import GENERIC, emits
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import always
@@ -80,7 +81,7 @@ def digest(ctx: Context, argv: Argv) -> Reply:
 )
 def delex(ctx: Context, argv: Argv) -> Reply:
     if len(argv) not in (2, 4):
-        raise CommandError("wrong number of arguments for 'delex' command")
+        raise wrong_arity(argv)
     db, key = ctx.db, argv[1]
     if key not in db:
         return 0

@@ -14,7 +14,7 @@ from operator import indexOf
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, syntax_error
+from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, parse_mpop, syntax_error, wrong_arity
 from raftkv.commands.events import emits, list_move_events, multi_pop_events
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
@@ -168,7 +168,7 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
         db.touch_or_drop(key, items)
         return item
     if len(argv) > 3:
-        raise CommandError(f"wrong number of arguments for '{'lpop' if left else 'rpop'}' command")
+        raise wrong_arity(argv)
     count = parse_int(argv[2], NEGATIVE_COUNT, low=0)
     items = db.typed(key, ListValue)
     if items is None:
@@ -201,25 +201,9 @@ def _take(items: ListValue, count: int, *, left: bool) -> list[bytes]:
     complexity="O(K + M) for K keys and M elements taken",
 )
 def lmpop(ctx: Context, argv: Argv) -> Reply:
-    keys, left, count = parse_mpop(argv)
+    keys, left, count = parse_mpop(argv, b"LEFT", b"RIGHT")
     found = pop_first(ctx, keys, count, left=left)
     return NIL_ARRAY if found is None else list(found)
-
-
-def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
-    """Parse the arguments of LMPOP into (keys, whether to pop from the left, count)."""
-    end = parse_int(argv[1], "numkeys should be greater than 0", low=1) + 2
-    if end >= len(argv):
-        raise syntax_error()
-    left = is_left(argv[end])
-    options, count = argv[end + 1 :], 1
-    if options:
-        if len(options) < 2 or options[0].upper() != b"COUNT":
-            raise syntax_error()
-        count = parse_int(options[1], "count should be greater than 0", low=1)
-        if len(options) > 2:
-            raise syntax_error()
-    return argv[2:end], left, count
 
 
 def pop_first(ctx: Context, keys: list[bytes], count: int, *, left: bool) -> tuple[bytes, list[bytes]] | None:

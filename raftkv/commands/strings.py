@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import STRING_BYTES_MAX, parse_expiry, parse_int, syntax_error
+from raftkv.commands.args import STRING_BYTES_MAX, parse_expiry, parse_int, syntax_error, wrong_arity
 from raftkv.commands.comparisons import COMPARISON_SYNTAX, COMPARISONS, holds
 from raftkv.commands.events import GENERIC, STRING, emits
 from raftkv.commands.registry import Argv, Context, command
@@ -358,7 +358,8 @@ def _mset_events(write: Write) -> Iterator[Event]:
     routing=multi_shard(Merge.ALL_SUCCEEDED),
 )
 def mset(ctx: Context, argv: Argv) -> Reply:
-    _check_pairs(argv, "mset")
+    if len(argv) % 2 == 0:
+        raise wrong_arity(argv)
     store = ctx.db.set
     for at in range(1, len(argv), 2):
         store(argv[at], argv[at + 1])
@@ -382,7 +383,8 @@ def mset(ctx: Context, argv: Argv) -> Reply:
     ignores_values=always,
 )
 def msetnx(ctx: Context, argv: Argv) -> Reply:
-    _check_pairs(argv, "msetnx")
+    if len(argv) % 2 == 0:
+        raise wrong_arity(argv)
     db = ctx.db
     if any(key in db for key in argv[1::2]):
         return 0
@@ -446,12 +448,6 @@ def msetex(ctx: Context, argv: Argv) -> Reply:
     for at in range(2, end, 2):
         _store(db, argv[at], argv[at + 1], at_ms, keep_ttl=options.time_option == b"KEEPTTL")
     return 1
-
-
-def _check_pairs(argv: Argv, name: str) -> None:
-    if len(argv) % 2 == 0:
-        msg = f"wrong number of arguments for '{name}' command"
-        raise CommandError(msg)
 
 
 # ------------------------------------------------------------------ parts of a string

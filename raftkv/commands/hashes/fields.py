@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands import costs, longdouble
-from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int
+from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, wrong_arity
 from raftkv.commands.events import emits
 from raftkv.commands.hash_scan import alternated, scan_cost, scan_page
 from raftkv.commands.hashes.access import fields_at, fields_of, hash_at, put, remove
@@ -41,7 +41,7 @@ _DRAW_COST: Final = 16
 )
 def hset(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 2:
-        raise CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
+        raise wrong_arity(argv)
     key = argv[1]
     return put(ctx, key, hash_at(ctx, key), dict(zip(argv[2::2], argv[3::2], strict=True)))
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any, Final
 
+from raftkv.commands.args import wrong_arity
 from raftkv.commands.registry import Argv, Context
 from raftkv.documents import text
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
@@ -36,11 +37,6 @@ def wrong_type_error(expected: str, found: Any) -> CommandError:
     return CommandError(message, code="WRONGTYPE")
 
 
-def arity_error(argv: Argv) -> CommandError:
-    """Return the wrong-number-of-arguments error, for rules that the declared arity cannot express."""
-    return CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
-
-
 @versioned
 def refuse_format(_ctx: Context, args: Argv) -> None:
     """Raise CommandError if ``args`` has the FORMAT option. Without a format's name after it, the word is a path."""
@@ -54,7 +50,7 @@ def optional_path(ctx: Context, argv: Argv, *, at: int = 2, more: int = 0) -> Pa
     Raises CommandError if more than ``more`` arguments follow the path.
     """
     if len(argv) > at + 1 + more:
-        raise arity_error(argv)
+        raise wrong_arity(argv)
     return parse_path(argv[at] if len(argv) > at else b".", ctx.version)
 
 

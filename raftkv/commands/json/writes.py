@@ -9,11 +9,10 @@ from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
-from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error
+from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error, wrong_arity
 from raftkv.commands.events import emits
 from raftkv.commands.json.args import (
     DocumentEditor,
-    arity_error,
     check_insertion,
     missing_path_error,
     optional_path,
@@ -182,7 +181,7 @@ def _dry_run(ctx: Context, assignments: list[_Assignment], work: WorkBudget) -> 
 )
 def json_mset(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 3 != 1:
-        raise arity_error(argv)
+        raise wrong_arity(argv)
     work = WorkBudget()
     assignments = list(
         map(

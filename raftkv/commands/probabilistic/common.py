@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int
-from raftkv.commands.registry import Argv, Context
+from raftkv.commands.registry import Context
 from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import OK, Reply
@@ -40,11 +40,6 @@ def declaration(group: str, since: str, flags: str) -> dict[str, Any]:
 
 
 # ------------------------------------------------------------------ errors and arguments
-def wrong_arity(argv: Argv) -> CommandError:
-    """Return the error for a number of arguments that the declared arity cannot exclude."""
-    return CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
-
-
 def integer(raw: bytes, line: str, low: int = INT64_MIN, high: int = INT64_MAX) -> int:
     """Parse an integer within bounds, or raise the error ``line``."""
     try:

@@ -6,6 +6,7 @@ import math
 import struct
 from typing import Final
 
+from raftkv.commands.args import wrong_arity
 from raftkv.commands.key_finders import stored_keys
 from raftkv.commands.probabilistic.common import (
     check_size,
@@ -14,7 +15,6 @@ from raftkv.commands.probabilistic.common import (
     integer,
     number,
     store,
-    wrong_arity,
 )
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import module_error

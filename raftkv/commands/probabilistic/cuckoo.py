@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Final
 
+from raftkv.commands.args import wrong_arity
 from raftkv.commands.probabilistic.chunks import find_table, read_chunk, write_chunk
 from raftkv.commands.probabilistic.common import (
     check_size,
@@ -15,7 +16,6 @@ from raftkv.commands.probabilistic.common import (
     reserve,
     store,
     until_error,
-    wrong_arity,
 )
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError, module_error

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from raftkv.commands.args import wrong_arity
 from raftkv.commands.key_finders import stored_keys
-from raftkv.commands.probabilistic.common import declaration, existing, integer, number, reserve, store, wrong_arity
+from raftkv.commands.probabilistic.common import declaration, existing, integer, number, reserve, store
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply

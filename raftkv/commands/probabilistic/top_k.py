@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from itertools import repeat
 from typing import Final
 
+from raftkv.commands.args import wrong_arity
 from raftkv.commands.probabilistic.common import (
     check_size,
     declaration,
@@ -14,7 +15,6 @@ from raftkv.commands.probabilistic.common import (
     number,
     store,
     until_error,
-    wrong_arity,
 )
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import module_error

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.args import parse_int, syntax_error, wrong_arity
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.streams.args import (
     POLICIES,
@@ -79,7 +79,7 @@ def xadd(ctx: Context, argv: Argv) -> Reply:
     check_trim(trim, adds=True)
     fields = argv[trim.end + 1 :]
     if not fields or len(fields) % 2:
-        raise CommandError("wrong number of arguments for 'xadd' command")
+        raise wrong_arity(argv)
     if given == (ID_MIN, True):
         raise CommandError("The ID specified in XADD must be greater than 0-0")
     stream: Stream | None = ctx.db.typed(argv[1], Stream)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftkv.commands.args import parse_int
+from raftkv.commands.args import parse_int, wrong_arity
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Merge, multi_shard
 from raftkv.commands.timeseries.args import (
@@ -229,7 +229,7 @@ def ts_add(ctx: Context, argv: Argv) -> Reply:
 )
 def ts_madd(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 3 != 1:
-        raise CommandError("wrong number of arguments for 'ts.madd' command")
+        raise wrong_arity(argv)
     writer = _Writer(ctx)
     replies: list[Reply] = []
     plain = parse_plain_samples(argv[2::3], argv[3::3])

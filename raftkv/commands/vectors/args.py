@@ -72,7 +72,3 @@ def to_record(layout: Layout, blob: bytes) -> bytes:
 def parse_effort(word: bytes) -> int:
     """Parse the value of the option EF."""
     return parse_int(word, "invalid EF", low=1, high=_EFFORT_MAX)
-
-
-def wrong_arity(name: str) -> CommandError:
-    return CommandError(f"wrong number of arguments for '{name}' command")

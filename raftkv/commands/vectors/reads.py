@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import islice
 
 from raftkv.commands import costs, random_draws
-from raftkv.commands.args import parse_int
+from raftkv.commands.args import parse_int, wrong_arity
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.vectors.args import GROUP, vector_set, wrong_arity
+from raftkv.commands.vectors.args import GROUP, vector_set
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.vectors.layout import TRAILER, Quantization
@@ -153,7 +153,7 @@ def vinfo(ctx: Context, argv: Argv) -> Reply:
 )
 def vrandmember(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 3:
-        raise wrong_arity("vrandmember")
+        raise wrong_arity(argv)
     count = parse_int(argv[2], "COUNT value is not an integer") if len(argv) == 3 else None
     if count == 0:
         return []
@@ -193,7 +193,7 @@ def _parse_bound(word: bytes, which: str) -> bytes | None:
 )
 def vrange(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 5:
-        raise wrong_arity("vrange")
+        raise wrong_arity(argv)
     count = parse_int(argv[4], "invalid COUNT value") if len(argv) == 5 else -1
     start, end = argv[2:4]
     low, high = _parse_bound(start, "start"), _parse_bound(end, "end")

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import parse_int
+from raftkv.commands.args import parse_int, wrong_arity
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, Growth
-from raftkv.commands.vectors.args import GROUP, parse_effort, parse_vector, to_record, vector_set, wrong_arity
+from raftkv.commands.vectors.args import GROUP, parse_effort, parse_vector, to_record, vector_set
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.value_types.vectors import VECTOR_SET
@@ -68,7 +68,7 @@ def _add_cost(run: ExecutedCommand) -> int:
 def vadd(ctx: Context, argv: Argv) -> Reply:
     blob, at = parse_vector(argv)
     if at == len(argv):
-        raise wrong_arity("vadd")
+        raise wrong_arity(argv)
     key, name = argv[1], argv[at]
     layout, attributes = _parse_options(argv[at + 1 :], len(blob) // 4)
     existing = vector_set(ctx, key)

@@ -15,7 +15,7 @@ from operator import itemgetter
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import format_float, parse_float, parse_int, syntax_error
+from raftkv.commands.args import format_float, parse_float, parse_int, parse_mpop, syntax_error, wrong_arity
 from raftkv.commands.events import ZSET, emits, multi_pop_events
 from raftkv.commands.hash_scan import SMALL_MAX, alternated, scan_cost, scan_page
 from raftkv.commands.key_finders import counted_keys
@@ -266,7 +266,7 @@ _WITHSCORE: Final = NewOptions(V8, b"WITHSCORE", lambda argv: argv[3:])
 @versioned
 def _rank(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
     if len(argv) > 4:
-        raise CommandError(f"wrong number of arguments for '{argv[0].lower().decode()}' command")
+        raise wrong_arity(argv)
     with_score = len(argv) == 4
     if with_score and argv[3].upper() != b"WITHSCORE":
         raise syntax_error()
@@ -409,20 +409,13 @@ def zpopmax(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, lowest=False)
 
 
-def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
-    """Parse the arguments of ZMPOP into (keys, whether to pop the lowest scores, count)."""
-    numkeys = parse_int(argv[1], "numkeys should be greater than 0", low=1)
-    at = 2 + numkeys
-    if at >= len(argv) or argv[at].upper() not in {b"MIN", b"MAX"}:
-        raise syntax_error()
-    count, options = 1, argv[at + 1 :]
-    if options:
-        if len(options) < 2 or options[0].upper() != b"COUNT":
-            raise syntax_error()
-        count = parse_int(options[1], "count should be greater than 0", low=1)
-        if len(options) > 2:
-            raise syntax_error()
-    return argv[2:at], argv[at].upper() == b"MIN", count
+def pop_first_scored(ctx: Context, keys: list[bytes], count: int, *, lowest: bool) -> Reply:
+    """Pop up to ``count`` members from the first non-empty sorted set, and return the reply of ZMPOP."""
+    for key in keys:
+        zset = zset_at(ctx, key)
+        if zset is not None:
+            return [key, [list(entry) for entry in pop_from(ctx, key, zset, count, lowest=lowest)]]
+    return NIL_ARRAY
 
 
 @command(
@@ -440,12 +433,8 @@ def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
     complexity="O(K + log N + M) for K keys and M of N members taken",
 )
 def zmpop(ctx: Context, argv: Argv) -> Reply:
-    keys, lowest, count = parse_mpop(argv)
-    for key in keys:
-        zset = zset_at(ctx, key)
-        if zset is not None:
-            return [key, [list(entry) for entry in pop_from(ctx, key, zset, count, lowest=lowest)]]
-    return NIL_ARRAY
+    keys, lowest, count = parse_mpop(argv, b"MIN", b"MAX")
+    return pop_first_scored(ctx, keys, count, lowest=lowest)
 
 
 # -------------------------------------------------------------------- random members and scanning
