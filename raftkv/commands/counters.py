@@ -5,6 +5,8 @@ https://redis.io/docs/latest/commands/?group=string
 
 from __future__ import annotations
 
+from typing import Any, Final
+
 from raftkv.commands import costs, longdouble
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int
 from raftkv.commands.events import emits
@@ -27,18 +29,23 @@ def _add(ctx: Context, key: bytes, delta: int) -> int:
     return total
 
 
+_COUNTER: Final[dict[str, Any]] = {
+    "flags": "write denyoom fast",
+    "keys": (1, 1, 1),
+    "group": "string",
+    "since": "1.0.0",
+    "script_cost": costs.no_cost,
+    "increments": always,
+}
+
+
 @command(
     "INCR",
     arity=2,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="string",
-    since="1.0.0",
     syntax="key",
     summary="Increment the integer at a key by 1. A missing key counts as 0.",
     events=emits(b"incrby"),
-    script_cost=costs.no_cost,
-    increments=always,
+    **_COUNTER,
 )
 def incr(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], 1)
@@ -47,15 +54,10 @@ def incr(ctx: Context, argv: Argv) -> Reply:
 @command(
     "DECR",
     arity=2,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="string",
-    since="1.0.0",
     syntax="key",
     summary="Decrement the integer at a key by 1. A missing key counts as 0.",
     events=emits(b"incrby"),
-    script_cost=costs.no_cost,
-    increments=always,
+    **_COUNTER,
 )
 def decr(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], -1)
@@ -64,14 +66,9 @@ def decr(ctx: Context, argv: Argv) -> Reply:
 @command(
     "INCRBY",
     arity=3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="string",
-    since="1.0.0",
     syntax="key increment",
     summary="Increment the integer at a key by an amount. A missing key counts as 0.",
-    script_cost=costs.no_cost,
-    increments=always,
+    **_COUNTER,
 )
 def incrby(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], parse_int(argv[2]))
@@ -80,15 +77,10 @@ def incrby(ctx: Context, argv: Argv) -> Reply:
 @command(
     "DECRBY",
     arity=3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="string",
-    since="1.0.0",
     syntax="key decrement",
     summary="Decrement the integer at a key by an amount. A missing key counts as 0.",
     events=emits(b"incrby"),
-    script_cost=costs.no_cost,
-    increments=always,
+    **_COUNTER,
 )
 def decrby(ctx: Context, argv: Argv) -> Reply:
     delta = parse_int(argv[2])

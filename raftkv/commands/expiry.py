@@ -6,7 +6,7 @@ https://redis.io/docs/latest/commands/expire/
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, INT64_MIN, invalid_expire, parse_int, printable_arg
@@ -64,19 +64,24 @@ def _expire(ctx: Context, argv: Argv, *, unit_ms: int, base_ms: int) -> int:
     return 1
 
 
+_SET_DEADLINE: Final[dict[str, Any]] = {
+    "arity": -3,
+    "flags": "write fast",
+    "keys": (1, 1, 1),
+    "group": "generic",
+    "key_flags": "RW update",
+    "script_cost": costs.no_cost,
+    "ignores_values": always,
+}
+
+
 @command(
     "EXPIRE",
-    arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    group="generic",
     since="1.0.0",
     syntax="key seconds [NX | XX | GT | LT]",
     summary="Set a key's time to live in seconds.",
-    key_flags="RW update",
     events=emits_or_deletes(),
-    script_cost=costs.no_cost,
-    ignores_values=always,
+    **_SET_DEADLINE,
 )
 def expire(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1000, base_ms=ctx.now_ms)
@@ -84,17 +89,11 @@ def expire(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PEXPIRE",
-    arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    group="generic",
     since="2.6.0",
     syntax="key milliseconds [NX | XX | GT | LT]",
     summary="Set a key's time to live in milliseconds.",
-    key_flags="RW update",
     events=emits_or_deletes(b"expire"),
-    script_cost=costs.no_cost,
-    ignores_values=always,
+    **_SET_DEADLINE,
 )
 def pexpire(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=ctx.now_ms)
@@ -102,17 +101,11 @@ def pexpire(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "EXPIREAT",
-    arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    group="generic",
     since="1.2.0",
     syntax="key unix-time-seconds [NX | XX | GT | LT]",
     summary="Set a key's expiry time as a Unix timestamp in seconds.",
-    key_flags="RW update",
     events=emits_or_deletes(b"expire"),
-    script_cost=costs.no_cost,
-    ignores_values=always,
+    **_SET_DEADLINE,
 )
 def expireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1000, base_ms=0)
@@ -120,17 +113,11 @@ def expireat(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PEXPIREAT",
-    arity=-3,
-    flags="write fast",
-    keys=(1, 1, 1),
-    group="generic",
     since="2.6.0",
     syntax="key unix-time-milliseconds [NX | XX | GT | LT]",
     summary="Set a key's expiry time as a Unix timestamp in milliseconds.",
-    key_flags="RW update",
     events=emits_or_deletes(b"expire"),
-    script_cost=costs.no_cost,
-    ignores_values=always,
+    **_SET_DEADLINE,
 )
 def pexpireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=0)
@@ -146,17 +133,22 @@ def _deadline_reply(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> 
     return _NO_EXPIRY if at_ms is None else (at_ms - base_ms + unit_ms // 2) // unit_ms
 
 
+_GET_DEADLINE: Final[dict[str, Any]] = {
+    "arity": 2,
+    "flags": "readonly fast",
+    "keys": (1, 1, 1),
+    "group": "generic",
+    "syntax": "key",
+    "script_cost": costs.no_cost,
+    "ignores_values": always,
+}
+
+
 @command(
     "TTL",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    group="generic",
     since="1.0.0",
-    syntax="key",
     summary="Get a key's time to live in seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
-    script_cost=costs.no_cost,
-    ignores_values=always,
+    **_GET_DEADLINE,
 )
 def ttl(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1000, base_ms=ctx.now_ms)
@@ -164,15 +156,9 @@ def ttl(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PTTL",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    group="generic",
     since="2.6.0",
-    syntax="key",
     summary="Get a key's time to live in milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
-    script_cost=costs.no_cost,
-    ignores_values=always,
+    **_GET_DEADLINE,
 )
 def pttl(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1, base_ms=ctx.now_ms)
@@ -180,15 +166,9 @@ def pttl(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "EXPIRETIME",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    group="generic",
     since="7.0.0",
-    syntax="key",
     summary="Get a key's expiry time in Unix seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
-    script_cost=costs.no_cost,
-    ignores_values=always,
+    **_GET_DEADLINE,
 )
 def expiretime(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1000, base_ms=0)
@@ -196,15 +176,9 @@ def expiretime(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "PEXPIRETIME",
-    arity=2,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    group="generic",
     since="7.0.0",
-    syntax="key",
     summary="Get a key's expiry time in Unix milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
-    script_cost=costs.no_cost,
-    ignores_values=always,
+    **_GET_DEADLINE,
 )
 def pexpiretime(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1, base_ms=0)

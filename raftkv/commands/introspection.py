@@ -8,7 +8,7 @@ https://redis.io/docs/latest/commands/object-encoding/
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
@@ -32,18 +32,23 @@ _POLICY_SWITCH_NOTE: Final = (
 )
 
 
+_OBJECT: Final[dict[str, Any]] = {
+    "arity": 3,
+    "flags": "readonly",
+    "keys": (2, 2, 1),
+    "group": "generic",
+    "syntax": "key",
+    "key_flags": "RO",
+    "script_cost": costs.fixed(300, per_arg=50),
+}
+
+
 @command(
     "OBJECT ENCODING",
-    arity=3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    group="generic",
     since="2.2.3",
-    syntax="key",
     complexity="O(N) with N at most 512",
     summary="Get the encoding that Redis would use for a value.",
-    key_flags="RO",
-    script_cost=costs.fixed(300, per_arg=50),
+    **_OBJECT,
 )
 def object_encoding(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.peek(argv[2])
@@ -52,16 +57,10 @@ def object_encoding(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "OBJECT REFCOUNT",
-    arity=3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    group="generic",
     since="2.2.3",
-    syntax="key",
     summary="Always 1 for a key that exists: values are not shared.",
-    key_flags="RO",
-    script_cost=costs.fixed(300, per_arg=50),
     ignores_values=always,
+    **_OBJECT,
 )
 def object_refcount(ctx: Context, argv: Argv) -> Reply:
     return 1 if argv[2] in ctx.db else None
@@ -69,16 +68,10 @@ def object_refcount(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "OBJECT IDLETIME",
-    arity=3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    group="generic",
     since="2.2.3",
-    syntax="key",
     summary="Get the seconds since a key was last accessed. Returns 0 inside a write, or if no memory limit or eviction policy is set.",
-    key_flags="RO",
-    script_cost=costs.fixed(300, per_arg=50),
     ignores_values=always,
+    **_OBJECT,
 )
 def object_idletime(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:
@@ -100,16 +93,10 @@ def object_idletime(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "OBJECT FREQ",
-    arity=3,
-    flags="readonly",
-    keys=(2, 2, 1),
-    group="generic",
     since="4.0.0",
-    syntax="key",
     summary="Get a key's logarithmic access counter. Requires an LFU policy, and fails inside a write.",
-    key_flags="RO",
-    script_cost=costs.fixed(300, per_arg=50),
     ignores_values=always,
+    **_OBJECT,
 )
 def object_freq(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:

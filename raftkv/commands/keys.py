@@ -6,7 +6,7 @@ Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/comm
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
@@ -48,21 +48,26 @@ def _delete(ctx: Context, argv: Argv) -> Reply:
     return sum([delete(key) for key in argv[1:]])
 
 
+_DELETE: Final[dict[str, Any]] = {
+    "arity": -2,
+    "keys": (1, -1, 1),
+    "group": "generic",
+    "syntax": "key [key ...]",
+    "complexity": "O(N)",
+    "key_flags": "RM delete",
+    "removes": Removes.KEYS,
+    "ignores_values": always,
+    "routing": multi_shard(Merge.SUM),
+}
+
+
 @command(
     "DEL",
-    arity=-2,
     flags="write",
-    keys=(1, -1, 1),
-    group="generic",
     since="1.0.0",
-    syntax="key [key ...]",
-    complexity="O(N)",
     summary="Delete keys of any type. Returns the number deleted.",
-    key_flags="RM delete",
     script_cost=costs.no_cost,
-    removes=Removes.KEYS,
-    ignores_values=always,
-    routing=multi_shard(Merge.SUM),
+    **_DELETE,
 )
 def del_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -70,20 +75,12 @@ def del_(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "UNLINK",
-    arity=-2,
     flags="write fast",
-    keys=(1, -1, 1),
-    group="generic",
     since="4.0.0",
-    syntax="key [key ...]",
-    complexity="O(N)",
     summary="Alias of DEL. Memory is freed immediately.",
-    key_flags="RM delete",
     events=emits(b"del"),
     script_cost=costs.no_cost,
-    removes=Removes.KEYS,
-    ignores_values=always,
-    routing=multi_shard(Merge.SUM),
+    **_DELETE,
 )
 def unlink(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -91,21 +88,13 @@ def unlink(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "MDEL",
-    arity=-2,
     flags="write",
-    keys=(1, -1, 1),
-    group="generic",
     since="raftkv 0.1.0",
-    syntax="key [key ...]",
-    complexity="O(N)",
     summary="Alias of DEL, for compatibility with kvlite and Bolt.",
-    key_flags="RM delete",
     alias_of="DEL",
     events=emits(b"del"),
     script_cost=costs.no_cost,
-    removes=Removes.KEYS,
-    ignores_values=always,
-    routing=multi_shard(Merge.SUM),
+    **_DELETE,
 )
 def mdel(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -113,21 +102,13 @@ def mdel(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "DELETE",
-    arity=-2,
     flags="write noscript",
-    keys=(1, -1, 1),
-    group="generic",
     since="raftkv 0.1.0",
     version=3,
-    syntax="key [key ...]",
-    complexity="O(N)",
     summary="Alias of DEL, for compatibility with kvlite.",
-    key_flags="RM delete",
     alias_of="DEL",
     events=emits(b"del"),
-    removes=Removes.KEYS,
-    ignores_values=always,
-    routing=multi_shard(Merge.SUM),
+    **_DELETE,
 )
 def delete_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -398,20 +379,25 @@ def _check_flush(argv: Argv) -> None:
         raise syntax_error()
 
 
+_FLUSH: Final[dict[str, Any]] = {
+    "arity": -1,
+    "group": "server",
+    "syntax": "[ASYNC | SYNC]",
+    "complexity": "O(N)",
+    "acl_categories": "keyspace",
+    "events": no_events,
+    "routing": all_shards(Merge.ALL_SUCCEEDED),
+}
+
+
 @command(
     "FLUSHDB",
-    arity=-1,
     flags="write dangerous",
-    group="server",
     since="1.0.0",
-    syntax="[ASYNC | SYNC]",
-    complexity="O(N)",
     summary="Delete all keys of the selected database.",
-    acl_categories="keyspace",
-    events=no_events,
     script_cost=costs.fixed(300_000),
     removes=Removes.DATABASE,
-    routing=all_shards(Merge.ALL_SUCCEEDED),
+    **_FLUSH,
 )
 def flushdb(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)
@@ -422,19 +408,13 @@ def flushdb(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "CLEAR",
-    arity=-1,
     flags="write dangerous noscript",
-    group="server",
     since="raftkv 0.1.0",
     version=3,
-    syntax="[ASYNC | SYNC]",
-    complexity="O(N)",
     summary="Alias of FLUSHDB, for compatibility with kvlite.",
-    acl_categories="keyspace",
     alias_of="FLUSHDB",
-    events=no_events,
     removes=Removes.DATABASE,
-    routing=all_shards(Merge.ALL_SUCCEEDED),
+    **_FLUSH,
 )
 def clear(ctx: Context, argv: Argv) -> Reply:
     return flushdb(ctx, argv)
@@ -442,18 +422,12 @@ def clear(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "FLUSHALL",
-    arity=-1,
     flags="write dangerous",
-    group="server",
     since="1.0.0",
-    syntax="[ASYNC | SYNC]",
-    complexity="O(N)",
     summary="Delete all keys of all databases.",
-    acl_categories="keyspace",
-    events=no_events,
     script_cost=costs.fixed(300_000),
     removes=Removes.ALL_DATABASES,
-    routing=all_shards(Merge.ALL_SUCCEEDED),
+    **_FLUSH,
 )
 def flushall(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)

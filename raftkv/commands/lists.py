@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 from operator import indexOf
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, parse_mpop, syntax_error, wrong_arity
@@ -31,19 +31,19 @@ RANK_IS_ZERO: Final = (
 
 
 # -------------------------------------------------------------------- push
-@command(
-    "LPUSH",
-    arity=-3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="list",
-    since="1.0.0",
-    summary="Prepend elements to a list, one at a time. Returns the new length.",
-    key_flags="RW insert",
-    script_cost=costs.no_cost,
-    syntax="key element [element ...]",
-    complexity="O(1) for each element",
-)
+_PUSH: Final[dict[str, Any]] = {
+    "arity": -3,
+    "flags": "write denyoom fast",
+    "keys": (1, 1, 1),
+    "group": "list",
+    "key_flags": "RW insert",
+    "script_cost": costs.no_cost,
+    "syntax": "key element [element ...]",
+    "complexity": "O(1) for each element",
+}
+
+
+@command("LPUSH", since="1.0.0", summary="Prepend elements to a list, one at a time. Returns the new length.", **_PUSH)
 def lpush(ctx: Context, argv: Argv) -> Reply:
     db, key = ctx.db, argv[1]
     items: ListValue | None = db.typed(key, ListValue)
@@ -59,19 +59,7 @@ def lpush(ctx: Context, argv: Argv) -> Reply:
     return len(items)
 
 
-@command(
-    "RPUSH",
-    arity=-3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="list",
-    since="1.0.0",
-    summary="Append elements to a list. Returns the new length.",
-    key_flags="RW insert",
-    script_cost=costs.no_cost,
-    syntax="key element [element ...]",
-    complexity="O(1) for each element",
-)
+@command("RPUSH", since="1.0.0", summary="Append elements to a list. Returns the new length.", **_PUSH)
 def rpush(ctx: Context, argv: Argv) -> Reply:
     db, key = ctx.db, argv[1]
     items: ListValue | None = db.typed(key, ListValue)
@@ -89,17 +77,10 @@ def rpush(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "LPUSHX",
-    arity=-3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="list",
     since="2.2.0",
     summary="Like LPUSH, but only if the list exists. Returns 0 otherwise.",
-    key_flags="RW insert",
     events=emits(b"lpush"),
-    script_cost=costs.no_cost,
-    syntax="key element [element ...]",
-    complexity="O(1) for each element",
+    **_PUSH,
 )
 def lpushx(ctx: Context, argv: Argv) -> Reply:
     return lpush(ctx, argv) if ctx.db.typed(argv[1], ListValue) is not None else 0
@@ -107,53 +88,35 @@ def lpushx(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "RPUSHX",
-    arity=-3,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="list",
     since="2.2.0",
     summary="Like RPUSH, but only if the list exists. Returns 0 otherwise.",
-    key_flags="RW insert",
     events=emits(b"rpush"),
-    script_cost=costs.no_cost,
-    syntax="key element [element ...]",
-    complexity="O(1) for each element",
+    **_PUSH,
 )
 def rpushx(ctx: Context, argv: Argv) -> Reply:
     return rpush(ctx, argv) if ctx.db.typed(argv[1], ListValue) is not None else 0
 
 
 # -------------------------------------------------------------------- pop
-@command(
-    "LPOP",
-    arity=-2,
-    flags="write fast",
-    keys=(1, 1, 1),
-    group="list",
-    since="1.0.0",
-    summary="Remove and return the first element of a list, or the first count elements.",
-    key_flags="RW access delete",
-    script_cost=costs.no_cost,
-    syntax="key [count]",
-    complexity="O(N) for N elements taken",
-)
+_POP: Final[dict[str, Any]] = {
+    "arity": -2,
+    "flags": "write fast",
+    "keys": (1, 1, 1),
+    "group": "list",
+    "since": "1.0.0",
+    "key_flags": "RW access delete",
+    "script_cost": costs.no_cost,
+    "syntax": "key [count]",
+    "complexity": "O(N) for N elements taken",
+}
+
+
+@command("LPOP", summary="Remove and return the first element of a list, or the first count elements.", **_POP)
 def lpop(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, left=True)
 
 
-@command(
-    "RPOP",
-    arity=-2,
-    flags="write fast",
-    keys=(1, 1, 1),
-    group="list",
-    since="1.0.0",
-    summary="Remove and return the last element of a list, or the last count elements.",
-    key_flags="RW access delete",
-    script_cost=costs.no_cost,
-    syntax="key [count]",
-    complexity="O(N) for N elements taken",
-)
+@command("RPOP", summary="Remove and return the last element of a list, or the last count elements.", **_POP)
 def rpop(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, left=False)
 

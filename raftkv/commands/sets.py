@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain, islice
+from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
@@ -366,20 +367,25 @@ def sdiff(ctx: Context, argv: Argv) -> Reply:
     return SetReply(_difference(_operands(ctx, argv[1:])))
 
 
+_COMBINE_AND_STORE: Final[dict[str, Any]] = {
+    "arity": -3,
+    "flags": "write denyoom",
+    "keys": (1, -1, 1),
+    "group": "set",
+    "since": "1.0.0",
+    "events": emits_or_deletes(),
+    "growth": Growth.AMPLIFYING,
+    "syntax": "destination key [key ...]",
+}
+
+
 @command(
     "SINTERSTORE",
-    arity=-3,
-    flags="write denyoom",
-    keys=(1, -1, 1),
-    group="set",
-    since="1.0.0",
     summary="Store the intersection of sets, overwriting the destination. Returns its size.",
     key_flags=("RW update", "RO access"),
-    events=emits_or_deletes(),
     script_cost=costs.intersection(20),
-    growth=Growth.AMPLIFYING,
-    syntax="destination key [key ...]",
     complexity="O(N K) for K sets, the smallest of N members",
+    **_COMBINE_AND_STORE,
 )
 def sinterstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv[1], _intersection(_operands(ctx, argv[2:])))
@@ -387,18 +393,11 @@ def sinterstore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "SUNIONSTORE",
-    arity=-3,
-    flags="write denyoom",
-    keys=(1, -1, 1),
-    group="set",
-    since="1.0.0",
     summary="Store the union of sets, overwriting the destination. Returns its size.",
     key_flags=("OW update", "RO access"),
-    events=emits_or_deletes(),
     script_cost=costs.by_all_keys(500, 15),
-    growth=Growth.AMPLIFYING,
-    syntax="destination key [key ...]",
     complexity="O(N) for N members in all sets together",
+    **_COMBINE_AND_STORE,
 )
 def sunionstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv[1], _union(_operands(ctx, argv[2:])))
@@ -406,18 +405,11 @@ def sunionstore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "SDIFFSTORE",
-    arity=-3,
-    flags="write denyoom",
-    keys=(1, -1, 1),
-    group="set",
-    since="1.0.0",
     summary="Store the difference of sets, overwriting the destination. Returns its size.",
     key_flags=("OW update", "RO access"),
-    events=emits_or_deletes(),
     script_cost=costs.difference(15),
-    growth=Growth.AMPLIFYING,
-    syntax="destination key [key ...]",
     complexity="O(N) for N members in all sets together",
+    **_COMBINE_AND_STORE,
 )
 def sdiffstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv[1], _difference(_operands(ctx, argv[2:])))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands import costs, longdouble
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, wrong_arity
@@ -26,18 +26,23 @@ _DRAW_COST: Final = 16
 
 
 # -------------------------------------------------------------------- write
+_SET_FIELDS: Final[dict[str, Any]] = {
+    "arity": -4,
+    "flags": "write denyoom fast",
+    "keys": (1, 1, 1),
+    "group": "hash",
+    "since": "2.0.0",
+    "key_flags": "RW update",
+    "script_cost": costs.no_cost,
+    "syntax": "key field value [field value ...]",
+    "complexity": "O(N) for N fields named",
+}
+
+
 @command(
     "HSET",
-    arity=-4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="hash",
-    since="2.0.0",
     summary="Set fields of a hash, and remove their TTLs. Returns the number of fields added.",
-    key_flags="RW update",
-    script_cost=costs.no_cost,
-    syntax="key field value [field value ...]",
-    complexity="O(N) for N fields named",
+    **_SET_FIELDS,
 )
 def hset(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 2:
@@ -46,20 +51,7 @@ def hset(ctx: Context, argv: Argv) -> Reply:
     return put(ctx, key, hash_at(ctx, key), dict(zip(argv[2::2], argv[3::2], strict=True)))
 
 
-@command(
-    "HMSET",
-    arity=-4,
-    flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="hash",
-    since="2.0.0",
-    summary="Like HSET, but return OK.",
-    key_flags="RW update",
-    events=emits(b"hset"),
-    script_cost=costs.no_cost,
-    syntax="key field value [field value ...]",
-    complexity="O(N) for N fields named",
-)
+@command("HMSET", summary="Like HSET, but return OK.", events=emits(b"hset"), **_SET_FIELDS)
 def hmset(ctx: Context, argv: Argv) -> Reply:
     hset(ctx, argv)
     return OK
@@ -208,51 +200,30 @@ def hmget(ctx: Context, argv: Argv) -> Reply:
     return [fields.get(field) for field in argv[2:]]
 
 
-@command(
-    "HGETALL",
-    arity=2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="hash",
-    since="2.0.0",
-    summary="Get all fields and values of a hash.",
-    script_cost=costs.no_cost,
-    syntax="key",
-    complexity="O(N) for N fields",
-)
+_READ_ALL: Final[dict[str, Any]] = {
+    "arity": 2,
+    "flags": "readonly",
+    "keys": (1, 1, 1),
+    "group": "hash",
+    "since": "2.0.0",
+    "script_cost": costs.no_cost,
+    "syntax": "key",
+    "complexity": "O(N) for N fields",
+}
+
+
+@command("HGETALL", summary="Get all fields and values of a hash.", **_READ_ALL)
 def hgetall(ctx: Context, argv: Argv) -> Reply:
     # Return a copy: inside a transaction, the reply is encoded only after later commands have run.
     return dict(fields_at(ctx, argv[1]).items())
 
 
-@command(
-    "HKEYS",
-    arity=2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="hash",
-    since="2.0.0",
-    summary="Get the field names of a hash.",
-    script_cost=costs.no_cost,
-    syntax="key",
-    complexity="O(N) for N fields",
-)
+@command("HKEYS", summary="Get the field names of a hash.", **_READ_ALL)
 def hkeys(ctx: Context, argv: Argv) -> Reply:
     return list(fields_at(ctx, argv[1]))
 
 
-@command(
-    "HVALS",
-    arity=2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="hash",
-    since="2.0.0",
-    summary="Get the values of a hash.",
-    script_cost=costs.no_cost,
-    syntax="key",
-    complexity="O(N) for N fields",
-)
+@command("HVALS", summary="Get the values of a hash.", **_READ_ALL)
 def hvals(ctx: Context, argv: Argv) -> Reply:
     return list(fields_at(ctx, argv[1]).values())
 

@@ -94,49 +94,32 @@ def _calculate(ctx: Context, argv: Argv, operation: Callable[[Any, Any], Any], s
     return ByProtocol(text.write(found), list(map(as_number, [found] if path.legacy else found)))
 
 
-@command(
-    "JSON.NUMINCRBY",
-    arity=4,
-    flags="write denyoom",
-    keys=(1, 1, 1),
-    group="json",
-    since="8.0.0",
-    version=3,
-    syntax="key path value",
-    summary="Increment the numbers at a path. Returns the new values.",
-    growth=Growth.AMPLIFYING,
-)
+_ARITHMETIC: Final[dict[str, Any]] = {
+    "arity": 4,
+    "flags": "write denyoom",
+    "keys": (1, 1, 1),
+    "group": "json",
+    "since": "8.0.0",
+    "syntax": "key path value",
+    "growth": Growth.AMPLIFYING,
+}
+
+
+@command("JSON.NUMINCRBY", version=3, summary="Increment the numbers at a path. Returns the new values.", **_ARITHMETIC)
 def json_numincrby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, operator.add)
 
 
-@command(
-    "JSON.NUMMULTBY",
-    arity=4,
-    flags="write denyoom",
-    keys=(1, 1, 1),
-    group="json",
-    since="8.0.0",
-    version=3,
-    syntax="key path value",
-    summary="Multiply the numbers at a path. Returns the new values.",
-    growth=Growth.AMPLIFYING,
-)
+@command("JSON.NUMMULTBY", version=3, summary="Multiply the numbers at a path. Returns the new values.", **_ARITHMETIC)
 def json_nummultby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, operator.mul)
 
 
 @command(
     "JSON.NUMPOWBY",
-    arity=4,
-    flags="write denyoom",
-    keys=(1, 1, 1),
-    group="json",
-    since="8.0.0",
     version=V8,
-    syntax="key path value",
     summary="Raise the numbers at a path to a power. Returns the new values.",
-    growth=Growth.AMPLIFYING,
+    **_ARITHMETIC,
 )
 def json_numpowby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, powers.power, powers.STEPS)

@@ -211,17 +211,22 @@ def _missing_key_reply(path: Path) -> Reply:
     return None
 
 
+_LENGTH: Final[dict[str, Any]] = {
+    "arity": -2,
+    "flags": "readonly",
+    "keys": (1, 1, 1),
+    "group": "json",
+    "since": "8.0.0",
+    "syntax": "key [path]",
+}
+
+
 @command(
     "JSON.STRLEN",
-    arity=-2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="json",
-    since="8.0.0",
     version=3,
-    syntax="key [path]",
     complexity="O(N) for N bytes",
     summary="Get the lengths of the strings at a path, in UTF-8 bytes.",
+    **_LENGTH,
 )
 def json_strlen(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(ctx, argv), WorkBudget()
@@ -232,17 +237,7 @@ def json_strlen(ctx: Context, argv: Argv) -> Reply:
     return _path_reply(path, [len(_utf8(value, work)) if type(value) is str else None for value in values])
 
 
-@command(
-    "JSON.ARRLEN",
-    arity=-2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="json",
-    since="8.0.0",
-    version=3,
-    syntax="key [path]",
-    summary="Get the lengths of the arrays at a path.",
-)
+@command("JSON.ARRLEN", version=3, summary="Get the lengths of the arrays at a path.", **_LENGTH)
 def json_arrlen(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(ctx, argv)
     values = _values(ctx, argv[1], path, WorkBudget())
@@ -251,17 +246,7 @@ def json_arrlen(ctx: Context, argv: Argv) -> Reply:
     return _path_reply(path, [len(value) if type(value) is list else None for value in values], "not an array")
 
 
-@command(
-    "JSON.OBJLEN",
-    arity=-2,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="json",
-    since="8.0.0",
-    version=3,
-    syntax="key [path]",
-    summary="Get the number of members in the objects at a path.",
-)
+@command("JSON.OBJLEN", version=3, summary="Get the number of members in the objects at a path.", **_LENGTH)
 def json_objlen(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(ctx, argv)
     values = _values(ctx, argv[1], path, WorkBudget())

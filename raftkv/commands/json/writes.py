@@ -246,30 +246,23 @@ def json_merge(ctx: Context, argv: Argv) -> Reply:
     return OK if targets else None
 
 
-@command(
-    "JSON.FORGET",
-    arity=-2,
-    flags="write",
-    keys=(1, 1, 1),
-    group="json",
-    since="8.0.0",
-    version=3,
-    syntax="key [path]",
-    complexity="O(N) for N values",
-    summary="Alias of JSON.DEL.",
-    events=emits(b"json.del"),
-)
+_DELETE: Final[dict[str, Any]] = {
+    "arity": -2,
+    "flags": "write",
+    "keys": (1, 1, 1),
+    "group": "json",
+    "since": "8.0.0",
+    "syntax": "key [path]",
+    "complexity": "O(N) for N values",
+}
+
+
+@command("JSON.FORGET", version=3, summary="Alias of JSON.DEL.", events=emits(b"json.del"), **_DELETE)
 @command(
     "JSON.DEL",
-    arity=-2,
-    flags="write",
-    keys=(1, 1, 1),
-    group="json",
-    since="8.0.0",
     version=3,
-    syntax="key [path]",
-    complexity="O(N) for N values",
     summary="Delete the values at a path, or the whole key for the root path. Returns the number deleted.",
+    **_DELETE,
 )
 def json_del(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(ctx, argv), WorkBudget()

@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, parse_float, parse_int, syntax_error
@@ -273,22 +273,27 @@ def zdiff(ctx: Context, argv: Argv) -> Reply:
     return _reply(ctx, argv, _difference)
 
 
+_COMBINE_AND_STORE: Final[dict[str, Any]] = {
+    "arity": -4,
+    "flags": "write denyoom movablekeys",
+    "keys": (1, 1, 1),
+    "group": "sorted-set",
+    "key_finder": stored_keys,
+    "key_flags": ("OW update", "RO access"),
+    "events": emits_or_deletes(),
+    "growth": Growth.AMPLIFYING,
+}
+
+
 @command(
     "ZUNIONSTORE",
-    arity=-4,
-    flags="write denyoom movablekeys",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="2.0.0",
-    key_finder=stored_keys,
     summary="Store the union of sorted sets, overwriting the destination. Returns its size.",
-    key_flags=("OW update", "RO access"),
-    events=emits_or_deletes(),
     script_cost=costs.by_all_keys(1000, 80),
-    growth=Growth.AMPLIFYING,
     new_options=_aggregate_count(2),
     syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     complexity="O(N) for N members in all inputs together",
+    **_COMBINE_AND_STORE,
 )
 def zunionstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv, _union)
@@ -296,20 +301,13 @@ def zunionstore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZINTERSTORE",
-    arity=-4,
-    flags="write denyoom movablekeys",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="2.0.0",
-    key_finder=stored_keys,
     summary="Store the intersection of sorted sets, overwriting the destination. Returns its size.",
-    key_flags=("OW update", "RO access"),
-    events=emits_or_deletes(),
     script_cost=costs.intersection(100),
-    growth=Growth.AMPLIFYING,
     new_options=_aggregate_count(2),
     syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     complexity="O(N K) for K inputs, the smallest of N members",
+    **_COMBINE_AND_STORE,
 )
 def zinterstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv, _intersection)
@@ -317,19 +315,12 @@ def zinterstore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZDIFFSTORE",
-    arity=-4,
-    flags="write denyoom movablekeys",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="6.2.0",
-    key_finder=stored_keys,
     summary="Store the difference of sorted sets, overwriting the destination. Returns its size.",
-    key_flags=("OW update", "RO access"),
-    events=emits_or_deletes(),
     script_cost=costs.difference(80),
-    growth=Growth.AMPLIFYING,
     syntax="destination numkeys key [key ...]",
     complexity="O(N) for N members in all inputs together",
+    **_COMBINE_AND_STORE,
 )
 def zdiffstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv, _difference)

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from operator import itemgetter
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import format_float, parse_float, parse_int, parse_mpop, syntax_error, wrong_arity
@@ -279,36 +279,25 @@ def _rank(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
     return [rank, zset.score(argv[2])] if with_score else rank
 
 
-@command(
-    "ZRANK",
-    arity=-3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    group="sorted-set",
-    since="2.0.0",
-    summary="Get the rank of a member, lowest score first, or nil if it does not exist.",
-    script_cost=costs.fixed(100, per_arg=100),
-    new_options=_WITHSCORE,
-    syntax="key member [WITHSCORE]",
-    complexity="O(log N) for N members",
-)
+_RANK: Final[dict[str, Any]] = {
+    "arity": -3,
+    "flags": "readonly fast",
+    "keys": (1, 1, 1),
+    "group": "sorted-set",
+    "since": "2.0.0",
+    "script_cost": costs.fixed(100, per_arg=100),
+    "new_options": _WITHSCORE,
+    "syntax": "key member [WITHSCORE]",
+    "complexity": "O(log N) for N members",
+}
+
+
+@command("ZRANK", summary="Get the rank of a member, lowest score first, or nil if it does not exist.", **_RANK)
 def zrank(ctx: Context, argv: Argv) -> Reply:
     return _rank(ctx, argv, reverse=False)
 
 
-@command(
-    "ZREVRANK",
-    arity=-3,
-    flags="readonly fast",
-    keys=(1, 1, 1),
-    group="sorted-set",
-    since="2.0.0",
-    summary="Get the rank of a member, highest score first, or nil if it does not exist.",
-    script_cost=costs.fixed(100, per_arg=100),
-    new_options=_WITHSCORE,
-    syntax="key member [WITHSCORE]",
-    complexity="O(log N) for N members",
-)
+@command("ZREVRANK", summary="Get the rank of a member, highest score first, or nil if it does not exist.", **_RANK)
 def zrevrank(ctx: Context, argv: Argv) -> Reply:
     return _rank(ctx, argv, reverse=True)
 
@@ -375,36 +364,25 @@ def _pop(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
     return Pairs(popped) if counted else list(popped[0])
 
 
-@command(
-    "ZPOPMIN",
-    arity=-2,
-    flags="write fast",
-    keys=(1, 1, 1),
-    group="sorted-set",
-    since="5.0.0",
-    summary="Remove and return the member with the lowest score, or count such members.",
-    key_flags="RW access delete",
-    script_cost=costs.fixed(400, per_item=200),
-    syntax="key [count]",
-    complexity="O(log N + M) for M of N members taken",
-)
+_POP: Final[dict[str, Any]] = {
+    "arity": -2,
+    "flags": "write fast",
+    "keys": (1, 1, 1),
+    "group": "sorted-set",
+    "since": "5.0.0",
+    "key_flags": "RW access delete",
+    "script_cost": costs.fixed(400, per_item=200),
+    "syntax": "key [count]",
+    "complexity": "O(log N + M) for M of N members taken",
+}
+
+
+@command("ZPOPMIN", summary="Remove and return the member with the lowest score, or count such members.", **_POP)
 def zpopmin(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, lowest=True)
 
 
-@command(
-    "ZPOPMAX",
-    arity=-2,
-    flags="write fast",
-    keys=(1, 1, 1),
-    group="sorted-set",
-    since="5.0.0",
-    summary="Remove and return the member with the highest score, or count such members.",
-    key_flags="RW access delete",
-    script_cost=costs.fixed(400, per_item=200),
-    syntax="key [count]",
-    complexity="O(log N + M) for M of N members taken",
-)
+@command("ZPOPMAX", summary="Remove and return the member with the highest score, or count such members.", **_POP)
 def zpopmax(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, lowest=False)
 

@@ -8,7 +8,7 @@ Source: https://redis.io/docs/latest/commands/zrange/, version 7.0.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
@@ -133,17 +133,22 @@ def _range(ctx: Context, argv: Argv, query: Query) -> Reply:
 
 
 # -------------------------------------------------------------------- read
+_READ_RANGE: Final[dict[str, Any]] = {
+    "arity": -4,
+    "flags": "readonly",
+    "keys": (1, 1, 1),
+    "group": "sorted-set",
+    "script_cost": costs.fixed(1500, per_item=10),
+    "complexity": "O(log N + M) for M of N members returned",
+}
+
+
 @command(
     "ZRANGE",
-    arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="1.2.0",
     summary="Get a range of members by rank, by score or lexicographically.",
-    script_cost=costs.fixed(1500, per_item=10),
     syntax="key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
-    complexity="O(log N + M) for M of N members returned",
+    **_READ_RANGE,
 )
 def zrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, Query())
@@ -151,15 +156,10 @@ def zrange(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREVRANGE",
-    arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="1.2.0",
     summary="Get a range of members by rank, highest score first.",
-    script_cost=costs.fixed(1500, per_item=10),
     syntax="key start stop [WITHSCORES]",
-    complexity="O(log N + M) for M of N members returned",
+    **_READ_RANGE,
 )
 def zrevrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, Query("rank", True))
@@ -167,15 +167,10 @@ def zrevrange(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZRANGEBYSCORE",
-    arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="1.0.5",
     summary="Get the members within a score range, lowest score first.",
-    script_cost=costs.fixed(1500, per_item=10),
     syntax="key min max [WITHSCORES] [LIMIT offset count]",
-    complexity="O(log N + M) for M of N members returned",
+    **_READ_RANGE,
 )
 def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, Query("score", False))
@@ -183,15 +178,10 @@ def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREVRANGEBYSCORE",
-    arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="2.2.0",
     summary="Get the members within a score range, highest score first.",
-    script_cost=costs.fixed(1500, per_item=10),
     syntax="key max min [WITHSCORES] [LIMIT offset count]",
-    complexity="O(log N + M) for M of N members returned",
+    **_READ_RANGE,
 )
 def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, Query("score", True))
@@ -199,15 +189,10 @@ def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZRANGEBYLEX",
-    arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="2.8.9",
     summary="Get the members within a lexicographic range. All scores must be equal.",
-    script_cost=costs.fixed(1500, per_item=10),
     syntax="key min max [LIMIT offset count]",
-    complexity="O(log N + M) for M of N members returned",
+    **_READ_RANGE,
 )
 def zrangebylex(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, Query("lex", False))
@@ -215,15 +200,10 @@ def zrangebylex(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREVRANGEBYLEX",
-    arity=-4,
-    flags="readonly",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="2.8.9",
     summary="Get the members within a lexicographic range, in reverse order. All scores must be equal.",
-    script_cost=costs.fixed(1500, per_item=10),
     syntax="key max min [LIMIT offset count]",
-    complexity="O(log N + M) for M of N members returned",
+    **_READ_RANGE,
 )
 def zrevrangebylex(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, Query("lex", True))
@@ -268,18 +248,23 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     return removed
 
 
+_REMOVE_RANGE: Final[dict[str, Any]] = {
+    "arity": 4,
+    "flags": "write",
+    "keys": (1, 1, 1),
+    "group": "sorted-set",
+    "key_flags": "RW delete",
+    "script_cost": costs.by_size_change(1200, 40),
+    "complexity": "O(log N + M) for M of N members removed",
+}
+
+
 @command(
     "ZREMRANGEBYRANK",
-    arity=4,
-    flags="write",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="2.0.0",
     summary="Remove the members within a rank range. Returns the number removed.",
-    key_flags="RW delete",
-    script_cost=costs.by_size_change(1200, 40),
     syntax="key start stop",
-    complexity="O(log N + M) for M of N members removed",
+    **_REMOVE_RANGE,
 )
 def zremrangebyrank(ctx: Context, argv: Argv) -> Reply:
     return _remove(ctx, argv[1], RankRange(parse_int(argv[2]), parse_int(argv[3])))
@@ -287,16 +272,10 @@ def zremrangebyrank(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREMRANGEBYSCORE",
-    arity=4,
-    flags="write",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="1.2.0",
     summary="Remove the members within a score range. Returns the number removed.",
-    key_flags="RW delete",
-    script_cost=costs.by_size_change(1200, 40),
     syntax="key min max",
-    complexity="O(log N + M) for M of N members removed",
+    **_REMOVE_RANGE,
 )
 def zremrangebyscore(ctx: Context, argv: Argv) -> Reply:
     return _remove(ctx, argv[1], parse_score_range(argv[2], argv[3]))
@@ -304,16 +283,10 @@ def zremrangebyscore(ctx: Context, argv: Argv) -> Reply:
 
 @command(
     "ZREMRANGEBYLEX",
-    arity=4,
-    flags="write",
-    keys=(1, 1, 1),
-    group="sorted-set",
     since="2.8.9",
     summary="Remove the members within a lexicographic range, where all scores are equal. Returns the number removed.",
-    key_flags="RW delete",
-    script_cost=costs.by_size_change(1200, 40),
     syntax="key min max",
-    complexity="O(log N + M) for M of N members removed",
+    **_REMOVE_RANGE,
 )
 def zremrangebylex(ctx: Context, argv: Argv) -> Reply:
     return _remove(ctx, argv[1], parse_lex_range(argv[2], argv[3]))
