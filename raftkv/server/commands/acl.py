@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 from raftkv.access.permissions import rights_of
@@ -25,15 +26,14 @@ from raftkv.util.secret_files import fingerprint
 
 _OPEN = "noscript loading stale"
 _ADMIN = "admin noscript loading stale"
+_acl_command = partial(command, group="server", scope="server")
 
 
-@command(
+@_acl_command(
     "ACL WHOAMI",
     arity=2,
     flags=_OPEN,
-    group="server",
     since="6.0.0",
-    scope="server",
     summary="Return the user of this connection.",
 )
 def acl_whoami(context: ServerContext, _argv: Argv) -> Reply:
@@ -48,13 +48,11 @@ def _by_category() -> dict[str, list[Command]]:
     return found
 
 
-@command(
+@_acl_command(
     "ACL CAT",
     arity=-2,
     flags=_OPEN,
-    group="server",
     since="6.0.0",
-    scope="server",
     syntax="[category]",
     summary="List the ACL categories, or the commands in a category.",
     complexity="O(N) with N the number of commands",
@@ -69,13 +67,11 @@ def acl_cat(_context: ServerContext, argv: Argv) -> Reply:
     return [command.wire_name.encode() for command in found[asked] if not is_container(command)]
 
 
-@command(
+@_acl_command(
     "ACL GENPASS",
     arity=-2,
     flags=_OPEN,
-    group="server",
     since="6.0.0",
-    scope="server",
     syntax="[bits]",
     summary="Generate a random password of the given number of bits (default 256).",
 )
@@ -99,13 +95,11 @@ def _name(word: bytes) -> str:
     return word.decode("utf-8", "surrogateescape")
 
 
-@command(
+@_acl_command(
     "ACL LIST",
     arity=2,
     flags=_ADMIN,
-    group="server",
     since="6.0.0",
-    scope="server",
     summary="List the users as ACL rules. requirepass is not included.",
     complexity="O(N) with N the number of users",
 )
@@ -113,13 +107,11 @@ def acl_list(context: ServerContext, _argv: Argv) -> Reply:
     return [format_user(name, user) for name, user in _effective_users(context).items()]
 
 
-@command(
+@_acl_command(
     "ACL USERS",
     arity=2,
     flags=_ADMIN,
-    group="server",
     since="6.0.0",
-    scope="server",
     summary="List the user names.",
     complexity="O(N) with N the number of users",
 )
@@ -127,13 +119,11 @@ def acl_users(context: ServerContext, _argv: Argv) -> Reply:
     return [name.encode() for name in _effective_users(context)]
 
 
-@command(
+@_acl_command(
     "ACL GETUSER",
     arity=3,
     flags=_ADMIN,
-    group="server",
     since="6.0.0",
-    scope="server",
     syntax="username",
     summary="Return a user's flags, password hashes and permissions.",
 )
@@ -146,13 +136,11 @@ def acl_getuser(context: ServerContext, argv: Argv) -> Reply:
     return {b"flags": SetReply(user_flags(user)), b"passwords": list(user.passwords), **first, b"selectors": others}
 
 
-@command(
+@_acl_command(
     "ACL DRYRUN",
     arity=-4,
     flags=_ADMIN,
-    group="server",
     since="7.0.0",
-    scope="server",
     syntax="username command [arg [arg ...]]",
     summary="Check whether a user may run a command, without running it.",
 )
@@ -180,13 +168,11 @@ async def _change(context: ServerContext, edit: Edit) -> None:
         client.acl_change_pending = False
 
 
-@command(
+@_acl_command(
     "ACL SETUSER",
     arity=-3,
     flags=_ADMIN,
-    group="server",
     since="6.0.0",
-    scope="server",
     syntax="username [rule [rule ...]]",
     summary="Create or modify a user on all nodes.",
 )
@@ -199,13 +185,11 @@ async def acl_setuser(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_acl_command(
     "ACL DELUSER",
     arity=-3,
     flags=_ADMIN,
-    group="server",
     since="6.0.0",
-    scope="server",
     syntax="username [username ...]",
     summary="Delete users on all nodes and close their connections. Returns the number deleted.",
 )
@@ -230,13 +214,11 @@ def _file(context: ServerContext) -> Path:
     return file
 
 
-@command(
+@_acl_command(
     "ACL LOAD",
     arity=2,
     flags=_ADMIN,
-    group="server",
     since="6.0.0",
-    scope="server",
     summary="Replace the users on all nodes with those in this node's aclfile.",
     complexity="O(N) with N the number of users",
 )
@@ -251,13 +233,11 @@ async def acl_load(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_acl_command(
     "ACL SAVE",
     arity=2,
     flags=_ADMIN,
-    group="server",
     since="6.0.0",
-    scope="server",
     summary="Write the users to this node's aclfile.",
     complexity="O(N) with N the number of users",
 )
@@ -267,13 +247,11 @@ async def acl_save(context: ServerContext, _argv: Argv) -> Reply:
 
 
 # ---------------------------------------------------------------- ACL LOG and audit log
-@command(
+@_acl_command(
     "ACL LOG",
     arity=-2,
     flags=_ADMIN,
-    group="server",
     since="6.0.0",
-    scope="server",
     syntax="[count | RESET]",
     summary="List this node's recent ACL denials, newest first.",
     complexity="O(N) with N the number of entries",

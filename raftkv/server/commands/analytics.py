@@ -5,6 +5,7 @@ from the kvlite key-value store.
 from __future__ import annotations
 
 from collections import defaultdict
+from functools import partial
 from itertools import chain
 from math import inf
 from typing import Any, Final
@@ -18,12 +19,17 @@ from raftkv.protocol.replies import Reply
 from raftkv.server.analytics import RANKED_MAX, AnalyticsQuery, Estimate, Ranking, Report, Usage, suggest_ttl
 from raftkv.server.context import ServerContext
 
-_FLAGS: Final = "readonly noscript stale no_multi"
-_SINCE: Final = "raftkv 0.1.0"
-_COMPLEXITY: Final = "O(N) with N the number of members"
 _HOTKEYS_DEFAULT: Final = 10
 _REDIS_SUBCOMMANDS: Final = (b"START", b"STOP", b"GET", b"RESET", b"HELP")
 """The subcommands of Redis' own HOTKEYS, which is a different command."""
+_analytics_command = partial(
+    command,
+    flags="readonly noscript stale no_multi",
+    group="server",
+    since="raftkv 0.1.0",
+    scope="server",
+    complexity="O(N) with N the number of members",
+)
 
 
 async def _query_members(
@@ -67,17 +73,12 @@ def _window_s(reports: dict[str, Report]) -> int:
     return round(max(report.window_s for report in reports.values()))
 
 
-@command(
+@_analytics_command(
     "ANALYZE",
     arity=2,
-    flags=_FLAGS,
     keys=(1, 1, 1),
-    group="server",
-    since=_SINCE,
-    scope="server",
     syntax="key",
     summary="Report how often and when a key was read and written, across all nodes.",
-    complexity=_COMPLEXITY,
 )
 async def analyze(context: ServerContext, argv: Argv) -> Reply:
     usage, coverage = await _usage(context, argv[1])
@@ -91,17 +92,12 @@ async def analyze(context: ServerContext, argv: Argv) -> Reply:
     }
 
 
-@command(
+@_analytics_command(
     "SUGGEST-TTL",
     arity=2,
-    flags=_FLAGS,
     keys=(1, 1, 1),
-    group="server",
-    since=_SINCE,
-    scope="server",
     syntax="key",
     summary="Suggest a TTL for a key from its access pattern, with the reason. Does not modify the key.",
-    complexity=_COMPLEXITY,
 )
 async def suggest(context: ServerContext, argv: Argv) -> Reply:
     usage, coverage = await _usage(context, argv[1])
@@ -129,17 +125,12 @@ def _merge_hotkeys(argv: Argv, replies: list[Any]) -> Reply:
     return merged | {b"keys": ranked[: int(argv[1]) if argv[1:] else _HOTKEYS_DEFAULT]}
 
 
-@command(
+@_analytics_command(
     "HOTKEYS",
     arity=-1,
-    flags=_FLAGS,
     reads_any_key=always,
-    group="server",
-    since=_SINCE,
-    scope="server",
     syntax="[count] [LOCAL]",
     summary="List this database's most accessed keys in the last five minutes, across all nodes or on this one.",
-    complexity=_COMPLEXITY,
     routing=Routing(Route.REPORT, _merge_hotkeys, is_local=has_option(b"LOCAL", -1)),
 )
 async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
@@ -164,16 +155,11 @@ def _merge_anomalies(_argv: Argv, replies: list[Any]) -> Reply:
     return merged | {b"anomalies": sorted(merged[b"anomalies"], key=lambda item: -item[b"deviations"])}
 
 
-@command(
+@_analytics_command(
     "ANOMALIES",
     arity=1,
-    flags=_FLAGS,
     reads_any_key=always,
-    group="server",
-    since=_SINCE,
-    scope="server",
     summary="List key bursts, traffic spikes and traffic drops in this database during the last minute, per node.",
-    complexity=_COMPLEXITY,
     routing=Routing(Route.REPORT, _merge_anomalies),
 )
 async def anomalies(context: ServerContext, _argv: Argv) -> Reply:

@@ -15,6 +15,7 @@ from raftkv.server.context import Node, ServerContext
 from raftkv.versions import AUTOPILOT
 
 _SINCE = "raftkv 0.2.0"
+_autopilot_command = partial(command, group="raft", since=_SINCE, scope="server")
 
 
 def _require_version(node: Node) -> None:
@@ -26,13 +27,10 @@ def _require_version(node: Node) -> None:
         )
 
 
-@command(
+@_autopilot_command(
     "RAFT.AUTOPILOT MEMBERS",
     arity=-3,
     flags="admin noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="node=host:port [node=host:port ...]",
     summary="Turn autopilot on with these desired voters and their peer addresses. The leader then adds, promotes, "
     "readmits and removes members until they match.",
@@ -45,26 +43,20 @@ async def autopilot_members(context: ServerContext, argv: Argv) -> Reply:
     return await commit_change(context, SetDesired(tuple(members.items())))
 
 
-@command(
+@_autopilot_command(
     "RAFT.AUTOPILOT OFF",
     arity=2,
     flags="admin noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     summary="Turn autopilot off, and keep the current members.",
 )
 async def autopilot_off(context: ServerContext, _argv: Argv) -> Reply:
     return await commit_change(context, SetDesired(()))
 
 
-@command(
+@_autopilot_command(
     "RAFT.AUTOPILOT RESTART",
     arity=3,
     flags="admin noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="member",
     summary="Grant a member the permit to restart, also while autopilot is off. Replies TRYAGAIN while another member "
     "holds it, or if the other voters would have no quorum.",
@@ -76,13 +68,10 @@ async def autopilot_restart(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_autopilot_command(
     "RAFT.AUTOPILOT STATUS",
     arity=2,
     flags="loading stale",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     summary="Return the desired members, whether the voters match them, and the holder of the restart permit. Only the "
     "leader knows what the next change waits for.",
     complexity="O(N) with N the number of members",

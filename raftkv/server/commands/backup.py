@@ -6,6 +6,7 @@ The data is a snapshot file, byte for byte, including its original checksums.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from raftkv import __version__
@@ -28,17 +29,14 @@ _ATTEMPTS: Final = 3
 """The number of attempts to get a snapshot that is recent enough. One may be spent on an older snapshot that is still
 being written, and one on a snapshot that fails to start.
 """
+_backup_command = partial(command, flags="admin noscript no_multi", group="raft", since=_SINCE, scope="server")
 
 declare_help("RAFT.BACKUP", "raft", _SINCE)
 
 
-@command(
+@_backup_command(
     "RAFT.BACKUP BEGIN",
     arity=-2,
-    flags="admin noscript no_multi",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="[STALE] [EVENTUAL] [SHARD]",
     summary="Open a snapshot of this node for reading. It covers every write acknowledged so far; STALE uses the latest existing "
     "snapshot and needs no leader. Returns the id, log position and size. EVENTUAL appends a new snapshot of the "
@@ -139,13 +137,9 @@ async def _take_snapshot(node: Node) -> None:
         written.cancel()
 
 
-@command(
+@_backup_command(
     "RAFT.BACKUP READ",
     arity=5,
-    flags="admin noscript no_multi",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="id offset length",
     summary="Read bytes of the snapshot. Returns fewer than length at the end, and at most the piece size that BEGIN returned.",
     complexity="O(N) with N the length",
@@ -155,13 +149,9 @@ async def backup_read(context: ServerContext, argv: Argv) -> Reply:
     return await context.node.backups.read(number, offset, length)
 
 
-@command(
+@_backup_command(
     "RAFT.BACKUP END",
     arity=3,
-    flags="admin noscript no_multi",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="id",
     summary="Release the snapshot. A snapshot that is not read for a minute is released automatically.",
 )
@@ -170,13 +160,9 @@ def backup_end(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_backup_command(
     "RAFT.BACKUP HOLD",
     arity=3,
-    flags="admin noscript no_multi",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="milliseconds",
     summary="On a shard's leader, start no move of slots for this long, or until the connection closes. Waits for an open "
     "move, and returns the shard's ranges as first slot, last slot and epoch.",
@@ -198,13 +184,9 @@ async def backup_hold(context: ServerContext, argv: Argv) -> Reply:
     return [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == state.number]
 
 
-@command(
+@_backup_command(
     "RAFT.BACKUP PAUSE",
     arity=3,
-    flags="admin noscript no_multi",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="milliseconds",
     summary="On a shard's leader, wait until no transaction across slots is prepared, and hold back new ones for this long, "
     "or until BEGIN has started a snapshot or the connection closes. Returns the number of transactions across shards "

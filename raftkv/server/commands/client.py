@@ -30,29 +30,26 @@ _TYPES: Final[dict[bytes, ClientType]] = {
     b"SLAVE": "replica",
     b"PUBSUB": "pubsub",
 }
+_client_command = partial(command, group="connection", scope="server")
 
 
 # ---------------------------------------------------------------- the calling connection
-@command(
+@_client_command(
     "CLIENT ID",
     arity=2,
     flags=_OWN,
-    group="connection",
     since="5.0.0",
-    scope="server",
     summary="Return the id of this connection.",
 )
 def client_id(context: ServerContext, _argv: Argv) -> Reply:
     return context.client.id
 
 
-@command(
+@_client_command(
     "CLIENT INFO",
     arity=2,
     flags=_OWN,
-    group="connection",
     since="6.2.0",
-    scope="server",
     summary="Return the CLIENT LIST line for this connection.",
 )
 def client_info(context: ServerContext, _argv: Argv) -> Reply:
@@ -61,13 +58,11 @@ def client_info(context: ServerContext, _argv: Argv) -> Reply:
     return text(line.removesuffix(f" read={LINEARIZABLE}") + "\n")
 
 
-@command(
+@_client_command(
     "CLIENT SETNAME",
     arity=3,
     flags=_OWN,
-    group="connection",
     since="2.6.9",
-    scope="server",
     syntax="connection-name",
     summary="Set the name of this connection.",
 )
@@ -76,26 +71,22 @@ def client_setname(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_client_command(
     "CLIENT GETNAME",
     arity=2,
     flags=_OWN,
-    group="connection",
     since="2.6.9",
-    scope="server",
     summary="Return the name of this connection, or nil if it has none.",
 )
 def client_getname(context: ServerContext, _argv: Argv) -> Reply:
     return context.client.name.encode() or None
 
 
-@command(
+@_client_command(
     "CLIENT SETINFO",
     arity=4,
     flags=_OWN,
-    group="connection",
     since="7.2.0",
-    scope="server",
     syntax="<LIB-NAME libname | LIB-VER libver>",
     summary="Set the client library name or version of this connection.",
 )
@@ -110,13 +101,11 @@ def client_setinfo(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_client_command(
     "CLIENT REPLY",
     arity=3,
     flags=_OWN,
-    group="connection",
     since="3.2.0",
-    scope="server",
     syntax="<ON | OFF | SKIP>",
     summary="Turn replies on or off for this connection, or skip the next reply.",
 )
@@ -135,13 +124,11 @@ def client_reply(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_client_command(
     "CLIENT NO-EVICT",
     arity=3,
     flags=_ADMIN,
-    group="connection",
     since="7.0.0",
-    scope="server",
     syntax="<ON | OFF>",
     summary="Exempt this connection from client eviction. Has no effect, because raftkv never evicts clients.",
 )
@@ -150,13 +137,11 @@ def client_no_evict(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_client_command(
     "CLIENT NO-TOUCH",
     arity=3,
     flags=_OWN,
-    group="connection",
     since="7.2.0",
-    scope="server",
     syntax="<ON | OFF>",
     summary="Do not count reads as key accesses. Accepted, but has no effect.",
 )
@@ -179,13 +164,11 @@ def _type_of(client: Client) -> ClientType:
     return "pubsub" if any(client.subscriptions or ()) else "normal"
 
 
-@command(
+@_client_command(
     "CLIENT LIST",
     arity=-2,
     flags=_ADMIN,
-    group="connection",
     since="2.4.0",
-    scope="server",
     syntax="[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id [client-id ...]]",
     summary="List the connections to this node, one per line.",
     complexity="O(N) with N the number of connections",
@@ -242,13 +225,11 @@ def _kill(context: ServerContext, victim: Client) -> None:
         victim.close()
 
 
-@command(
+@_client_command(
     "CLIENT KILL",
     arity=-3,
     flags=_ADMIN,
-    group="connection",
     since="2.4.0",
-    scope="server",
     syntax="<ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] [SKIPME <YES | NO>] "
     "[MAXAGE seconds]>",
     summary="Close connections to this node.",
@@ -280,13 +261,11 @@ def client_kill(context: ServerContext, argv: Argv) -> Reply:
     return len(victims)
 
 
-@command(
+@_client_command(
     "CLIENT UNBLOCK",
     arity=-3,
     flags=_ADMIN,
-    group="connection",
     since="5.0.0",
-    scope="server",
     syntax="client-id [TIMEOUT | ERROR]",
     complexity="O(log N) with N the number of connections",
     summary="Unblock a blocked client of this node, as if it had timed out or with an error. Returns 1 if it was blocked.",
@@ -301,13 +280,11 @@ def client_unblock(context: ServerContext, argv: Argv) -> Reply | Awaitable[Repl
     return completed(partial(context.node.blocked_clients.unblock, client.id, error=how == b"ERROR"))
 
 
-@command(
+@_client_command(
     "CLIENT PAUSE",
     arity=-3,
     flags=_ADMIN,
-    group="connection",
     since="3.0.0",
-    scope="server",
     syntax="timeout [WRITE | ALL]",
     summary="Suspend client commands for the given number of milliseconds.",
 )
@@ -325,13 +302,11 @@ def client_pause(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_client_command(
     "CLIENT UNPAUSE",
     arity=2,
     flags=_ADMIN,
-    group="connection",
     since="6.2.0",
-    scope="server",
     summary="Resume the clients suspended by CLIENT PAUSE.",
 )
 def client_unpause(context: ServerContext, _argv: Argv) -> Reply:

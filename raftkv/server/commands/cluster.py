@@ -5,6 +5,8 @@ Formats: https://redis.io/docs/latest/commands/cluster-nodes/, cluster-slots, cl
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import THIS_SHARD
@@ -17,6 +19,8 @@ from raftkv.server.commands.topology import Member, advertised, cluster_name
 from raftkv.server.context import ServerContext
 from raftkv.store.slots import SLOTS, key_slot
 
+_cluster_command = partial(command, group="cluster", scope="server")
+
 
 def _topology(context: ServerContext) -> list[Member]:
     """Return the members, and mark the client as cluster-aware: a client that fetches the slot map
@@ -26,13 +30,11 @@ def _topology(context: ServerContext) -> list[Member]:
     return advertised(context.node)
 
 
-@command(
+@_cluster_command(
     "CLUSTER INFO",
     arity=2,
     flags="stale",
-    group="cluster",
     since="3.0.0",
-    scope="server",
     summary="Return the cluster state, which is ok while this node can serve and knows a leader.",
 )
 def cluster_info(context: ServerContext, _argv: Argv) -> Reply:
@@ -79,13 +81,11 @@ def _nodes_line(member: Member, context: ServerContext, master: str) -> str:
     )
 
 
-@command(
+@_cluster_command(
     "CLUSTER NODES",
     arity=2,
     flags="stale",
-    group="cluster",
     since="3.0.0",
-    scope="server",
     summary="List the members, one per line: id, address, role and slots.",
     complexity="O(N) with N the number of members",
 )
@@ -103,13 +103,11 @@ def _replicas_of(owner: Member, found: list[Member]) -> list[Member]:
     return [member for member in _followers_of(owner, found) if member.reachable and member.voter]
 
 
-@command(
+@_cluster_command(
     "CLUSTER SLOTS",
     arity=2,
     flags="stale",
-    group="cluster",
     since="3.0.0",
-    scope="server",
     summary="List the slot ranges, each with the members that serve it, master first.",
     complexity="O(N) with N the number of members",
 )
@@ -140,13 +138,11 @@ def _shard_node(member: Member) -> Reply:
     }
 
 
-@command(
+@_cluster_command(
     "CLUSTER SHARDS",
     arity=2,
     flags="stale",
-    group="cluster",
     since="7.0.0",
-    scope="server",
     summary="List the shards, each with its slot ranges and members.",
     complexity="O(N) with N the number of members",
 )
@@ -162,26 +158,22 @@ def cluster_shards(context: ServerContext, _argv: Argv) -> Reply:
     ]
 
 
-@command(
+@_cluster_command(
     "CLUSTER MYID",
     arity=2,
     flags="stale",
-    group="cluster",
     since="3.0.0",
-    scope="server",
     summary="Return this node's 40-digit hex id, as shown in CLUSTER NODES.",
 )
 def cluster_myid(context: ServerContext, _argv: Argv) -> Reply:
     return cluster_name(context.node.replicator.status().node_id).encode()
 
 
-@command(
+@_cluster_command(
     "CLUSTER MYSHARDID",
     arity=2,
     flags="stale",
-    group="cluster",
     since="7.2.0",
-    scope="server",
     summary="Return the 40-digit hex id of this node's shard.",
 )
 def cluster_myshardid(context: ServerContext, _argv: Argv) -> Reply:
@@ -201,26 +193,22 @@ def _replicas(context: ServerContext, argv: Argv) -> Reply:
 
 
 for _name, _since in (("REPLICAS", "5.0.0"), ("SLAVES", "3.0.0")):
-    command(
+    _cluster_command(
         f"CLUSTER {_name}",
         arity=3,
         flags="admin stale",
-        group="cluster",
         since=_since,
-        scope="server",
         syntax="node-id",
         summary="Return the CLUSTER NODES lines for the replicas of a master.",
         complexity="O(N) with N the number of members",
     )(_replicas)
 
 
-@command(
+@_cluster_command(
     "CLUSTER LINKS",
     arity=2,
     flags="stale",
-    group="cluster",
     since="7.0.0",
-    scope="server",
     summary="List the Redis Cluster bus links. Always empty; RAFT.NODES shows the links between members.",
 )
 def cluster_links(_context: ServerContext, _argv: Argv) -> Reply:
@@ -228,13 +216,11 @@ def cluster_links(_context: ServerContext, _argv: Argv) -> Reply:
 
 
 # ---------------------------------------------------------------- keys and slots
-@command(
+@_cluster_command(
     "CLUSTER KEYSLOT",
     arity=3,
     flags="stale",
-    group="cluster",
     since="3.0.0",
-    scope="server",
     syntax="key",
     summary="Return the hash slot of a key.",
     complexity="O(N) with N the length of the key",
@@ -280,14 +266,12 @@ def cluster_getkeysinslot(context: Context, argv: Argv) -> Reply:
 
 
 # ---------------------------------------------------------------- connection state
-@command(
+@_cluster_command(
     "READONLY",
     arity=1,
     flags="loading stale fast",
     acl_categories="connection",
-    group="cluster",
     since="3.0.0",
-    scope="server",
     summary="Let replicas serve this connection's reads. In raftkv, reads are linearizable on every member regardless.",
 )
 def readonly(context: ServerContext, _argv: Argv) -> Reply:
@@ -295,14 +279,12 @@ def readonly(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_cluster_command(
     "READWRITE",
     arity=1,
     flags="loading stale fast",
     acl_categories="connection",
-    group="cluster",
     since="3.0.0",
-    scope="server",
     summary="Undo READONLY.",
 )
 def readwrite(context: ServerContext, _argv: Argv) -> Reply:
@@ -310,14 +292,12 @@ def readwrite(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_cluster_command(
     "ASKING",
     arity=1,
     flags="fast",
     acl_categories="connection",
-    group="cluster",
     since="3.0.0",
-    scope="server",
     summary="Announce a command that was redirected with ASK. Has no effect, because raftkv never replies ASK.",
 )
 def asking(context: ServerContext, _argv: Argv) -> Reply:

@@ -8,6 +8,7 @@ node stops; the settings file and environment are not modified. Memory settings 
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, command
@@ -24,16 +25,13 @@ from raftkv.server.commands.memory_settings import (
 )
 from raftkv.server.context import ServerContext
 
-_FLAGS = "admin noscript loading stale"
+_config_command = partial(command, flags="admin noscript loading stale", group="server", scope="server")
 
 
-@command(
+@_config_command(
     "CONFIG GET",
     arity=-3,
-    flags=_FLAGS,
-    group="server",
     since="2.0.0",
-    scope="server",
     syntax="parameter [parameter ...]",
     summary="Return the settings whose names match any of the patterns. Secrets are shown as empty.",
     complexity="O(N) with N the number of settings times that of patterns",
@@ -67,13 +65,10 @@ def _is_noop_on_immutable(settings: Settings, name: str, value: str) -> bool:
     return shown == value
 
 
-@command(
+@_config_command(
     "CONFIG SET",
     arity=-4,
-    flags=_FLAGS,
-    group="server",
     since="2.0.0",
-    scope="server",
     syntax="parameter value [parameter value ...]",
     summary="Change this node's settings until it stops. Memory settings change on all nodes and persist.",
     complexity="O(N) with N the number of settings given",
@@ -105,13 +100,10 @@ async def _set_for_all(context: ServerContext, shared: dict[str, str], own: list
     return OK
 
 
-@command(
+@_config_command(
     "CONFIG RESETSTAT",
     arity=2,
-    flags=_FLAGS,
-    group="server",
     since="2.0.0",
-    scope="server",
     summary="Reset the counters that INFO shows.",
 )
 def config_resetstat(context: ServerContext, _argv: Argv) -> Reply:
@@ -120,13 +112,10 @@ def config_resetstat(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_config_command(
     "CONFIG REWRITE",
     arity=2,
-    flags=_FLAGS,
-    group="server",
     since="2.8.0",
-    scope="server",
     summary="Not supported: a node never writes its configuration file.",
 )
 def config_rewrite(_context: ServerContext, _argv: Argv) -> Reply:

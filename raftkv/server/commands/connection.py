@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from raftkv import __version__
@@ -37,15 +38,14 @@ _HELLO_NOAUTH = (
     "HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> "
     "option can be used to authenticate the client and select the RESP protocol version at the same time"
 )
+_connection_command = partial(command, group="connection", scope="server")
 
 
-@command(
+@_connection_command(
     "PING",
     arity=-1,
     flags="fast",
-    group="connection",
     since="1.0.0",
-    scope="server",
     syntax="[message]",
     summary="Return PONG, or the message.",
 )
@@ -57,13 +57,11 @@ def ping(context: ServerContext, argv: Argv) -> Reply:
     return argv[1] if len(argv) == 2 else "PONG"
 
 
-@command(
+@_connection_command(
     "ECHO",
     arity=2,
     flags="loading stale fast",
-    group="connection",
     since="1.0.0",
-    scope="server",
     syntax="message",
     summary="Return the message.",
 )
@@ -71,13 +69,11 @@ def echo(_context: ServerContext, argv: Argv) -> Reply:
     return argv[1]
 
 
-@command(
+@_connection_command(
     "QUIT",
     arity=-1,
     flags=_NO_AUTH,
-    group="connection",
     since="1.0.0",
-    scope="server",
     summary="Close the connection once its replies are sent.",
 )
 def quit_(context: ServerContext, _argv: Argv) -> Reply:
@@ -85,13 +81,11 @@ def quit_(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_connection_command(
     "SELECT",
     arity=2,
     flags="loading stale fast",
-    group="connection",
     since="1.0.0",
-    scope="server",
     syntax="index|name|branch:name",
     summary="Select the database for this connection.",
 )
@@ -161,13 +155,11 @@ async def _select_branch(context: ServerContext, name: bytes) -> Reply:
     raise CommandError(f"no such branch '{printable_arg(name)}'; BRANCH.LIST lists the branches")
 
 
-@command(
+@_connection_command(
     "RESET",
     arity=1,
     flags=_NO_AUTH,
-    group="connection",
     since="6.2.0",
-    scope="server",
     summary="Reset the connection to its initial state.",
 )
 def reset(context: ServerContext, _argv: Argv) -> Reply:
@@ -187,13 +179,11 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
     return "RESET"
 
 
-@command(
+@_connection_command(
     "READ",
     arity=-1,
     flags="noscript loading stale fast",
-    group="connection",
     since="raftkv 0.1.0",
-    scope="server",
     syntax="[LINEARIZABLE | LOCAL | BOUNDED milliseconds | AT LEAST token]",
     summary="Set this connection's read consistency level, or return the current level.",
 )
@@ -234,13 +224,11 @@ def _log_in_then(context: ServerContext, user: bytes, password: bytes, then: Cal
     return login
 
 
-@command(
+@_connection_command(
     "AUTH",
     arity=-2,
     flags=_NO_AUTH,
-    group="connection",
     since="1.0.0",
-    scope="server",
     syntax="[username] password",
     summary="Log in with a password.",
 )
@@ -283,13 +271,11 @@ def _hello_options(argv: Argv) -> _HelloOptions:
     return _HelloOptions(proto, credentials, name)
 
 
-@command(
+@_connection_command(
     "HELLO",
     arity=-1,
     flags=_NO_AUTH,
-    group="connection",
     since="6.0.0",
-    scope="server",
     syntax="[protover [AUTH username password] [SETNAME clientname]]",
     summary="Choose RESP2 or RESP3, log in and name the connection in one step.",
 )

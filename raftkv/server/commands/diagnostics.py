@@ -5,6 +5,8 @@ Formats: https://redis.io/docs/latest/commands/slowlog-get/, latency-histogram, 
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv, command
 from raftkv.commands.routing import CLIENT_PORT_ONLY
@@ -17,16 +19,15 @@ from raftkv.server.telemetry import CommandStatistics
 _LOG = "admin loading stale"
 _LATENCY = "admin noscript loading stale"
 _SLOWLOG_DEFAULT = 10
+_diagnostic_command = partial(command, group="server", scope="server")
 
 
 # ---------------------------------------------------------------- SLOWLOG
-@command(
+@_diagnostic_command(
     "SLOWLOG GET",
     arity=-2,
     flags=_LOG,
-    group="server",
     since="2.2.12",
-    scope="server",
     syntax="[count]",
     summary="Return this node's most recent slow log entries; -1 returns all.",
     complexity="O(N) with N the number of entries returned",
@@ -42,26 +43,22 @@ def slowlog_get(context: ServerContext, argv: Argv) -> Reply:
     ]
 
 
-@command(
+@_diagnostic_command(
     "SLOWLOG LEN",
     arity=2,
     flags=_LOG,
-    group="server",
     since="2.2.12",
-    scope="server",
     summary="Return the number of slow log entries.",
 )
 def slowlog_len(context: ServerContext, _argv: Argv) -> Reply:
     return len(context.node.slowlog)
 
 
-@command(
+@_diagnostic_command(
     "SLOWLOG RESET",
     arity=2,
     flags=_LOG,
-    group="server",
     since="2.2.12",
-    scope="server",
     summary="Clear the slow log.",
     complexity="O(N) with N the number of entries",
 )
@@ -70,13 +67,11 @@ def slowlog_reset(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_diagnostic_command(
     "MONITOR",
     arity=1,
     flags="admin noscript loading stale",
-    group="server",
     since="1.0.0",
-    scope="server",
     summary="Stream the commands that this node's clients send, until RESET. Passwords are redacted.",
     routing=CLIENT_PORT_ONLY,
 )
@@ -89,26 +84,22 @@ declare_help("SLOWLOG", "server", "6.2.0")
 
 
 # ---------------------------------------------------------------- LATENCY
-@command(
+@_diagnostic_command(
     "LATENCY LATEST",
     arity=2,
     flags=_LATENCY,
-    group="server",
     since="2.8.13",
-    scope="server",
     summary="List latency events. Always empty; use the metrics or LATENCY HISTOGRAM.",
 )
 def latency_latest(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 
 
-@command(
+@_diagnostic_command(
     "LATENCY HISTORY",
     arity=3,
     flags=_LATENCY,
-    group="server",
     since="2.8.13",
-    scope="server",
     syntax="event",
     summary="List the samples of a latency event. Always empty.",
 )
@@ -116,13 +107,11 @@ def latency_history(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 
 
-@command(
+@_diagnostic_command(
     "LATENCY RESET",
     arity=-2,
     flags=_LATENCY,
-    group="server",
     since="2.8.13",
-    scope="server",
     syntax="[event [event ...]]",
     summary="Reset latency events. Always returns 0.",
 )
@@ -130,13 +119,11 @@ def latency_reset(_context: ServerContext, _argv: Argv) -> Reply:
     return 0
 
 
-@command(
+@_diagnostic_command(
     "LATENCY DOCTOR",
     arity=2,
     flags=_LATENCY,
-    group="server",
     since="2.8.13",
-    scope="server",
     summary="Summarize the slow log and suggest where to investigate latency.",
 )
 def latency_doctor(context: ServerContext, _argv: Argv) -> Reply:
@@ -152,13 +139,11 @@ def _histogram(statistics: CommandStatistics) -> Reply:
     return {b"calls": statistics.calls, b"histogram_usec": dict(statistics.histogram)}
 
 
-@command(
+@_diagnostic_command(
     "LATENCY HISTOGRAM",
     arity=-2,
     flags=_LATENCY,
-    group="server",
     since="7.0.0",
-    scope="server",
     syntax="[command [command ...]]",
     summary="Return the cumulative distribution of command latencies, in microseconds.",
     complexity="O(N) with N the number of commands",
@@ -175,13 +160,11 @@ def latency_histogram(context: ServerContext, argv: Argv) -> Reply:
     return {name.encode(): _histogram(statistics) for name, statistics in chosen.items()}
 
 
-@command(
+@_diagnostic_command(
     "LATENCY GRAPH",
     arity=3,
     flags=_LATENCY,
-    group="server",
     since="2.8.13",
-    scope="server",
     syntax="event",
     summary="Always fails, because raftkv records no latency events.",
 )
@@ -193,13 +176,11 @@ declare_help("LATENCY", "server", "2.8.13")
 
 
 # ---------------------------------------------------------------- MEMORY
-@command(
+@_diagnostic_command(
     "MEMORY DOCTOR",
     arity=2,
     flags="",
-    group="server",
     since="4.0.0",
-    scope="server",
     summary="Report this process's memory use and the machine's total memory.",
 )
 def memory_doctor(context: ServerContext, _argv: Argv) -> Reply:
@@ -227,13 +208,11 @@ def _tiering_advice(node: Node) -> str:
     )
 
 
-@command(
+@_diagnostic_command(
     "MEMORY STATS",
     arity=2,
     flags="",
-    group="server",
     since="4.0.0",
-    scope="server",
     summary="Return the memory use of this process and its connections, in bytes.",
     complexity="O(N) with N the number of connections",
 )
@@ -251,26 +230,22 @@ def memory_stats(context: ServerContext, _argv: Argv) -> Reply:
     }
 
 
-@command(
+@_diagnostic_command(
     "MEMORY MALLOC-STATS",
     arity=2,
     flags="",
-    group="server",
     since="4.0.0",
-    scope="server",
     summary="Report that allocator statistics are unavailable, as Redis does without jemalloc. See MEMORY STATS.",
 )
 def memory_malloc_stats(_context: ServerContext, _argv: Argv) -> Reply:
     return b"Stats not supported for the current allocator"
 
 
-@command(
+@_diagnostic_command(
     "MEMORY PURGE",
     arity=2,
     flags="",
-    group="server",
     since="4.0.0",
-    scope="server",
     summary="Has no effect: free memory is returned to the operating system automatically.",
 )
 def memory_purge(_context: ServerContext, _argv: Argv) -> Reply:

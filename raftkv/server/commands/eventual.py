@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -22,9 +23,9 @@ if TYPE_CHECKING:
     from raftkv.eventual.store import Store
     from raftkv.server.eventual import EventualDatabases
 
-_SINCE = "raftkv 0.1.0"
 _POLL_S: Final = 0.005
 _TIME_DIGITS_MAX: Final = 15
+_crdt_command = partial(command, group="eventual", since="raftkv 0.1.0", scope="server", routing=EVENTUAL)
 
 
 def _databases(context: ServerContext, *, selected: bool = False) -> EventualDatabases:
@@ -35,15 +36,11 @@ def _databases(context: ServerContext, *, selected: bool = False) -> EventualDat
     return found
 
 
-@command(
+@_crdt_command(
     "CRDT.STATUS",
     arity=1,
     flags="loading stale",
-    group="eventual",
-    since=_SINCE,
-    scope="server",
     summary="Report each peer's pending operations and replication lag.",
-    routing=EVENTUAL,
 )
 def status(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context)
@@ -61,31 +58,23 @@ def status(context: ServerContext, _argv: Argv) -> Reply:
     ]
 
 
-@command(
+@_crdt_command(
     "CRDT.TOKEN",
     arity=1,
     flags="noscript fast",
-    group="eventual",
-    since=_SINCE,
-    scope="server",
     summary="Return a token that covers every write this node has, for CRDT.WAIT on another node.",
-    routing=EVENTUAL,
 )
 def token(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context, selected=True)
     return b"%s:%d" % (context.node.replicator.status().node_id.encode(), databases.store.clock.now_ms)
 
 
-@command(
+@_crdt_command(
     "CRDT.WAIT",
     arity=3,
     flags="noscript",
-    group="eventual",
-    since=_SINCE,
-    scope="server",
     syntax="token timeout",
     summary="Wait until this node has every write that a token covers. Returns 1, or 0 after the timeout in milliseconds.",
-    routing=EVENTUAL,
 )
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     databases = _databases(context, selected=True)
@@ -114,18 +103,14 @@ async def _wait_until_received(
     return 1
 
 
-@command(
+@_crdt_command(
     "CRDT.INFO",
     arity=2,
     flags="readonly",
     keys=(1, 1, 1),
-    group="eventual",
-    since=_SINCE,
-    scope="server",
     syntax="key",
     complexity="O(N) for N elements",
     summary="Return a key's CRDT metadata: types, writes, counter sums, tombstones and the time of the last write.",
-    routing=EVENTUAL,
 )
 def info(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.contents import NAMES
@@ -148,17 +133,13 @@ def info(context: ServerContext, argv: Argv) -> Reply:
     }
 
 
-@command(
+@_crdt_command(
     "CRDT.DIGEST",
     arity=2,
     flags="readonly fast",
     keys=(1, 1, 1),
-    group="eventual",
-    since=_SINCE,
-    scope="server",
     syntax="key",
     summary="Return a hash of the writes that make up a key on this node. Nodes that have converged return the same hash.",
-    routing=EVENTUAL,
 )
 def digest(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.restoring import key_digest
@@ -166,19 +147,15 @@ def digest(context: ServerContext, argv: Argv) -> Reply:
     return key_digest(_databases(context, selected=True).store, context.client.db, argv[1])
 
 
-@command(
+@_crdt_command(
     "CRDT.CONFLICTS",
     arity=-1,
     flags="readonly",
     reads_any_key=always,
-    group="eventual",
-    since=_SINCE,
-    scope="server",
     syntax="[key] [COUNT count] [MAXLEN bytes]",
     complexity="O(N) for N conflicts retained",
     summary="List the conflicts this node resolved, newest last: the losing value, the reason and both write times. "
     "COUNT returns only the newest, and MAXLEN shortens elements and values.",
-    routing=EVENTUAL,
 )
 def conflicts(context: ServerContext, argv: Argv) -> Reply:
     key = None if len(argv) % 2 else argv[1]  # options come in pairs, so a key may be called COUNT
@@ -218,19 +195,15 @@ def _describe(store: Store, conflict: Conflict, bytes_max: int | None) -> Reply:
     }
 
 
-@command(
+@_crdt_command(
     "CRDT.RESTORE",
     arity=4,
     flags="write denyoom noscript no_multi",
     growth=Growth.AMPLIFYING,
     keys=(1, 1, 1),
-    group="eventual",
-    since=_SINCE,
-    scope="server",
     syntax="key id digest",
     complexity="O(N) for N conflicts retained",
     summary="Write the losing value of a conflict again, unless the key has changed since CRDT.DIGEST returned the digest.",
-    routing=EVENTUAL,
 )
 def restore(context: ServerContext, argv: Argv) -> Awaitable[Reply]:
     from raftkv.eventual.restoring import key_digest, restoring_command

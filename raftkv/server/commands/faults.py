@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.context import Node, ServerContext
 
-_SINCE = "raftkv 0.1.0"
+_fault_command = partial(
+    command, flags="admin noscript no_multi loading stale", group="server", since="raftkv 0.1.0", scope="server"
+)
 
 
 def _check_allowed(node: Node) -> None:
@@ -34,13 +38,9 @@ def _parse_cut(node: Node, argv: Argv) -> tuple[set[str], int]:
     return peers, parse_int(argv[3], "milliseconds must be positive", low=1) if len(argv) > 3 else 0
 
 
-@command(
+@_fault_command(
     "FAULT CUT",
     arity=-3,
-    flags="admin noscript no_multi loading stale",
-    group="server",
-    since=_SINCE,
-    scope="server",
     syntax="member|* [milliseconds]",
     summary="Partition this node from one peer or all peers, until FAULT HEAL or for the given time. Replaces earlier cuts.",
 )
@@ -49,13 +49,9 @@ def cut(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_fault_command(
     "FAULT ADD",
     arity=-3,
-    flags="admin noscript no_multi loading stale",
-    group="server",
-    since=_SINCE,
-    scope="server",
     syntax="member|* [milliseconds]",
     summary="Like FAULT CUT, but keep this node's other cuts.",
 )
@@ -64,13 +60,9 @@ def add(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_fault_command(
     "FAULT REMOVE",
     arity=3,
-    flags="admin noscript no_multi loading stale",
-    group="server",
-    since=_SINCE,
-    scope="server",
     syntax="member|*",
     summary="End this node's cut of the link to one peer or all peers.",
 )
@@ -83,13 +75,9 @@ def remove(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_fault_command(
     "FAULT LIST",
     arity=2,
-    flags="admin noscript no_multi loading stale",
-    group="server",
-    since=_SINCE,
-    scope="server",
     summary="List the peers that this node has cut off, each with the milliseconds left, or -1 if the cut is not timed.",
 )
 def list_cuts(context: ServerContext, _argv: Argv) -> Reply:
@@ -97,13 +85,9 @@ def list_cuts(context: ServerContext, _argv: Argv) -> Reply:
     return {peer.encode(): -1 if ms is None else ms for peer, ms in context.node.faults.cuts().items()}
 
 
-@command(
+@_fault_command(
     "FAULT HEAL",
     arity=2,
-    flags="admin noscript no_multi loading stale",
-    group="server",
-    since=_SINCE,
-    scope="server",
     summary="Reconnect this node to all its peers.",
 )
 def heal(context: ServerContext, _argv: Argv) -> Reply:

@@ -8,6 +8,7 @@ checked against redis-server 7.0.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from raftkv.commands.glob import compile_glob
@@ -18,8 +19,6 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.server.commands.common import declare_help, unknown_subcommand
 from raftkv.server.commands.syntax import Argument, parse_syntax
-
-_FLAGS = "loading stale"
 
 FLAG_ORDER: Final = (
     "write",
@@ -43,6 +42,7 @@ FLAG_ORDER: Final = (
     "allow_busy",
 )
 """The flags reported to clients, in Redis' order. Other flags (``dangerous``) only determine ACL categories."""
+_introspection_command = partial(command, flags="loading stale", group="server", scope="server")
 
 
 def subcommands(declared: Command) -> list[Command]:
@@ -137,14 +137,11 @@ def info_entry(declared: Command) -> list[Reply]:
     ]
 
 
-@command(
+@_introspection_command(
     "COMMAND",
     arity=-1,
-    flags=_FLAGS,
     acl_categories="connection",
-    group="server",
     since="2.8.13",
-    scope="server",
     summary="Return details of every command.",
     complexity="O(N) with N the number of commands",
 )
@@ -154,13 +151,10 @@ def command_(_context: object, argv: Argv) -> Reply:
     return [info_entry(command) for command in all_commands()]
 
 
-@command(
+@_introspection_command(
     "COMMAND INFO",
     arity=-2,
-    flags=_FLAGS,
-    group="server",
     since="2.8.13",
-    scope="server",
     syntax="[command-name [command-name ...]]",
     summary="Return details of the given commands, with nil for each unknown name.",
     complexity="O(N) with N the number of commands requested",
@@ -172,13 +166,10 @@ def command_info(_context: object, argv: Argv) -> Reply:
     return [None if command is None else info_entry(command) for command in found]
 
 
-@command(
+@_introspection_command(
     "COMMAND COUNT",
     arity=2,
-    flags=_FLAGS,
-    group="server",
     since="2.8.13",
-    scope="server",
     summary="Return the number of commands.",
 )
 def command_count(_context: object, _argv: Argv) -> Reply:
@@ -216,13 +207,10 @@ def docs_entry(declared: Command) -> dict[bytes, Reply]:
     return entry
 
 
-@command(
+@_introspection_command(
     "COMMAND DOCS",
     arity=-2,
-    flags=_FLAGS,
-    group="server",
     since="7.0.0",
-    scope="server",
     syntax="[command-name [command-name ...]]",
     summary="Return the documentation of commands. Unknown names are skipped.",
     complexity="O(N) with N the number of commands requested",
@@ -245,13 +233,10 @@ def _name_filter(kind: bytes, value: bytes) -> Callable[[Command], bool]:
     raise CommandError("syntax error")
 
 
-@command(
+@_introspection_command(
     "COMMAND LIST",
     arity=-2,
-    flags=_FLAGS,
-    group="server",
     since="7.0.0",
-    scope="server",
     syntax="[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]",
     summary="List command names.",
     complexity="O(N) with N the number of commands",
@@ -282,13 +267,10 @@ def _keys_in(words: Argv) -> tuple[Command, list[bytes]]:
     return command, keys
 
 
-@command(
+@_introspection_command(
     "COMMAND GETKEYS",
     arity=-4,
-    flags=_FLAGS,
-    group="server",
     since="2.8.13",
-    scope="server",
     syntax="command [arg [arg ...]]",
     summary="Extract the keys from a command.",
     complexity="O(N) with N the number of arguments",
@@ -297,13 +279,10 @@ def command_getkeys(_context: object, argv: Argv) -> Reply:
     return _keys_in(argv[2:])[1]
 
 
-@command(
+@_introspection_command(
     "COMMAND GETKEYSANDFLAGS",
     arity=-4,
-    flags=_FLAGS,
-    group="server",
     since="7.0.0",
-    scope="server",
     syntax="command [arg [arg ...]]",
     summary="Extract the keys from a command, each with its access flags.",
     complexity="O(N) with N the number of arguments",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from raftkv.commands.registry import Argv, command
@@ -21,8 +22,8 @@ from raftkv.server.context import Node, ServerContext
 from raftkv.util.setting_types import Members, is_wildcard, split_address
 from raftkv.versions import LATEST
 
-_SINCE = "raftkv 0.1.0"
 DRAIN_POLL_S: Final = 0.005
+_membership_command = partial(command, group="raft", since="raftkv 0.1.0", scope="server")
 
 
 # ---------------------------------------------------------------- queries
@@ -50,13 +51,10 @@ def _round_trip_us(peer: PeerStatus) -> int:
     return round(peer.round_trip_s * 1e6) if peer.round_trip_s >= 0 else -1
 
 
-@command(
+@_membership_command(
     "RAFT.NODES",
     arity=1,
     flags="loading stale",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     summary="List the members as this node sees them. Only the leader knows match_index.",
     complexity="O(N) with N the number of members",
 )
@@ -82,13 +80,10 @@ def raft_nodes(context: ServerContext, _argv: Argv) -> Reply:
     ]
 
 
-@command(
+@_membership_command(
     "RAFT.MEMBERS",
     arity=1,
     flags="loading stale",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     summary="Return the latest cluster configuration in this node's log, and each member's status. "
     "Only the leader knows match_index and lag (in entries).",
     complexity="O(N) with N the number of members",
@@ -196,13 +191,10 @@ def read_members(given: str | dict[str, str]) -> dict[str, str]:
     return found
 
 
-@command(
+@_membership_command(
     "RAFT.ADD",
     arity=-3,
     flags="admin noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="node host:port [LEARNER] [REPLACES member]",
     summary="Add a node that listens for peers at host:port. It joins as a learner and is promoted to voter once it has "
     "caught up, replacing member if given. With LEARNER it remains a learner until RAFT.PROMOTE.",
@@ -224,13 +216,10 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
     return await commit_change(context, Add(node_id, address, promote, replaces))
 
 
-@command(
+@_membership_command(
     "RAFT.REMOVE",
     arity=2,
     flags="admin noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="member",
     summary="Remove a member permanently: it stops, and its data directory can never rejoin. A leader asked to remove "
     "itself transfers leadership and replies CLUSTERDOWN; retry at the new leader.",
@@ -244,13 +233,10 @@ async def raft_remove(context: ServerContext, argv: Argv) -> Reply:
     return await commit_change(context, Remove(_text(argv[1])))
 
 
-@command(
+@_membership_command(
     "RAFT.PROMOTE",
     arity=2,
     flags="admin noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="member",
     summary="Promote a learner that has caught up to voter.",
 )
@@ -258,13 +244,10 @@ async def raft_promote(context: ServerContext, argv: Argv) -> Reply:
     return await commit_change(context, Promote(_text(argv[1])))
 
 
-@command(
+@_membership_command(
     "RAFT.TRANSFER",
     arity=-1,
     flags="admin noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="[member]",
     summary="Transfer leadership to the given voter, or to the healthy voter with the highest leader_priority and "
     "then the longest log. The new leader stays until the next election, whatever its priority.",

@@ -34,16 +34,15 @@ _OTHER_CHILD: Final = (
     "Another child process is active (AOF?): can't BGSAVE right now. Use BGSAVE SCHEDULE in order to schedule a BGSAVE "
     "whenever possible."
 )
+_save_command = partial(command, group="server", scope="server")
 
 
 # ---------------------------------------------------------------- Redis commands
-@command(
+@_save_command(
     "SAVE",
     arity=1,
     flags=_FLAGS + " no_multi",
-    group="server",
     since="1.0.0",
-    scope="server",
     summary="Write a snapshot of this node and wait for it.",
     complexity=_COMPLEXITY,
 )
@@ -52,13 +51,11 @@ async def save(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_save_command(
     "BGSAVE",
     arity=-1,
     flags=_FLAGS,
-    group="server",
     since="1.0.0",
-    scope="server",
     syntax="[SCHEDULE]",
     summary="Start writing a snapshot of this node.",
 )
@@ -74,13 +71,11 @@ def bgsave(context: ServerContext, argv: Argv) -> Reply:
     return "Background saving started"
 
 
-@command(
+@_save_command(
     "BGREWRITEAOF",
     arity=1,
     flags=_FLAGS,
-    group="server",
     since="1.0.0",
-    scope="server",
     summary="Start writing a snapshot of this node, so that its log can be compacted.",
 )
 def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
@@ -94,14 +89,12 @@ def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
     return "Background append only file rewriting started"
 
 
-@command(
+@_save_command(
     "LASTSAVE",
     arity=1,
     flags="loading stale fast dangerous",
     acl_categories="admin",
-    group="server",
     since="1.0.0",
-    scope="server",
     summary="Return the Unix time when this node last wrote or received a snapshot, or else its start time.",
 )
 def lastsave(context: ServerContext, _argv: Argv) -> Reply:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable
+from functools import partial
 from typing import Final
 
 from raftkv.commands.args import parse_int, syntax_error
@@ -20,17 +21,14 @@ from raftkv.server.plugins import CallRequest
 
 KEYS_MAX: Final = 1024
 _NAME: Final = re.compile(rb"[\w-]{1,64}")
-_SINCE: Final = "raftkv 0.1.0"
 _CALL_SYNTAX: Final = "name function numkeys [key [key ...]] [arg [arg ...]]"
+_plugin_command = partial(command, group="plugins", since="raftkv 0.1.0", scope="server")
 
 
-@command(
+@_plugin_command(
     "PLUGIN.LOAD",
     arity=-3,
     flags="write denyoom admin noscript no_multi",
-    group="plugins",
-    since=_SINCE,
-    scope="server",
     syntax="name module [REPLACE]",
     summary="Validate a WebAssembly module and store it on all members. Loading the same module again changes nothing.",
     complexity="O(N) in a separate process, with N the size of the module",
@@ -47,13 +45,10 @@ async def plugin_load(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_plugin_command(
     "PLUGIN.DELETE",
     arity=2,
     flags="write admin noscript no_multi",
-    group="plugins",
-    since=_SINCE,
-    scope="server",
     syntax="name",
     summary="Remove a plugin from all members. Returns 1 if it existed.",
 )
@@ -61,13 +56,10 @@ async def plugin_delete(context: ServerContext, argv: Argv) -> Reply:
     return await context.node.plugins.delete(argv[1])
 
 
-@command(
+@_plugin_command(
     "PLUGIN.LIST",
     arity=1,
     flags="readonly noscript no_multi",
-    group="plugins",
-    since=_SINCE,
-    scope="server",
     summary="List the plugins with their size, SHA-256 and functions.",
     complexity="O(N) with N the number of functions",
 )
@@ -101,13 +93,10 @@ def _call(context: ServerContext, argv: Argv, *, read_only: bool) -> Awaitable[R
     return context.node.plugins.call(context.client, request)
 
 
-@command(
+@_plugin_command(
     "PLUGIN.CALL",
     arity=-4,
     flags="write noscript no_multi",
-    group="plugins",
-    since=_SINCE,
-    scope="server",
     syntax=_CALL_SYNTAX,
     key_finder=_keys_of_call,
     summary="Run a plugin's function on this node, and commit its writes as one transaction.",
@@ -118,13 +107,10 @@ def plugin_call(context: ServerContext, argv: Argv) -> Reply:
     return _call(context, argv, read_only=False)
 
 
-@command(
+@_plugin_command(
     "PLUGIN.CALL_RO",
     arity=-4,
     flags="readonly noscript no_multi",
-    group="plugins",
-    since=_SINCE,
-    scope="server",
     syntax=_CALL_SYNTAX,
     key_finder=_keys_of_call,
     summary="Like PLUGIN.CALL, but the function may not write, so read access to the keys is enough.",

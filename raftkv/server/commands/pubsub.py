@@ -6,6 +6,7 @@ Source: https://redis.io/docs/latest/commands/?group=pubsub (7.0).
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -21,6 +22,7 @@ _SUBSCRIBE_FLAGS: Final = "pubsub noscript loading stale"
 _PUBLISH_FLAGS: Final = "pubsub loading stale fast"
 _QUERY_FLAGS: Final = "pubsub loading stale"
 _PER_NAME: Final = "O(N) with N the number of names"
+_pubsub_command = partial(command, group="pubsub", scope="server")
 
 
 def _declare(name: str, kind: SubscriptionType, since: str, what: str, word: str) -> None:
@@ -32,26 +34,22 @@ def _declare(name: str, kind: SubscriptionType, since: str, what: str, word: str
     def unsubscribe(context: ServerContext, argv: Argv) -> Reply:
         return context.node.pubsub.unsubscribe(context.client, kind, argv[1:])
 
-    command(
+    _pubsub_command(
         f"{name}SUBSCRIBE",
         arity=-2,
         flags=_SUBSCRIBE_FLAGS,
-        group="pubsub",
         since=since,
-        scope="server",
         complexity=_PER_NAME,
         syntax=f"{word} [{word} ...]",
         summary=f"Subscribe to {what}, for messages published on any node.",
         keys=keys,
         key_flags="not_key",
     )(subscribe)
-    command(
+    _pubsub_command(
         f"{name}UNSUBSCRIBE",
         arity=-1,
         flags=_SUBSCRIBE_FLAGS,
-        group="pubsub",
         since=since,
-        scope="server",
         complexity=_PER_NAME,
         syntax=f"[{word} [{word} ...]]",
         summary=f"Unsubscribe from {what}, or from all if none are given.",
@@ -65,13 +63,11 @@ _declare("P", PATTERN, "2.0.0", "channels that match these patterns", "pattern")
 _declare("S", SHARD, "7.0.0", "these sharded channels", "shardchannel")
 
 
-@command(
+@_pubsub_command(
     "PUBLISH",
     arity=3,
     flags=_PUBLISH_FLAGS,
-    group="pubsub",
     since="2.0.0",
-    scope="server",
     syntax="channel message",
     summary="Publish a message to subscribers on all nodes, and return the number of receivers.",
     complexity="O(N+M) with N the number of receivers and M that of patterns",
@@ -80,14 +76,12 @@ def publish(context: ServerContext, argv: Argv) -> Reply:
     return context.node.pubsub.publish(CHANNEL, argv[1], argv[2], context.client.published_index)
 
 
-@command(
+@_pubsub_command(
     "SPUBLISH",
     arity=3,
     flags=_PUBLISH_FLAGS,
     key_flags="not_key",
-    group="pubsub",
     since="7.0.0",
-    scope="server",
     syntax="shardchannel message",
     keys=(1, 1, 1),
     summary="Publish a message to a sharded channel, and return the number of receivers.",
@@ -107,13 +101,11 @@ def _clients(context: ServerContext, argv: Argv, kind: SubscriptionType) -> Repl
     return [part for name in argv[2:] for part in (name, context.node.pubsub.count(kind, name))]
 
 
-@command(
+@_pubsub_command(
     "PUBSUB CHANNELS",
     arity=-2,
     flags=_QUERY_FLAGS,
-    group="pubsub",
     since="2.8.0",
-    scope="server",
     syntax="[pattern]",
     summary="List the channels that have subscribers, across the whole cluster.",
     complexity="O(N) with N the number of channels",
@@ -128,13 +120,11 @@ def _merge_counts(argv: Argv, replies: list[Any]) -> Reply:
     return [*chain.from_iterable(zip(argv[2:], totals, strict=True))]
 
 
-@command(
+@_pubsub_command(
     "PUBSUB NUMSUB",
     arity=-2,
     flags=_QUERY_FLAGS,
-    group="pubsub",
     since="2.8.0",
-    scope="server",
     complexity=_PER_NAME,
     syntax="[channel [channel ...]]",
     summary="Count the subscribers of each channel.",
@@ -144,13 +134,11 @@ def pubsub_numsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, CHANNEL)
 
 
-@command(
+@_pubsub_command(
     "PUBSUB NUMPAT",
     arity=2,
     flags=_QUERY_FLAGS,
-    group="pubsub",
     since="2.8.0",
-    scope="server",
     summary="Count the subscribed patterns.",
     routing=all_shards(Merge.SUM),
 )
@@ -158,13 +146,11 @@ def pubsub_numpat(context: ServerContext, _argv: Argv) -> Reply:
     return len(context.node.pubsub.channels(PATTERN))
 
 
-@command(
+@_pubsub_command(
     "PUBSUB SHARDCHANNELS",
     arity=-2,
     flags=_QUERY_FLAGS,
-    group="pubsub",
     since="7.0.0",
-    scope="server",
     syntax="[pattern]",
     summary="List the sharded channels that have subscribers.",
     complexity="O(N) with N the number of channels",
@@ -174,13 +160,11 @@ def pubsub_shardchannels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, SHARD)
 
 
-@command(
+@_pubsub_command(
     "PUBSUB SHARDNUMSUB",
     arity=-2,
     flags=_QUERY_FLAGS,
-    group="pubsub",
     since="7.0.0",
-    scope="server",
     complexity=_PER_NAME,
     syntax="[shardchannel [shardchannel ...]]",
     summary="Count the subscribers of each sharded channel.",

@@ -7,6 +7,8 @@ Membership commands are in :mod:`raftkv.server.commands.membership`. Indexes and
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftkv import fast
 from raftkv.commands.registry import Argv, command
 from raftkv.commands.routing import Route, Routing
@@ -22,16 +24,13 @@ from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext
 from raftkv.versions import LATEST
 
-_SINCE = "raftkv 0.1.0"
+_raft_command = partial(command, group="raft", since="raftkv 0.1.0", scope="server")
 
 
-@command(
+@_raft_command(
     "RAFT.STATUS",
     arity=-1,
     flags="loading stale",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     syntax="[field ...]",
     summary="Return this replica's state, or only the named fields. The data digest (digest, digest_index) "
     "is computed only when named.",
@@ -115,13 +114,10 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
     }
 
 
-@command(
+@_raft_command(
     "RAFT.METRICS",
     arity=1,
     flags="loading stale",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     summary="Return this node's metrics in the Prometheus format of /metrics.",
     complexity="O(N) with N the number of metrics",
 )
@@ -129,13 +125,10 @@ def raft_metrics(context: ServerContext, _argv: Argv) -> Reply:
     return text(context.node.metrics_text())
 
 
-@command(
+@_raft_command(
     "RAFT.TOKEN",
     arity=1,
     flags="noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     summary="Return a token for READ AT LEAST on any node. It covers every reply this connection has received. "
     "It is a log index, or shard:index on a sharded cluster.",
     routing=Routing(Route.TOKEN),
@@ -145,13 +138,10 @@ async def raft_token(context: ServerContext, _argv: Argv) -> Reply:
     return index if shard is None else format_token({shard: index})
 
 
-@command(
+@_raft_command(
     "RAFT.SNAPSHOT",
     arity=1,
     flags="admin noscript",
-    group="raft",
-    since=_SINCE,
-    scope="server",
     summary="Write a snapshot of this node and return the log index that it covers.",
     complexity="O(N) with N the number of keys",
 )

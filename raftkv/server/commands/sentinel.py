@@ -10,6 +10,7 @@ Formats: https://redis.io/docs/latest/operate/oss_and_stack/management/sentinel/
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raftkv.commands.registry import Argv, command
@@ -32,6 +33,7 @@ SENTINEL_USER: Final = "raftkv-sentinel"
 redis-rs requires ROLE to return ``sentinel`` on its Sentinel connections and ``master`` on its data connections. Both go
 to the same port and start with the same commands, so only their credentials can tell them apart.
 """
+_sentinel_command = partial(command, flags="admin", group="sentinel", scope="server")
 
 
 def sentinel_role() -> Reply:
@@ -103,13 +105,10 @@ def _master_state(node: Node, name: bytes, found: list[Member]) -> Reply:
     )
 
 
-@command(
+@_sentinel_command(
     "SENTINEL MASTERS",
     arity=2,
-    flags="admin",
-    group="sentinel",
     since="2.8.4",
-    scope="server",
     summary="List the leader once under each master name.",
 )
 def sentinel_masters(context: ServerContext, _argv: Argv) -> Reply:
@@ -117,13 +116,10 @@ def sentinel_masters(context: ServerContext, _argv: Argv) -> Reply:
     return [_master_state(context.node, name, found) for name in MASTER_NAMES]
 
 
-@command(
+@_sentinel_command(
     "SENTINEL MASTER",
     arity=3,
-    flags="admin",
-    group="sentinel",
     since="2.8.4",
-    scope="server",
     syntax="master-name",
     summary="Return the leader's state as a Sentinel master.",
 )
@@ -132,13 +128,10 @@ def sentinel_master(context: ServerContext, argv: Argv) -> Reply:
     return _master_state(context.node, argv[2], members(context.node))
 
 
-@command(
+@_sentinel_command(
     "SENTINEL GET-MASTER-ADDR-BY-NAME",
     arity=3,
-    flags="admin",
-    group="sentinel",
     since="2.8.4",
-    scope="server",
     syntax="master-name",
     summary="Return the leader's host and port, or nil if the leader or the name is unknown.",
 )
@@ -178,26 +171,20 @@ def _replicas(context: ServerContext, argv: Argv) -> Reply:
 
 
 for _name, _since in (("REPLICAS", "5.0.0"), ("SLAVES", "2.8.4")):
-    command(
+    _sentinel_command(
         f"SENTINEL {_name}",
         arity=3,
-        flags="admin",
-        group="sentinel",
         since=_since,
-        scope="server",
         syntax="master-name",
         summary="List the voters other than the leader.",
         complexity="O(N) with N the number of members",
     )(_replicas)
 
 
-@command(
+@_sentinel_command(
     "SENTINEL SENTINELS",
     arity=3,
-    flags="admin",
-    group="sentinel",
     since="2.8.4",
-    scope="server",
     syntax="master-name",
     summary="List the other voters, each of which also acts as a Sentinel.",
     complexity="O(N) with N the number of members",
@@ -223,13 +210,10 @@ def sentinel_sentinels(context: ServerContext, argv: Argv) -> Reply:
     ]
 
 
-@command(
+@_sentinel_command(
     "SENTINEL CKQUORUM",
     arity=3,
-    flags="admin",
-    group="sentinel",
     since="3.0.0",
-    scope="server",
     syntax="master-name",
     summary="Check whether this node can reach a majority of the voters.",
 )
@@ -245,13 +229,10 @@ def sentinel_ckquorum(context: ServerContext, argv: Argv) -> Reply:
     return f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached"
 
 
-@command(
+@_sentinel_command(
     "SENTINEL MYID",
     arity=2,
-    flags="admin",
-    group="sentinel",
     since="6.2.0",
-    scope="server",
     summary="Return this node's 40-digit hex id.",
 )
 def sentinel_myid(context: ServerContext, _argv: Argv) -> Reply:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raftkv.commands.args import parse_int
@@ -12,8 +13,8 @@ from raftkv.server.client_state import ClientRegistry, TrackingOptions
 from raftkv.server.commands.common import on_off
 from raftkv.server.context import ServerContext
 
-_OWN: Final = "noscript loading stale"
 _WORDS: Final = {b"BCAST": "broadcast", b"OPTIN": "opt_in", b"OPTOUT": "opt_out", b"NOLOOP": "no_loop"}
+_tracking_command = partial(command, flags="noscript loading stale", group="connection", scope="server")
 
 
 def _options(words: Argv, clients: ClientRegistry) -> TrackingOptions:
@@ -56,13 +57,10 @@ def _check(options: TrackingOptions, known: list[bytes]) -> None:
                     )
 
 
-@command(
+@_tracking_command(
     "CLIENT TRACKING",
     arity=-3,
-    flags=_OWN,
-    group="connection",
     since="6.0.0",
-    scope="server",
     syntax="<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
     summary="Send invalidations when keys that this connection has read change. NOLOOP leaves out its own changes.",
 )
@@ -77,13 +75,10 @@ def client_tracking(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_tracking_command(
     "CLIENT CACHING",
     arity=3,
-    flags=_OWN,
-    group="connection",
     since="6.0.0",
-    scope="server",
     syntax="<YES | NO>",
     summary="In OPTIN or OPTOUT mode, choose whether the keys that the next command reads are tracked.",
 )
@@ -103,13 +98,10 @@ def client_caching(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_tracking_command(
     "CLIENT GETREDIR",
     arity=2,
-    flags=_OWN,
-    group="connection",
     since="6.0.0",
-    scope="server",
     summary="Return the id of the connection that receives invalidations: 0 for this one, -1 if tracking is off.",
 )
 def client_getredir(context: ServerContext, _argv: Argv) -> Reply:
@@ -117,13 +109,10 @@ def client_getredir(context: ServerContext, _argv: Argv) -> Reply:
     return -1 if options is None else options.redirect
 
 
-@command(
+@_tracking_command(
     "CLIENT TRACKINGINFO",
     arity=2,
-    flags=_OWN,
-    group="connection",
     since="6.2.0",
-    scope="server",
     summary="Return this connection's client-side caching options.",
 )
 def client_trackinginfo(context: ServerContext, _argv: Argv) -> Reply:

@@ -8,6 +8,8 @@ Source: https://redis.io/docs/latest/develop/interact/transactions/.
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, InvariantError
 from raftkv.protocol.replies import OK, Reply
@@ -15,15 +17,14 @@ from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.context import ServerContext
 
 _FLAGS = "noscript loading stale fast allow_busy"
+_transaction_command = partial(command, group="transactions", scope="server")
 
 
-@command(
+@_transaction_command(
     "MULTI",
     arity=1,
     flags=_FLAGS,
-    group="transactions",
     since="1.2.0",
-    scope="server",
     summary="Start a transaction: queue the following commands until EXEC.",
 )
 def multi(context: ServerContext, _argv: Argv) -> Reply:
@@ -35,13 +36,11 @@ def multi(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_transaction_command(
     "DISCARD",
     arity=1,
     flags=_FLAGS,
-    group="transactions",
     since="2.0.0",
-    scope="server",
     summary="Discard the queued commands and unwatch all keys.",
     complexity="O(N) with N the number of queued commands",
 )
@@ -52,13 +51,11 @@ def discard(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_transaction_command(
     "EXEC",
     arity=1,
     flags="noscript loading stale skip_slowlog",
-    group="transactions",
     since="1.2.0",
-    scope="server",
     summary="Run the queued commands as one log entry, unless a watched key changed.",
     complexity="Depends on the queued commands",
 )
@@ -68,14 +65,12 @@ def exec_(context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("EXEC reached the command table; the connection runs it")
 
 
-@command(
+@_transaction_command(
     "WATCH",
     arity=-2,
     flags=_FLAGS,
     key_flags="RO",
-    group="transactions",
     since="2.2.0",
-    scope="server",
     keys=(1, -1, 1),
     syntax="key [key ...]",
     summary="Make the next EXEC fail if one of the keys changes before it is applied.",
@@ -87,13 +82,11 @@ def watch(context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("WATCH reached the command table; the connection runs it")
 
 
-@command(
+@_transaction_command(
     "UNWATCH",
     arity=1,
     flags=_FLAGS,
-    group="transactions",
     since="2.2.0",
-    scope="server",
     summary="Unwatch all keys of this connection.",
 )
 def unwatch(context: ServerContext, _argv: Argv) -> Reply:
