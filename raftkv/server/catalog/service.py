@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import TypeVar
 
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
@@ -14,11 +13,8 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import AclReplicator
 from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.catalog.scripts import ScriptSharing
-from raftkv.server.client_state import completed
 from raftkv.server.runtime import Component
-from raftkv.server.shards import Done, ShardService, Steps, Task
-
-T = TypeVar("T")
+from raftkv.server.shards import Done, ShardService
 
 
 class CatalogService(Component):
@@ -42,20 +38,20 @@ class CatalogService(Component):
         SCRIPT LOAD does not need the shards that are down.
         """
         run = self._scripts.load if [*map(bytes.upper, argv[:2])] == [b"SCRIPT", b"LOAD"] else self._control.run
-        return Raw(await self._result_of(run(database, argv)))
+        return Raw(await self._shards.spawn(run(database, argv)))
 
     async def share_scripts(self, digests: list[bytes], texts: Mapping[bytes, bytes]) -> set[bytes]:
         """See :meth:`ScriptSharing.share`."""
-        return await self._result_of(self._scripts.share(digests, texts))
+        return await self._shards.spawn(self._scripts.share(digests, texts))
 
     async def read_users(self) -> UserTable:
-        return await self._result_of(self._control.read_users())
+        return await self._shards.spawn(self._control.read_users())
 
     async def change_users(self, seen: UserTable, actor: str, users: Mapping[str, User]) -> int:
-        return await self._result_of(self._control.change_users(seen, actor, users))
+        return await self._shards.spawn(self._control.change_users(seen, actor, users))
 
     async def publish(self, *, users: bool) -> None:
-        await self._result_of(self._control.publish(users=users))
+        await self._shards.spawn(self._control.publish(users=users))
 
     def step(self) -> None:
         self._control.step()
@@ -63,12 +59,6 @@ class CatalogService(Component):
     async def drain(self) -> None:
         for task in self._confirmations:
             task.cancel()
-
-    async def _result_of(self, steps: Steps[T]) -> T:
-        def start(done: Done) -> None:
-            Task(self._shards.control.replica.call_later, steps, done)
-
-        return await completed(start)
 
     def _confirm_users(self, done: Done) -> None:
         async def confirm() -> None:

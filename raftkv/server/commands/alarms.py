@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 
 from raftkv.commands.registry import Argv, command
-from raftkv.errors import CommandError, RaftKVError
+from raftkv.errors import CommandError
 from raftkv.machine.alarms import KINDS, NODE_BYTES_MAX, clear_command
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import completed
@@ -58,11 +58,7 @@ async def alarm_clear(context: ServerContext, argv: Argv) -> Reply:
         raise CommandError(f"unknown alarm kind '{kind[:32]}'; valid kinds: {', '.join(KINDS)}")
     if len(node.encode()) > NODE_BYTES_MAX:
         raise CommandError(f"a member's id has at most {NODE_BYTES_MAX} bytes")
-
-    def start(done: Callable[[object, RaftKVError | None], None]) -> None:
-        context.node.propose_alarm(clear_command(node, kind.upper()), done)
-
-    return int(str(await completed(start)))
+    return int(str(await completed(partial(context.node.propose_alarm, clear_command(node, kind.upper())))))
 
 
 declare_help("RAFT.ALARM", "raft", _SINCE)

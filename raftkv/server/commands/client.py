@@ -15,7 +15,7 @@ from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.client_state import LINEARIZABLE, Client, completed, describe_client
-from raftkv.server.commands.common import declare_help, on_off, printable, text
+from raftkv.server.commands.common import declare_help, on_off, printable, read_timeout_ms, text
 from raftkv.server.context import ServerContext
 
 ClientType: TypeAlias = Literal["normal", "master", "replica", "pubsub"]
@@ -294,9 +294,7 @@ def client_pause(context: ServerContext, argv: Argv) -> Reply:
     mode = argv[3].upper() if len(argv) == 4 else b"ALL"
     if mode not in {b"WRITE", b"ALL"}:
         raise CommandError("CLIENT PAUSE mode must be WRITE or ALL")
-    timeout_ms = parse_int(argv[2], "timeout is not an integer or out of range")
-    if timeout_ms < 0:
-        raise CommandError("timeout is negative")
+    timeout_ms = read_timeout_ms(argv[2])
     node = context.node
     node.pause_clients(node.clock.monotonic() + timeout_ms / 1000, writes_only=mode == b"WRITE")
     return OK

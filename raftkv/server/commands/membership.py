@@ -165,11 +165,7 @@ async def commit_change(context: ServerContext, change: MembershipChange) -> Rep
     """Commit a membership change. This node must be the leader."""
     node = context.node
     require_leader(node)
-
-    def start(done: Callable[[object, RaftKVError | None], None]) -> None:
-        node.replicator.change_membership(change, done)
-
-    await completed(start)
+    await completed(partial(node.replicator.change_membership, change))
     return OK
 
 

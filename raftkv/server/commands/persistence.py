@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from raftkv.commands.registry import Argv, command
 from raftkv.commands.routing import CLIENT_PORT_ONLY
@@ -25,8 +25,7 @@ from raftkv.server.client_state import completed
 from raftkv.server.commands.redis_replicas import send_copy
 from raftkv.server.commands.replication import acknowledged_index, sync_local, sync_peer
 from raftkv.server.context import Node, ServerContext
-
-T = TypeVar("T")
+from raftkv.util.callbacks import ignore
 
 _FLAGS = "admin noscript no_async_loading"
 _COMPLEXITY = "O(N) with N the number of keys"
@@ -67,7 +66,7 @@ def bgsave(context: ServerContext, argv: Argv) -> Reply:
             raise CommandError(_OTHER_CHILD)
         context.node.saves.scheduled = "save"
         return "Background saving scheduled"
-    context.node.saves.begin_snapshot(_ignore_result)
+    context.node.saves.begin_snapshot(ignore)
     return "Background saving started"
 
 
@@ -85,7 +84,7 @@ def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
     if in_progress:
         context.node.saves.scheduled = context.node.saves.scheduled or "rewrite"
         return "Background append only file rewriting scheduled"
-    context.node.saves.begin_snapshot(_ignore_result, "rewrite")
+    context.node.saves.begin_snapshot(ignore, "rewrite")
     return "Background append only file rewriting started"
 
 
@@ -180,7 +179,3 @@ async def compact(context: ServerContext, argv: Argv) -> Reply:
     if not on_all:
         return await here
     return await _on_every_member(node, here, lambda peer: _compacted(partial(node.calls.call, peer, "compact", 0)))
-
-
-def _ignore_result(_index: int, _error: RaftKVError | None) -> None:
-    return None

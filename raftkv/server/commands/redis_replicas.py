@@ -65,7 +65,6 @@ def replconf(context: ServerContext, argv: Argv) -> Reply:
 )
 async def psync(context: ServerContext, _argv: Argv) -> Reply:
     """Always start a full resynchronization, because no replication backlog is kept."""
-    context.client.replica = context.client.replica or ReplicaOptions()
     return await send_copy(context, announced=True)
 
 

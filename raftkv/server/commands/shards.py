@@ -41,10 +41,7 @@ def _options(words: Argv) -> dict[str, bool]:
 
 
 def _number(word: bytes, what: str, end: int) -> int:
-    message = f"the {what} must be a number from 0 to {end - 1}"
-    if not 0 <= (number := parse_int(word, message)) < end:
-        raise CommandError(message)
-    return number
+    return parse_int(word, f"the {what} must be a number from 0 to {end - 1}", low=0, high=end - 1)
 
 
 def _name(word: bytes, what: str) -> str:

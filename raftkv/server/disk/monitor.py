@@ -11,7 +11,6 @@ from persistence.tier import HEADROOM_BYTES, RocksEngine
 from raftkv.commands.registry import Argv
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import RaftKVError
 from raftkv.machine.alarms import NOSPACE, Alarm
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied
@@ -21,6 +20,7 @@ from raftkv.server.disk.space import SpaceAlarmPolicy, SpacePoller, alarm_group
 from raftkv.server.disk.state import DiskStatus
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger, Metrics, human_bytes
+from raftkv.util.callbacks import ignore
 from raftkv.util.clock import Clock
 
 
@@ -110,7 +110,7 @@ class DiskMonitor(Component):
         return self._raft.replica.snapshots.receiver.shortage
 
     def _propose(self, argv: Argv) -> None:
-        self.propose_alarm(argv, _ignore_result)
+        self.propose_alarm(argv, ignore)
 
     def propose_alarm(self, argv: Argv, done: Applied) -> None:
         """Propose, through the leader, a command that raises or clears an alarm."""
@@ -183,7 +183,3 @@ class DiskMonitor(Component):
             exit_code=EXIT_DISK,
         )
         self.failed.set()
-
-
-def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
-    return None

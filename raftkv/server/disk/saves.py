@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 from raftkv.errors import CommandError, NodeStoppedError, RaftKVError
 from raftkv.replicator import Compacted, Replicator
 from raftkv.server.runtime import Component, GroupEvents
+from raftkv.util.callbacks import ignore
 from raftkv.util.clock import Clock
 
 T = TypeVar("T")
@@ -104,7 +105,7 @@ class SaveTracker(Component):
         if self.scheduled and not self.in_progress:
             kind, self.scheduled = self.scheduled, ""
             with suppress(NodeStoppedError):
-                self.begin_snapshot(_ignore_result, kind)
+                self.begin_snapshot(ignore, kind)
         if (index := self._applied_index()) != self._measured_at:
             self._measured_at, self._base_bytes = index, self.base_bytes
 
@@ -128,7 +129,3 @@ class SaveTracker(Component):
 
     def _now_s(self) -> int:
         return self._clock.wall_ms() // 1000
-
-
-def _ignore_result(_index: int, _error: RaftKVError | None) -> None:
-    return None

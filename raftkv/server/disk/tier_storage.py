@@ -18,6 +18,7 @@ from raftkv.server.disk.tier_sharing import share_with_children
 from raftkv.server.memory import effective_settings, memory_available, tier_limit
 from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.database.loads import REQUEST_SHARE
+from raftkv.util.callbacks import ignore
 
 MISSING_PACKAGE: Final = "maxmemory-policy tier needs the package rocksdict (pip install 'raftkv[tier]')"
 EXIT_UNSUPPORTED: Final = 2
@@ -50,11 +51,11 @@ class TierStorage:
         self.engine: RocksEngine | None = None
         self.live_bytes: Callable[[], int] = int
         """Returns the memory that the live state uses."""
-        self.on_opened: Callable[[], object] = _nothing
+        self.on_opened: Callable[[], object] = ignore
         """Called by the thread that has opened the store."""
         self._opening = threading.Lock()
         self._closing: threading.Thread | None = None
-        self._stop_sharing: Callable[[], None] = _nothing
+        self._stop_sharing: Callable[[], None] = ignore
         self._loaders: WeakSet[_StallWait] = WeakSet()
         self._rebuilds: WeakKeyDictionary[StateMachine, tuple[int, FixedTier | None]] = WeakKeyDictionary()
         """The tier of each scratch machine, with the revision of the settings that it was made for."""
@@ -140,7 +141,3 @@ class TierStorage:
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 exit_for_damaged_tier(error)
-
-
-def _nothing() -> None:
-    return None

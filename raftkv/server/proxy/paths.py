@@ -14,6 +14,7 @@ from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.pipelines import Scatter
 from raftkv.server.proxy.refusals import refusal_of
 from raftkv.server.proxy.router import Router
+from raftkv.util.callbacks import ignore
 
 LANES_MAX: Final = 1024
 SHARED_NAME: Final = "proxy"
@@ -84,7 +85,7 @@ class ShardPaths:
                 scatter.start()
         else:  # none of its clients has anything else in flight
             sender = self.sender if len(request.rows) == 1 else self._shared_sender()
-            Scatter(self._router, sender, request, _nothing, writes=writes).start()
+            Scatter(self._router, sender, request, ignore, writes=writes).start()
 
     def _shared_sender(self) -> Sender:
         if self._shared is None:
@@ -97,7 +98,3 @@ class ShardPaths:
         self._queue.popleft()
         if self._queue:
             self._queue[0].start()
-
-
-def _nothing() -> None:
-    pass

@@ -20,7 +20,7 @@ from raftkv.errors import BusyError, CommandError, RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.rdb_export import export_rdb
 from raftkv.replicator import Replicator
-from raftkv.server.client_state import Client, ReplicaOptions
+from raftkv.server.client_state import Client, ReplicaOptions, completed
 from raftkv.server.redis_replicas.stream import CHUNK_BYTES, ReplicaStream
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Logger, contain, containment
@@ -117,16 +117,10 @@ class RedisReplicas(Component):
 
     async def _caught_up(self) -> None:
         """Wait until this node has applied every acknowledged write."""
-        answer: asyncio.Future[RaftKVError | None] = asyncio.get_running_loop().create_future()
-
-        def done(_now_ms: int, error: RaftKVError | None) -> None:
-            if not answer.done():
-                answer.set_result(error)
-
-        self._replicator.read_barrier(done)
-        error = await answer
-        if error is not None:
-            raise CommandError(error.message, code="NOMASTERLINK")  # a Redis replica retries on this code
+        try:
+            await completed(self._replicator.read_barrier)
+        except RaftKVError as error:
+            raise CommandError(error.message, code="NOMASTERLINK") from None  # a Redis replica retries on this code
 
     async def _copy(
         self, stream: ReplicaStream, parent_end: socket.socket, child_end: socket.socket, *, announced: bool

@@ -13,6 +13,7 @@ from raftkv.consensus.journal import REGULAR
 from raftkv.machine.cold_keys import ColdKeys
 from raftkv.server.telemetry import LATENCY_BOUNDS_S, Histogram, containment
 from raftkv.server.tier.fetcher import TURN_BYTES, Execute, Fetcher, Records
+from raftkv.util.callbacks import ignore
 
 if TYPE_CHECKING:
     from raftkv.consensus.replica import Replica
@@ -26,10 +27,6 @@ then run in any case.
 """
 
 
-def _nothing() -> None:
-    return None
-
-
 class Prefetcher:
     """What reads and apply share to fetch cold values. Implements :class:`raftkv.consensus.engine.ApplyGate`."""
 
@@ -37,7 +34,7 @@ class Prefetcher:
         self._machine = machine
         self.store: ColdStore | None = None
         """None while tiering is off."""
-        self.make_room: Callable[[], object] = _nothing
+        self.make_room: Callable[[], object] = ignore
         """Spills values if memory is above the limit. Called after reads have installed values."""
         self.must_wait: Callable[[], bool] = bool
         """Returns whether apply must wait, because values cannot be spilled fast enough."""
@@ -50,7 +47,7 @@ class Prefetcher:
         """The values that reads have waited for."""
         self.apply_waits = 0
         """How often apply has waited for a fetch."""
-        self._resume_apply: Callable[[], None] = _nothing
+        self._resume_apply: Callable[[], None] = ignore
         self._is_fetching = False
         self._records: Records = {}
         """What was fetched for the entries up to ``_fetched_through``. An entry's values are installed just before it is

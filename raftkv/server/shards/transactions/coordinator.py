@@ -47,6 +47,7 @@ from raftkv.server.shards.transactions.replies import assemble, constant_layout
 from raftkv.server.shards.transactions.request import Caller, Transaction, Watch
 from raftkv.server.shards.view import ClusterView
 from raftkv.store.slots import key_slot
+from raftkv.util.callbacks import ignore
 from raftkv.versions import TRANSACTION_SUMS
 
 BYTES_PER_S: Final = 4 * 1024 * 1024
@@ -389,7 +390,7 @@ class TransactionCoordinator:
         )
         attempt.is_confirming = has_request = attempt.keeps_outcomes
         if decision.others or has_request:
-            done = partial(self._let_go, attempt) if has_request else _ignore
+            done = partial(self._let_go, attempt) if has_request else ignore
             self._completion.confirm(attempt.decider, decision, reply, done)
         return reply
 
@@ -400,7 +401,7 @@ class TransactionCoordinator:
         reply = await self._completion.commit(attempt.decider, decision, attempt.deadline, CALL_S + attempt.extra_s)
         if reply is LOST:  # it has been confirmed meanwhile, so its reply is stored
             raise _RetryError(_BUSY)
-        self._completion.confirm(attempt.decider, decision, reply, _ignore)
+        self._completion.confirm(attempt.decider, decision, reply, ignore)
         return reply
 
     # ------------------------------------------------------------ WATCH
@@ -467,7 +468,3 @@ def _for_client(transaction: Transaction, reply: bytes, index: int, *, is_cached
     if transaction.once is None:
         return reply
     return b"*3\r\n:%d\r\n:%d\r\n%b" % (index, is_cached, reply)
-
-
-def _ignore(_is_confirmed: bool) -> None:
-    pass
