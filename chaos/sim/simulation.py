@@ -127,7 +127,7 @@ class Simulation(SimCluster):
         super().__init__(seed, profile, nodes, timeline, prefix)
         self.only_faults = only_faults
         self.rng = Random(f"{self.label}/faults")  # noqa: S311 -- seeded on purpose
-        self.clients: list[Client | SequentialClient | Pipeliner] = [
+        self.clients: list[SequentialClient | Pipeliner] = [
             Client(self, number, KINDS[number % len(KINDS)]) for number in range(profile.clients)
         ]
         self.jobs, waiting = blocking_workload(self, profile.waiting)
@@ -253,10 +253,7 @@ class Simulation(SimCluster):
 
         Give up at time ``until`` or when the fault phase ends.
         """
-        if any(
-            member.up and member.replica.snapshots.receiver.is_receiving
-            for member in map(self.members.__getitem__, self.ids)
-        ):
+        if any(member.up and member.replica.snapshots.receiver.is_receiving for member in self.members_in_use()):
             self._inject_fault(number, kind)
         elif self.storming and self.scheduler.now < until:
             self.scheduler.after(AMBUSH_STEP_S, self._inject_during_transfer, number, kind, until)
@@ -277,7 +274,7 @@ class Simulation(SimCluster):
         self.healed_s = self.scheduler.now
         self.note("healed", "", "")
         self.network.heal_all()
-        for member in [self.members[node_id] for node_id in self.ids]:
+        for member in self.members_in_use():
             member.slow_disk = 1.0
             member.disk.full = False
             member.disk.disarm()
@@ -306,10 +303,10 @@ class Simulation(SimCluster):
                 member.machine.blocked.checksum,
                 member.machine.origins.checksum,
             )
-            for member in map(self.members.__getitem__, self.ids)
+            for member in self.members_in_use()
         }
         self._require(len(set(digests.values())) == 1, "digest", f"states differ: {digests}")
-        for member in map(self.members.__getitem__, self.ids):
+        for member in self.members_in_use():
             if member.tier is not None:
                 member.tier.check_records()
         leader = self.leader()
@@ -322,7 +319,7 @@ class Simulation(SimCluster):
         check_history(self.history, leader)
         self.jobs.final_check(leader)
         self.channels.final_check()
-        for member in map(self.members.__getitem__, self.ids):
+        for member in self.members_in_use():
             for workload in self.numbered:
                 workload.check_final_state(member)
             self.administrators.check_final_state(member, leader)
@@ -340,7 +337,7 @@ class Simulation(SimCluster):
             member.up
             and member.replica.core.applied == last
             and not (member.registers and member.replica.membership.repairing)
-            for member in map(self.members.__getitem__, self.ids)
+            for member in self.members_in_use()
         )
 
     def describe_nodes(self) -> str:

@@ -45,6 +45,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.replicator import ReadReady
 from raftkv.server.client_state import LINEARIZABLE, Consistency
 from raftkv.server.disk import alarm_group
+from raftkv.util.callbacks import ignore
 from raftkv.versions import LATEST
 
 TICK_S: Final = 0.02
@@ -211,6 +212,10 @@ class SimMember:
     def is_member(self) -> bool:
         """Whether the node considers itself a member. A real server refuses requests immediately otherwise."""
         return not self.registers or self.replica.membership.latest.get(self.id) is not None
+
+    @property
+    def is_serving(self) -> bool:
+        return self.up and not self.replica.core.halted and self.is_member
 
     def handshake(self, other: Endpoint) -> str:
         """Run the handshake with ``other``. Return why it is refused, or an empty string."""
@@ -661,24 +666,16 @@ class SimMember:
         self._propose_own(encode_group(alarm_group(argv)))
 
     def _propose_own(self, group: bytes) -> None:
-        self.later(0.0, self.replica.propose, header(self.machine.stamp_ms, LATEST) + group, _ignore_result)
+        self.later(0.0, self.replica.propose, header(self.machine.stamp_ms, LATEST) + group, ignore)
 
     def transfer_leadership(self, target: str) -> None:
         """Transfer leadership."""
         self.later(0.0, self._start_transfer, target)
 
     def _start_transfer(self, target: str) -> None:
-        self.replica.transfer.start(target, _ignore_error)
+        self.replica.transfer.start(target, ignore)
         self.schedule_tick()
 
 
 def _generation(directory: DataDirectory) -> int:
     return int(directory.disk_id.rpartition("/")[2])
-
-
-def _ignore_error(_error: RaftKVError | None) -> None:
-    return None
-
-
-def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
-    return None

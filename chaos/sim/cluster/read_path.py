@@ -33,8 +33,6 @@ class _NullAccounting:
     def record_requests(self, _requests: object, _started: float) -> None:
         """Ignore completed requests."""
 
-    alone = record_requests
-
 
 class ReadPath:
     """Serves client reads on one simulated node, and keeps the time with which that node stamps log entries when it

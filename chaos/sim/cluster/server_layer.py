@@ -10,7 +10,6 @@ from chaos.sim.cluster.forwarding import Forwarding
 from chaos.sim.cluster.network import Network
 from chaos.sim.cluster.node import Node
 from raftkv.consensus.transport.messages import Application, Message
-from raftkv.errors import RaftKVError
 from raftkv.fast.plain import ClientSocket, CommandBatch, CommandTable, join_batch
 from raftkv.machine.batch import Group, commands_in, encode_group, header
 from raftkv.machine.blocked_clients import OVER
@@ -21,6 +20,7 @@ from raftkv.server.pubsub import PeerSubscriptions, PubSub
 from raftkv.server.runtime import GroupEvents
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes import tick_group
+from raftkv.util.callbacks import ignore
 from raftkv.versions import LATEST
 
 STEP_S: Final = 0.1
@@ -45,7 +45,7 @@ class ServerLayer:
         self.pubsub = PubSub(PeerSubscriptions(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.publish_from_entry
         member.replica.on_applied = lambda _seconds: self.pubsub.deliver_entry()
-        tick = partial(self._submit, tick_group(), _ignore_result)
+        tick = partial(self._submit, tick_group(), ignore)
         self.blocked_clients = BlockedClients(
             _origin_of(member), self._submit, tick, member.later, member.monotonic, request_s=member.timing.request_s
         )
@@ -175,7 +175,3 @@ class ServerLayer:
 
 def _origin_of(member: Node) -> bytes:
     return f"{member.id}/{member.incarnation}".encode()
-
-
-def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
-    return None

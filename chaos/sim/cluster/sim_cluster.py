@@ -112,6 +112,9 @@ class SimCluster:
         self._timeline.note(kind, where, text)
 
     # -- what faults use
+    def members_in_use(self) -> list[SimMember]:
+        return [self.members[node_id] for node_id in self.ids]
+
     def leader(self) -> SimMember | None:
         """Return the leader with the highest term, or None."""
         leading = [member for member in self.members.values() if member.up and member.replica.core.is_leader]

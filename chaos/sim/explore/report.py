@@ -48,16 +48,6 @@ class Totals:
         self.guards.update(result.guards)
         self.coverage.update(result.coverage)
 
-    def merge(self, other: Totals) -> None:
-        """Add all runs of ``other``."""
-        self.runs += other.runs
-        self.seconds += other.seconds
-        self.violated += other.violated
-        self.numbers.update(other.numbers)
-        self.faults.update(other.faults)
-        self.guards.update(other.guards)
-        self.coverage.update(other.coverage)
-
 
 def heading() -> str:
     """Return the table's header row."""

@@ -150,6 +150,7 @@ def _table(choice: PlanSet, show: OutputOptions, workers: Runner, *, first: bool
         with closing(workers.results(choice.plans(name), show.trace)) as results:
             for plan, result in results:
                 part.add(result)
+                total.add(result)
                 if show.hashes:
                     print(f"{name} {result.seed} {result.trace_hash}")
                 if show.trace:
@@ -159,7 +160,7 @@ def _table(choice: PlanSet, show: OutputOptions, workers: Runner, *, first: bool
                     if first:
                         break
         part.seconds = time.perf_counter() - begun
-        total.merge(part)
+        total.seconds += part.seconds
         print(row(name, part), flush=True)
     if len(choice.profiles) > 1:
         print(row("total", total))

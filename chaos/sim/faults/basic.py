@@ -184,7 +184,7 @@ def lose_unsynced(world: SimCluster, rng: Random) -> InjectedFault | None:
     victim, *holders = rng.sample([item for item in world.ids if item not in lagging], len(world.ids) - len(lagging))
 
     def cut_power() -> None:
-        members = [world.members[item] for item in world.ids]
+        members = world.members_in_use()
         if world.storming and all(member.up and not member.replica.may_lack_entries for member in members):
             world.crash(world.members[victim], power=True)
             world.plan_restart(world.members[victim], 0.2)
@@ -340,15 +340,18 @@ def _put_back(world: SimCluster, member: SimMember, log: LostDirectory) -> None:
         world.note("put back", member.id, log.path)
 
 
-def slow_disk(world: SimCluster, rng: Random) -> InjectedFault | None:
-    """Slow down the syncs of one node."""
-    member = world.members[rng.choice(world.ids)]
-    member.slow_disk = rng.choice((10.0, 100.0, 500.0))
-
+def _slow_down(member: SimMember, factor: float, seconds: float) -> None:
     def end() -> None:
         member.slow_disk = 1.0
 
-    world.scheduler.after(_duration(rng), end)
+    member.slow_disk = factor
+    member.scheduler.after(seconds, end)
+
+
+def slow_disk(world: SimCluster, rng: Random) -> InjectedFault | None:
+    """Slow down the syncs of one node."""
+    member = world.members[rng.choice(world.ids)]
+    _slow_down(member, rng.choice((10.0, 100.0, 500.0)), _duration(rng))
     return InjectedFault(f"{member.id} {member.slow_disk:.0f} times slower", (member.id,))
 
 
@@ -356,12 +359,7 @@ def stalled_disk(world: SimCluster, rng: Random) -> InjectedFault | None:
     """Make the syncs of one node, usually the leader, take seconds. A stalled leader must transfer leadership."""
     leader = world.leader()
     member = leader if leader is not None and rng.random() < 0.7 else world.members[rng.choice(world.ids)]
-    member.slow_disk = STALL_S / world.profile.fsync_s
-
-    def end() -> None:
-        member.slow_disk = 1.0
-
-    world.scheduler.after(_duration(rng), end)
+    _slow_down(member, STALL_S / world.profile.fsync_s, _duration(rng))
     return InjectedFault(f"{member.id}: {STALL_S:.0f} s for a sync", (member.id,))
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Final
 from unittest import mock
 
@@ -49,19 +49,20 @@ from raftkv.machine.sessions import Session, Sessions
 from raftkv.server.reads import Gates
 from raftkv.server.writes import LeaderTime
 from raftkv.store.keyspace import Keyspace
+from raftkv.util.callbacks import ignore
 
 Replacement = tuple[object, str, Any]
 
 
-@dataclass(frozen=True, slots=True)
 class GuardSwitch:
     """How to disable one safety check in a simulation.
 
     ``stops`` describes the failure that the check prevents. ``replacements`` holds the patches that disable the check.
     """
 
-    stops: str
-    replacements: tuple[Replacement, ...]
+    def __init__(self, stops: str, *replacements: Replacement) -> None:
+        self.stops = stops
+        self.replacements = replacements
 
 
 # -- durability
@@ -123,10 +124,6 @@ def _campaign_at_once(self: ElectionGuard) -> None:
 
 def _count_every_vote(self: ElectionGuard, peer: str, message: Vote) -> None:
     self._core.deliver(peer, {"type": "response_vote", "term": message.term})
-
-
-def _no_term_notice(_self: ElectionGuard, _peer: str, _message: object) -> None:
-    return None
 
 
 def _grant_always(self: ElectionGuard, peer: str, message: PreVote) -> None:
@@ -268,219 +265,208 @@ def _under_the_old_id(self: DataDirectory, new_disk_id: str, notes: bytes) -> st
 GUARDS: Final[dict[str, GuardSwitch]] = {
     "fsync": GuardSwitch(
         "entries acknowledged from memory are lost in a power cut",
-        (
-            (TimedLog, "durable_sequence", property(lambda log: log.sequence)),
-            (TimedLog, "durable_index", property(lambda log: log.last_index)),
-            (TimedLog, "sync", lambda _log: None),
-        ),
+        (TimedLog, "durable_sequence", property(lambda log: log.sequence)),
+        (TimedLog, "durable_index", property(lambda log: log.last_index)),
+        (TimedLog, "sync", lambda _log: None),
     ),
     "follower-durability": GuardSwitch(
-        "a follower acknowledges entries that are not durable", ((DurabilityGuard, "reply", _reply_at_once),)
+        "a follower acknowledges entries that are not durable", (DurabilityGuard, "reply", _reply_at_once)
     ),
     "leader-durability": GuardSwitch(
         "a leader counts its own copy of an entry before it is on its disk",
-        ((DurabilityGuard, "_update_match_index", _count_own_copy_at_once),),
+        (DurabilityGuard, "_update_match_index", _count_own_copy_at_once),
     ),
     "alone-first-entry": GuardSwitch(
         "a sole voter commits its first entry from memory",
-        ((DurabilityGuard, "on_elected", lambda _self: None),),
+        (DurabilityGuard, "on_elected", lambda _self: None),
     ),
     "vote-sync": GuardSwitch(
         "a node forgets its vote and votes again in the same term",
-        ((JournalAdapter, "setCurrentTerm", _set_term_unsynced),),
+        (JournalAdapter, "setCurrentTerm", _set_term_unsynced),
     ),
     "acknowledged-term": GuardSwitch(
         "acknowledgements from the leader's earlier term count once its log is durable",
-        (
-            (DurabilityGuard, "on_durable", _count_acks_of_any_term),
-            (DurabilityGuard, "on_acknowledged", _keep_acknowledged),
-        ),
+        (DurabilityGuard, "on_durable", _count_acks_of_any_term),
+        (DurabilityGuard, "on_acknowledged", _keep_acknowledged),
     ),
     "stale-replies": GuardSwitch(
         "an acknowledgement from an earlier term counts in the current one",
-        ((Replication, "on_reply", _accept_every_reply),),
+        (Replication, "on_reply", _accept_every_reply),
     ),
     "truncation": GuardSwitch(
         "a late append truncates entries that match and were acknowledged",
-        ((AppendGuard, "_compare", _truncate_always),),
+        (AppendGuard, "_compare", _truncate_always),
     ),
     "commit-clip": GuardSwitch(
         "a tail that was never compared with the leader's is committed",
-        ((AppendGuard, "_acknowledge", _acknowledge_unclipped),),
+        (AppendGuard, "_acknowledge", _acknowledge_unclipped),
     ),
     "lanes": GuardSwitch(
         "heartbeats wait behind a large entry for so long that the leader is deposed",
-        ((Network, "_urgent", staticmethod(lambda _message: False)),),
+        (Network, "_urgent", staticmethod(lambda _message: False)),
     ),
     "pre-vote": GuardSwitch(
         "a node that was cut off comes back with a higher term and deposes the leader",
-        (
-            (ElectionGuard, "_start_pre_vote", _campaign_at_once),
-            (ElectionGuard, "has_leader_contact", property(lambda _: False)),
-        ),
+        (ElectionGuard, "_start_pre_vote", _campaign_at_once),
+        (ElectionGuard, "has_leader_contact", property(lambda _: False)),
     ),
     "stickiness": GuardSwitch(
         "a node that has lost contact with the leader deposes it",
-        (
-            (ElectionGuard, "on_pre_vote", _grant_always),
-            (ElectionGuard, "has_leader_contact", property(lambda _: False)),
-        ),
+        (ElectionGuard, "on_pre_vote", _grant_always),
+        (ElectionGuard, "has_leader_contact", property(lambda _: False)),
     ),
     "vote-count": GuardSwitch(
-        "a repeated message counts as a second vote", ((ElectionGuard, "on_vote", _count_every_vote),)
+        "a repeated message counts as a second vote", (ElectionGuard, "on_vote", _count_every_vote)
     ),
     "restart-vote": GuardSwitch(
         "a voter that has lost unsynced entries helps to elect a leader that lacks them",
-        ((RestartGuard, "is_sufficient", lambda _self, _grants: True),),
+        (RestartGuard, "is_sufficient", lambda _self, _grants: True),
     ),
     "restart-match": GuardSwitch(
         "a follower that has lost acknowledged entries never gets them again",
-        ((Replication, "_reset", _reset_above_match),),
+        (Replication, "_reset", _reset_above_match),
     ),
-    "term-notice": GuardSwitch(
-        "a node with a higher term cannot rejoin", ((ElectionGuard, "on_term_notice", _no_term_notice),)
-    ),
+    "term-notice": GuardSwitch("a node with a higher term cannot rejoin", (ElectionGuard, "on_term_notice", ignore)),
     "snapshot-newer": GuardSwitch(
         "an older snapshot replaces acknowledged entries",
-        ((SnapshotReceiver, "_is_needed", lambda _self, _index, _term: True),),
+        (SnapshotReceiver, "_is_needed", lambda _self, _index, _term: True),
     ),
     "snapshot-durable": GuardSwitch(
         "a snapshot replaces log and state before its file is on the disk",
-        ((IncomingSnapshot, "sync", lambda _self: None),),
+        (IncomingSnapshot, "sync", lambda _self: None),
     ),
-    "read-majority": GuardSwitch("a deposed leader answers reads", ((ReadIndex, "_confirm", _confirm_at_once),)),
+    "read-majority": GuardSwitch("a deposed leader answers reads", (ReadIndex, "_confirm", _confirm_at_once)),
     "read-own-entry": GuardSwitch(
-        "a new leader reads before it knows what is committed", ((ReadIndex, "_start_round", _start_without_own_entry),)
+        "a new leader reads before it knows what is committed", (ReadIndex, "_start_round", _start_without_own_entry)
     ),
     "follower-read-leader": GuardSwitch(
         "a former leader gives a follower its own commit index",
-        ((read_index, "confirms_leader", _confirm_on_any_node),),
+        (read_index, "confirms_leader", _confirm_on_any_node),
     ),
     "follower-read-own-entry": GuardSwitch(
         "a new leader answers a follower before it knows what is committed",
-        ((read_index, "confirms_leader", _confirm_without_own_entry),),
+        (read_index, "confirms_leader", _confirm_without_own_entry),
     ),
     "follower-read-term": GuardSwitch(
         "a follower that has voted in a later term confirms its former leader",
-        (
-            (read_index, "confirms_leader", _confirm_in_any_term),
-            (ReadIndex, "_request_read_index", _ask_the_former_leader),
-        ),
+        (read_index, "confirms_leader", _confirm_in_any_term),
+        (ReadIndex, "_request_read_index", _ask_the_former_leader),
     ),
     "follower-read-voter": GuardSwitch(
-        "a learner's request confirms a deposed leader", ((read_index, "confirms_leader", _confirm_for_any_member),)
+        "a learner's request confirms a deposed leader", (read_index, "confirms_leader", _confirm_for_any_member)
     ),
     "follower-read-majority": GuardSwitch(
         "one follower confirms a deposed leader, although the two are not a majority",
-        ((read_index, "confirms_leader", _confirm_without_majority),),
+        (read_index, "confirms_leader", _confirm_without_majority),
     ),
     "follower-read-order": GuardSwitch(
-        "a read joins a request that was sent before it began", ((ReadIndex, "barrier", _join_the_last_request),)
+        "a read joins a request that was sent before it began", (ReadIndex, "barrier", _join_the_last_request)
     ),
     "follower-read-number": GuardSwitch(
-        "the reply to an earlier request answers a later one", ((ReadIndex, "on_reply", _answer_every_request),)
+        "the reply to an earlier request answers a later one", (ReadIndex, "on_reply", _answer_every_request)
     ),
     "follower-read-round": GuardSwitch(
         "a delayed request confirms the reads of a deposed leader",
-        ((ReadIndex, "on_request", _count_as_acknowledgement),),
+        (ReadIndex, "on_request", _count_as_acknowledgement),
     ),
     "follower-read-lease": GuardSwitch(
-        "a delayed request gives a deposed leader a lease", ((ReadIndex, "on_request", _extend_the_lease),)
+        "a delayed request gives a deposed leader a lease", (ReadIndex, "on_request", _extend_the_lease)
     ),
     "follower-read-commit": GuardSwitch(
         "a follower commits its own entry at the read index, although the leader has another",
-        ((read_index, "learn_commit", _commit_any_entry),),
+        (read_index, "learn_commit", _commit_any_entry),
     ),
     "read-bound": GuardSwitch(
         "a node that is cut off keeps serving bounded reads",
-        ((Gates, "_bounded", lambda self, _bound_s, done: self._local(done)),),
+        (Gates, "_bounded", lambda self, _bound_s, done: self._local(done)),
     ),
     "read-token": GuardSwitch(
         "a lagging node does not wait for the entry that a read token covers",
-        ((Gates, "_at_least", lambda self, _index, done: done(self._now_ms, None)),),
+        (Gates, "_at_least", lambda self, _index, done: done(self._now_ms, None)),
     ),
     "expiry-log": GuardSwitch(
         "a read sees a key as expired by the local clock, and a write in flight brings the key back",
-        ((Keyspace, "observe_expiry", lambda _self, _at_ms: None),),
+        (Keyspace, "observe_expiry", lambda _self, _at_ms: None),
     ),
     "expiry-time": GuardSwitch(
         "each leader uses its own wall clock, so keys expire early or late by the clock skew",
-        ((LeaderTime, "_adopt_sample", _trust_own_clock),),
+        (LeaderTime, "_adopt_sample", _trust_own_clock),
     ),
     "lease-margin": GuardSwitch(
         "a leader with a slow clock serves reads after its voters may vote again",
-        ((Lease, "length_s", property(lambda self: self._core.timing.election_min_s)),),
+        (Lease, "length_s", property(lambda self: self._core.timing.election_min_s)),
     ),
     "lease-transfer": GuardSwitch(
         "a leader that transferred leadership serves reads while its successor writes",
-        ((Lease, "revoke_for_term", lambda _self: None),),
+        (Lease, "revoke_for_term", lambda _self: None),
     ),
     "lease-restart": GuardSwitch(
         "a voter that restarted helps to elect another leader during a lease",
-        ((ElectionGuard, "__init__", _forget_the_leader),),
+        (ElectionGuard, "__init__", _forget_the_leader),
     ),
     "member-own-entry": GuardSwitch(
         "a new leader changes the voters before it knows the latest committed configuration",
-        ((Membership, "_has_committed_in_term", True),),
+        (Membership, "_has_committed_in_term", True),
     ),
     "member-rollback": GuardSwitch(
-        "a node uses a configuration that was truncated", ((Membership, "on_truncated", lambda _self, _index: None),)
+        "a node uses a configuration that was truncated", (Membership, "on_truncated", lambda _self, _index: None)
     ),
     "member-one-change": GuardSwitch(
-        "a second change of the voters begins before the first is committed", ((Membership, "busy", False),)
+        "a second change of the voters begins before the first is committed", (Membership, "busy", False)
     ),
     "member-snapshot": GuardSwitch(
         "a snapshot contains a configuration that may never be committed",
-        ((Membership, "for_snapshot", Membership.latest),),
+        (Membership, "for_snapshot", Membership.latest),
     ),
     "member-leader": GuardSwitch(
         "a leader removes itself, but still counts itself toward the quorum",
-        ((Membership, "_check_leader", lambda _self, _removed: None),),
+        (Membership, "_check_leader", lambda _self, _removed: None),
     ),
     "member-disk": GuardSwitch(
         "a node that lost its disk is accepted as the same member",
-        ((Membership, "admit", lambda *_: ""),),
+        (Membership, "admit", lambda *_: ""),
     ),
     "member-reply": GuardSwitch(
         "an acknowledgement from a member's earlier incarnation hides entries that the new one lacks",
-        ((Replication, "on_reply", _accept_earlier_incarnation),),
+        (Replication, "on_reply", _accept_earlier_incarnation),
     ),
     "member-vote": GuardSwitch(
-        "a non-member or a learner campaigns and counts itself", ((Core, "use_configuration", _vote_always),)
+        "a non-member or a learner campaigns and counts itself", (Core, "use_configuration", _vote_always)
     ),
     "repair-learner": GuardSwitch(
         "a node whose disk was damaged is a voter again at once",
-        ((Configuration, "_readmitted", _a_voter_at_once),),
+        (Configuration, "_readmitted", _a_voter_at_once),
     ),
     "repair-disk": GuardSwitch(
         "a node whose disk was damaged restarts empty under its old disk id",
-        ((DataDirectory, "set_aside", _under_the_old_id),),
+        (DataDirectory, "set_aside", _under_the_old_id),
     ),
     "lost-log": GuardSwitch(
         "a node whose log was removed, or replaced by an older one, does not report the loss",
-        ((DataDirectory, "lost_log", ""),),
+        (DataDirectory, "lost_log", ""),
     ),
     "repair-strangers": GuardSwitch(
         "links to a damaged node stay open under a configuration that would not admit it",
-        ((Membership, "_recheck_peers", lambda _self: None),),
+        (Membership, "_recheck_peers", lambda _self: None),
     ),
     "repair-own": GuardSwitch(
         "a node whose disk was damaged votes under a replayed configuration that names its earlier incarnation",
-        ((Core, "is_own_disk", lambda _self, _disk: True),),
+        (Core, "is_own_disk", lambda _self, _disk: True),
     ),
     "repair-standing": GuardSwitch(
         "a node whose disk was damaged is admitted because of an uncommitted configuration in which it has no vote",
-        ((Membership, "voter_configuration_index", Membership.index), (Membership, "_is_later_than", lambda *_: False)),
+        (Membership, "voter_configuration_index", Membership.index),
+        (Membership, "_is_later_than", lambda *_: False),
     ),
     "stall": GuardSwitch(
         "a leader with a stalled disk remains the leader, and nothing is committed",
-        ((StallGuard, "tick", lambda _self: None),),
+        (StallGuard, "tick", lambda _self: None),
     ),
     "pulse": GuardSwitch(
         "a node that is running a long command is considered dead",
-        ((HeartbeatThread, "beat", lambda _self, _worked_s, _send: None),),
+        (HeartbeatThread, "beat", lambda _self, _worked_s, _send: None),
     ),
-    "sessions": GuardSwitch("a retried write is applied twice", ((Sessions, "find", _run_again),)),
+    "sessions": GuardSwitch("a retried write is applied twice", (Sessions, "find", _run_again)),
 }
 
 

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 from chaos.sim.cluster.member import Environment, SimMember
 from raftkv.consensus.membership.configuration import Configuration
 from raftkv.replicator import Add, MembershipChange, Promote, Remove
+from raftkv.util.callbacks import ignore
 
 RETRY_S: Final = 0.25
 """The interval at which a task is resubmitted."""
@@ -63,7 +64,8 @@ class Operator:
                 world.note("done", task.node, str(task.change))
                 task.then()
                 return
-            leader.call(leader.replica.membership.change, task.change, _ignored)
+            # The reply is not needed, because the next attempt checks the committed configuration.
+            leader.call(leader.replica.membership.change, task.change, ignore)
             leader.schedule_tick()
         world.scheduler.after(RETRY_S, self._try, task)
 
@@ -75,7 +77,7 @@ class Operator:
         member = self.start_new()
         add = Add(member.id, member.address, promote=promote)
         if promote:
-            self.submit(Task(member.id, add, lambda now: _is_voter(now, member.id), _nothing))
+            self.submit(Task(member.id, add, lambda now: _is_voter(now, member.id), ignore))
         else:
             self.submit(Task(member.id, add, lambda now: now.get(member.id) is not None, lambda: self.promote(member)))
         return member
@@ -108,7 +110,7 @@ class Operator:
 
     def promote(self, member: SimMember) -> None:
         """Make a learner a voter."""
-        self.submit(Task(member.id, Promote(member.id), lambda now: _is_voter(now, member.id), _nothing))
+        self.submit(Task(member.id, Promote(member.id), lambda now: _is_voter(now, member.id), ignore))
 
     def remove(self, node: str, then: Callable[[], None]) -> None:
         """Remove ``node`` from the cluster, then call ``then``."""
@@ -134,7 +136,7 @@ class Operator:
         member.replace_disk(joins=True)
         member.start()
         add = Add(member.id, member.address)
-        self.submit(Task(member.id, add, lambda now: _is_voter(now, member.id), _nothing))
+        self.submit(Task(member.id, add, lambda now: _is_voter(now, member.id), ignore))
 
     # -- cluster health
     def steady_voters(self) -> list[str]:
@@ -183,11 +185,3 @@ def _knows_all(configuration: Configuration, members: dict[str, SimMember]) -> b
 def _is_voter(configuration: Configuration, node: str) -> bool:
     member = configuration.get(node)
     return member is not None and member.voter
-
-
-def _ignored(_result: object, _error: object) -> None:
-    """Discard the reply to a membership change. The operator checks the committed configuration instead."""
-
-
-def _nothing() -> None:
-    return None

@@ -12,7 +12,7 @@ from chaos.sim.faults.basic import Fault, InjectedFault
 
 
 def _inject(fault: EngineFault, world: SimCluster, rng: Random) -> InjectedFault | None:
-    members = map(world.members.__getitem__, world.ids)
+    members = world.members_in_use()
     engines = {member.id: member.tier.engine for member in members if member.up and member.tier is not None}
     if not engines:
         return None

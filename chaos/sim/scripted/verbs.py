@@ -87,6 +87,13 @@ class Script:
             raise ScriptError(f"{name!r} is not a running node; the nodes are {', '.join(self.stage.members)}")
         return member
 
+    def crashed_node(self, arguments: Arguments) -> ScriptedMember:
+        """Return the crashed node that the first argument names."""
+        member = self.stage.members[arguments.words[0]]
+        if member.up:
+            raise ScriptError(f"{member.id} is running; crash it first")
+        return member
+
     def nodes(self, names: list[str]) -> list[ScriptedMember]:
         """Return the running nodes among ``names``, or all running nodes if ``names`` is empty."""
         unknown = [name for name in names if name not in self.stage.members]
@@ -226,10 +233,7 @@ def crash(script: Script, arguments: Arguments) -> None:
 @verb
 def restart(script: Script, arguments: Arguments) -> None:
     """``restart n1``: recover a crashed node from its disk, and reconnect it."""
-    member = script.stage.members[arguments.words[0]]
-    if member.up:
-        raise ScriptError(f"{member.id} is running; crash it first")
-    member.start()
+    script.crashed_node(arguments).start()
     script.stage.settle()
 
 
@@ -252,9 +256,7 @@ def wipe(script: Script, arguments: Arguments) -> None:
     """``wipe n1 [joins]``: replace a crashed node's disk with an empty one. The node restarts as a bootstrap member, or
     with ``joins`` waits to be added.
     """
-    member = script.stage.members[arguments.words[0]]
-    if member.up:
-        raise ScriptError(f"{member.id} is running; crash it first")
+    member = script.crashed_node(arguments)
     joins = "joins" in arguments.words
     member.replace_disk(joins=joins)
     member.wiped = not joins
@@ -263,9 +265,7 @@ def wipe(script: Script, arguments: Arguments) -> None:
 @verb
 def rot(script: Script, arguments: Arguments) -> None:
     """``rot n1``: corrupt the first log record of a crashed node. Its next start detects the corruption."""
-    member = script.stage.members[arguments.words[0]]
-    if member.up:
-        raise ScriptError(f"{member.id} is running; crash it first")
+    member = script.crashed_node(arguments)
     oldest = min(path for path in member.disk.names if path.startswith("data/log/") and path.endswith(".wal"))
     member.disk.flip(oldest, DATA_START + 8, 0)
 
@@ -273,9 +273,7 @@ def rot(script: Script, arguments: Arguments) -> None:
 @verb
 def lose(script: Script, arguments: Arguments) -> None:
     """``lose n1``: remove a crashed node's log and snapshots, but keep its identity."""
-    member = script.stage.members[arguments.words[0]]
-    if member.up:
-        raise ScriptError(f"{member.id} is running; crash it first")
+    member = script.crashed_node(arguments)
     script.lost[member.id] = [member.disk.lose(path) for path in ("data/log", "data/snapshots")]
 
 

@@ -30,6 +30,7 @@ from raftkv.server.catalog import CatalogControl
 from raftkv.server.connections import Redirector
 from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl, Shards, Steps, Task
 from raftkv.server.telemetry import Metrics
+from raftkv.util.callbacks import ignore
 
 STEP_S: Final = 0.1
 RETRY_S: Final = 0.02
@@ -97,10 +98,6 @@ class ShardNode(SimMember):
         self.catalog: CatalogControl
         self.redirector: Redirector
         self._last_task: tuple[Task, Done]
-
-    @property
-    def is_serving(self) -> bool:
-        return self.up and not self.replica.core.halted and self.is_member
 
     @property
     def reaches_all_peers(self) -> bool:
@@ -225,7 +222,7 @@ class ShardNode(SimMember):
         first_s += tunnels.on_step(self, f"submits {step}", can_wait=True) if step else 0.0
         self.later(first_s, send, on_reply)
         for delay_s in copies_s:
-            self.later(delay_s, send, _ignore_result)
+            self.later(delay_s, send, ignore)
         is_cut_short = self.group.storming and self.rng.random() < UNCONFIRMED_SHARE
         patience_s = first_s if is_cut_short else self.timing.request_s
         self.later(patience_s, end, None, UnknownOutcomeError("the order was not confirmed"))
@@ -237,10 +234,6 @@ def _transaction_step(record: Group) -> str:
         case [[component, order]] if component == TRANSACTIONS:
             return type(decode_order(order)).__name__
     return ""
-
-
-def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
-    return None
 
 
 class _ShardChecker(InvariantChecker):

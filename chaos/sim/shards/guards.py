@@ -109,48 +109,48 @@ async def _skip(_self: CatalogControl, *_args: object, **_options: object) -> No
 
 SHARD_GUARDS: Final[dict[str, GuardSwitch]] = {
     "abort-after-give": GuardSwitch(
-        "a late ABORT returns committed slots to their source", ((ShardState, "_abort", _abort_after_give),)
+        "a late ABORT returns committed slots to their source", (ShardState, "_abort", _abort_after_give)
     ),
     "old-stage": GuardSwitch(
         "a late STAGE reopens a closed move, or replaces the keys of a newer one",
-        ((ShardState, "_stage", _stage_old_move),),
+        (ShardState, "_stage", _stage_old_move),
     ),
     "give-name": GuardSwitch(
-        "a late GIVE commits a newer move, whose keys are not staged yet", ((ShardState, "_give", _give_any_move),)
+        "a late GIVE commits a newer move, whose keys are not staged yet", (ShardState, "_give", _give_any_move)
     ),
     "take-name": GuardSwitch(
         "a late TAKE installs a newer move, which its source has not committed",
-        ((ShardState, "_take", _take_any_move),),
+        (ShardState, "_take", _take_any_move),
     ),
     "take-stamp": GuardSwitch(
-        "an expired key returns on a target whose clock is behind", ((ShardState, "_take", _take_at_own_time),)
+        "an expired key returns on a target whose clock is behind", (ShardState, "_take", _take_at_own_time)
     ),
     "give-watches": GuardSwitch(
         "EXEC misses a write that was made while the watched key was on another shard",
-        ((Watches, "drop_slots", lambda _self, _first, _last: None),),
+        (Watches, "drop_slots", lambda _self, _first, _last: None),
     ),
     "session-shard": GuardSwitch(
         "a client retries a write in doubt at the slot's new owner, which applies it again",
-        ((Router, "_destination", _retry_at_owner),),
+        (Router, "_destination", _retry_at_owner),
     ),
     "session-first": GuardSwitch(
         "the retry of an applied write is redirected, and applied again",
-        ((StateMachine, "_apply_run", _check_slot_first),),
+        (StateMachine, "_apply_run", _check_slot_first),
     ),
     "session-refusal": GuardSwitch(
         "a late copy of a refused write is applied after the client has sent the write anew",
-        ((Sessions, "store_reply", _forget_refusal),),
+        (Sessions, "store_reply", _forget_refusal),
     ),
     "catalog-order": GuardSwitch(
-        "a late copy of the catalog brings back a deleted user", ((Catalog, "_is_next", _is_any_copy_next),)
+        "a late copy of the catalog brings back a deleted user", (Catalog, "_is_next", _is_any_copy_next)
     ),
     "catalog-flush": GuardSwitch(
-        "a late copy brings back scripts after SCRIPT FLUSH", ((Catalog, "_add_scripts", _add_old_scripts),)
+        "a late copy brings back scripts after SCRIPT FLUSH", (Catalog, "_add_scripts", _add_old_scripts)
     ),
     "catalog-publish": GuardSwitch(
-        "a change of users or scripts is acknowledged before every shard has it", ((CatalogControl, "publish", _skip),)
+        "a change of users or scripts is acknowledged before every shard has it", (CatalogControl, "publish", _skip)
     ),
     "catalog-move": GuardSwitch(
-        "keys move to a shard that lacks the users and scripts of their source", ((CatalogControl, "_prepare", _skip),)
+        "keys move to a shard that lacks the users and scripts of their source", (CatalogControl, "_prepare", _skip)
     ),
 }

@@ -49,13 +49,11 @@ DOWN_S_MAX: Final = 6.0
 MISTAKE_GUARDS: Final = {
     "incarnation": GuardSwitch(
         "a cluster that wiped nodes founded overwrites a member of the old one",
-        (
-            (Membership, "_is_foreign", lambda *_: False),
-            (Membership, "revoke_handshake", lambda *_: None),
-            # These rules for old copies also notice the unknown disks of another incarnation.
-            (Membership, "outdated_voters", lambda _: ""),
-            (Membership, "_is_later_than", lambda *_: False),
-        ),
+        (Membership, "_is_foreign", lambda *_: False),
+        (Membership, "revoke_handshake", lambda *_: None),
+        # These rules for old copies also notice the unknown disks of another incarnation.
+        (Membership, "outdated_voters", lambda _: ""),
+        (Membership, "_is_later_than", lambda *_: False),
     ),
 }
 

@@ -36,6 +36,7 @@ from raftkv.machine.batch import OPEN, PLAIN, Group, SessionRequest, encode_grou
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.server.blocking import BlockedRequest, EncodedReply, PopBatch, Row
+from raftkv.util.callbacks import ignore
 
 KEY: Final = b"jobs"
 TIMEOUTS_MS: Final = (0, 0, 5, 100, 300)
@@ -213,7 +214,7 @@ class Consumer(SequentialClient):
         self._since, self._disconnect_rate = self.world.scheduler.now, self.rng.choice(DISCONNECT_RATES)
         timeout_ms = 0 if self.world.draining else self.rng.choice(TIMEOUTS_MS)
         argv = [self.rng.choice((b"BLPOP", b"BRPOP")), KEY, b"%g" % (timeout_ms / 1000)]
-        self._request = request = BlockedRequest(argv, 0, timeout_ms, partial(self._done, member, timeout_ms), _nothing)
+        self._request = request = BlockedRequest(argv, 0, timeout_ms, partial(self._done, member, timeout_ms), ignore)
         member.call(member.server.blocked_clients.block, number, request)
         self.world.scheduler.after(POLL_S, self._poll, request)
 
@@ -417,7 +418,7 @@ class RetryingConsumer(SequentialClient):
         )
         self._attempt = attempt
         run = SessionRequest(self._session, self._sequence, self._sequence - 1)
-        request = BlockedRequest([b"BLPOP", KEY, b"0"], 0, 0, partial(self._done, attempt), _nothing, run)
+        request = BlockedRequest([b"BLPOP", KEY, b"0"], 0, 0, partial(self._done, attempt), ignore, run)
         member.later(0.0, member.server.blocked_clients.block, attempt.connection, request)
         self.world.scheduler.after(POLL_S, self._poll, attempt)
 
@@ -453,10 +454,6 @@ class RetryingConsumer(SequentialClient):
         self._closed_by = max(self._closed_by, self.world.scheduler.now + delay_s)
         self._attempt, self.busy = None, True
         self.world.scheduler.after(0.04 * self.rng.random(), self.next)
-
-
-def _nothing() -> None:
-    return None
 
 
 def blocking_workload(world: SimCluster, producers: int) -> tuple[JobQueueChecker, list[SequentialClient]]:

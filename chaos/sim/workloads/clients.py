@@ -15,13 +15,13 @@ Reads at weaker consistency levels are checked against their own lower bounds:
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from random import Random
 from typing import Any, Final
 
 from chaos.sim.checkers.history import Appended
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.sim_cluster import SimCluster
+from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.errors import RaftKVError
 from raftkv.machine.alarms import NoSpaceError
 from raftkv.machine.batch import OPEN, PLAIN, Group, SessionRequest, encode_group
@@ -68,7 +68,7 @@ class Operation:
     done: bool = False
 
 
-class Client:
+class Client(SequentialClient):
     """A simulated client that runs one operation at a time.
 
     ``kind`` selects its writes. A "list" client appends to a list, and a "register" client sets a register. A "session"
@@ -76,10 +76,8 @@ class Client:
     """
 
     def __init__(self, world: SimCluster, number: int, kind: str) -> None:
-        self.world = world
-        self.name = f"c{number}"
+        super().__init__(world, f"c{number}")
         self.kind = kind
-        self.rng = Random(f"{world.label}/{self.name}")  # noqa: S311 -- seeded on purpose
         self.history = world.history
         self.session = b""
         self._sequence = 0
@@ -89,29 +87,16 @@ class Client:
         self._leader_hint = ""
         self._token = 0
         self._token_floors: dict[bytes, int] = {}
-        self._operation: Operation | None = None
-
-    def start(self) -> None:
-        """Schedule the first operation after a random delay."""
-        self.world.scheduler.after(0.5 * self.rng.random(), self._next)
-
-    @property
-    def busy(self) -> bool:
-        """Whether the client is waiting for a reply."""
-        return self._operation is not None and not self._operation.done
 
     # -- choosing operations
-    def _next(self) -> None:
-        self._operation = None
-        if self.world.draining:
-            return
+    def next(self) -> None:
         if self.kind == "session" and not self.session:
             operation = Operation(b"", [b"OPEN"])
         elif self.rng.random() < 0.4 or self.world.read_only_until > self.world.scheduler.now:
             operation = self._read()
         else:
             operation = self._write()
-        self._operation = operation
+        self.busy = True
         self._try(operation)
 
     def _write(self) -> Operation:
@@ -180,7 +165,7 @@ class Client:
             return
         operation.attempt += 1
         member = self._choose(operation)
-        if not member.up or member.replica.core.halted or not member.is_member:
+        if not member.is_serving:
             self._leader_hint = ""
             self.world.scheduler.after(0.02 + 0.08 * self.rng.random(), self._try, operation)
             return
@@ -262,7 +247,7 @@ class Client:
             self._check_read(operation, member, int(result or 0))
         else:
             self._acknowledged(operation, member, result)
-        self._pause()
+        self.pause(self.world.profile.think_s)
 
     def _failed(self, operation: Operation, member: SimMember, error: RaftKVError) -> None:
         self._leader_hint = member.replica.core.engine.leader_id if member.up else ""
@@ -272,17 +257,15 @@ class Client:
             self.world.scheduler.after(0.01 + 0.1 * self.rng.random(), self._try, operation)
         else:
             self._unknown(operation)
-            self._pause()
+            self.pause(self.world.profile.think_s)
 
     def _unknown(self, operation: Operation) -> None:
         operation.done = True
+        self.busy = False
         self.history.unknown += 1
         if self.world.allows_late_writes:
             self._list += 1
             self._register += 1
-
-    def _pause(self) -> None:
-        self.world.scheduler.after(self.world.profile.think_s * self.rng.expovariate(1.0), self._next)
 
     def _acknowledged(self, operation: Operation, member: SimMember, result: Any) -> None:
         history = self.history

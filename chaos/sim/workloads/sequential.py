@@ -37,4 +37,4 @@ class SequentialClient:
     def member(self) -> SimMember | None:
         """Pick a random node, and return it if it is serving clients."""
         member = self.world.members[self.rng.choice(self.world.ids)]
-        return member if member.up and not member.replica.core.halted and member.is_member else None
+        return member if member.is_serving else None

@@ -112,7 +112,7 @@ class _Node:
         self.propose = member.replica.propose
         self.read_barrier = member.read_barrier
         self.monotonic = member.monotonic
-        self.info = self.observe_batch = self.tickets = _ignore
+        self.info = self.observe_batch = _ignore
 
     @property
     def is_leader(self) -> bool:
@@ -169,7 +169,7 @@ class EarlyAdopter(SequentialClient):
         self._reached = V1
 
     def next(self) -> None:
-        members = [self.world.members[item] for item in self.world.ids]
+        members = self.world.members_in_use()
         self._reached = max([self._reached, *(member.machine.cluster_version for member in members if member.up)])
         leader = self.world.leader()
         if leader is None:

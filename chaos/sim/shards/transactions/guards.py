@@ -27,6 +27,7 @@ from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.server.shards import Completion, Recovery, TransactionCoordinator, reads
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import LOCKED, OWNED
+from raftkv.util.callbacks import ignore
 
 _refuses = Locks.refuses
 _claim_of_part = transactions.claim_of_part
@@ -91,7 +92,7 @@ def _commit_now(self: TransactionState, context: Context, transaction: Transacti
 
 
 def _commit_under_alarm(self: TransactionState, context: Context, transaction: TransactionId) -> Outcome:
-    with mock.patch.object(Runner, "set_refusal", _do_nothing):
+    with mock.patch.object(Runner, "set_refusal", ignore):
         return _commit(self, context, transaction)
 
 
@@ -109,7 +110,7 @@ def _find_only_kept(self: Outcomes, transaction: TransactionId, now_ms: int) -> 
 def _resolve_without_record(self: TransactionState, context: Context, args: list[bytes]) -> Any:
     if not isinstance(orders.decode_order(args[0]), orders.Resolve):
         return _apply(self, context, args)
-    with mock.patch.object(Outcomes, "record", _do_nothing):
+    with mock.patch.object(Outcomes, "record", ignore):
         return _apply(self, context, args)
 
 
@@ -122,7 +123,7 @@ async def _presume_abort(_self: TransactionCoordinator, _attempt: object) -> Out
 
 
 async def _confirm_first(self: Completion, decider: int, decision: Decision, *times: float) -> bytes:
-    self.confirm(decider, decision, b"", _do_nothing)
+    self.confirm(decider, decision, b"", ignore)
     return await _complete(self, decider, decision, *times)
 
 
@@ -135,18 +136,14 @@ def _keep_without_request(self: TransactionState, decision: Decision) -> None:
 def _confirm_without_reply(self: TransactionState, context: Context, order: orders.Confirm) -> Outcome:
     host = self._host
     with (
-        mock.patch.object(type(host.sessions), "store_late_reply", _do_nothing),
-        mock.patch.object(type(host.idempotency), "add", _do_nothing),
+        mock.patch.object(type(host.sessions), "store_late_reply", ignore),
+        mock.patch.object(type(host.idempotency), "add", ignore),
     ):
         return _confirm(self, context, order)
 
 
 async def _refuse_unasked(_self: TransactionCoordinator, attempt: Any, refusal: RaftKVError) -> bytes:
     return encode(refusal if refusal.message else NIL_ARRAY, attempt.transaction.proto)
-
-
-def _do_nothing(*_args: object) -> None:
-    return None
 
 
 async def _skip(*_args: object) -> None:
@@ -157,95 +154,91 @@ def _due_even_if_locked(self: Database, index: ExpiryIndex, limit: int) -> list[
     return index.due(self.now_ms, limit)
 
 
-def _switch(stops: str, *replacements: tuple[Any, str, Any]) -> GuardSwitch:
-    return GuardSwitch(stops, replacements)
-
-
 TRANSACTION_GUARDS: Final[dict[str, GuardSwitch]] = {
-    "lock-read": _switch(
+    "lock-read": GuardSwitch(
         "a read sees a transaction on its decider, and then misses it on another shard",
         (Locks, "refuses", _refuses_no_read),
     ),
-    "lock-write": _switch(
+    "lock-write": GuardSwitch(
         "a command changes a key that a transaction has prepared", (Locks, "refuses", _refuses_no_write)
     ),
-    "lock-conflict": _switch(
+    "lock-conflict": GuardSwitch(
         "two transactions hold conflicting locks",
         (Locks, "refuses", _refuses_no_transaction),
         (Locks, "blockers", _no_blockers),
     ),
-    "lock-order": _switch(
+    "lock-order": GuardSwitch(
         "two transactions can wait for each other's locks",
         (getmodule(TransactionCoordinator), "sorted", partial(sorted, reverse=True)),
     ),
-    "lock-watch": _switch(
+    "lock-watch": GuardSwitch(
         "a watched key changes between PREPARE and the decision",
         (transactions, "claim_of_part", _claim_without_watches),
     ),
-    "lock-expiry": _switch("expiry removes a locked key", (Database, "_due_and_unlocked", _due_even_if_locked)),
-    "lock-eviction": _switch("eviction removes a locked key", (Database, "is_pinned", _do_nothing)),
-    "lock-flush": _switch(
-        "FLUSHDB removes a locked key", (guard, "writes_all_shards", _do_nothing), (guard, "check_flush", _do_nothing)
+    "lock-expiry": GuardSwitch("expiry removes a locked key", (Database, "_due_and_unlocked", _due_even_if_locked)),
+    "lock-eviction": GuardSwitch("eviction removes a locked key", (Database, "is_pinned", ignore)),
+    "lock-flush": GuardSwitch(
+        "FLUSHDB removes a locked key", (guard, "writes_all_shards", ignore), (guard, "check_flush", ignore)
     ),
-    "lock-move": _switch(
+    "lock-move": GuardSwitch(
         "a slot moves away from its prepared part",
         (TransactionState, "uses", _uses_only_decisions),
         (Locks, "blockers", _no_blockers),
         (ShardState, "_all_are", _all_are_or_locked),
     ),
-    "lock-snapshot": _switch(
+    "lock-snapshot": GuardSwitch(
         "a restart from a snapshot loses prepared parts and decisions", (TransactionState, "restore", _restore_nothing)
     ),
-    "prepare-owner": _switch(
-        "a part runs on a shard that has given away its keys", (TransactionState, "_unserved", _do_nothing)
+    "prepare-owner": GuardSwitch(
+        "a part runs on a shard that has given away its keys", (TransactionState, "_unserved", ignore)
     ),
-    "prepare-watch": _switch(
+    "prepare-watch": GuardSwitch(
         "a transaction commits although a watched key has changed", (TransactionState, "_admit", _admit_without_watches)
     ),
-    "outcome-kept": _switch(
+    "outcome-kept": GuardSwitch(
         "a late PREPARE or DECIDE runs a transaction that has ended", (Outcomes, "find", _find_only_forgotten)
     ),
-    "outcome-dropped": _switch(
+    "outcome-dropped": GuardSwitch(
         "a late order runs a transaction whose outcome has been dropped", (Outcomes, "find", _find_only_kept)
     ),
-    "commit-time": _switch(
+    "commit-time": GuardSwitch(
         "a key that PREPARE has seen expires before its part runs", (TransactionState, "_commit", _commit_now)
     ),
-    "commit-alarm": _switch(
+    "commit-alarm": GuardSwitch(
         "a full disk refuses one part of a decided transaction", (TransactionState, "_commit", _commit_under_alarm)
     ),
-    "resolve-record": _switch(
+    "resolve-record": GuardSwitch(
         "a late DECIDE commits a transaction that RESOLVE has reported as aborted",
         (TransactionState, "apply", _resolve_without_record),
     ),
-    "resolve-participant": _switch(
+    "resolve-participant": GuardSwitch(
         "a participant that tires of waiting aborts a decided transaction", (Recovery, "_resolve", _abort_unasked)
     ),
-    "resolve-coordinator": _switch(
+    "resolve-coordinator": GuardSwitch(
         "a coordinator aborts a transaction because its DECIDE was not answered",
         (TransactionCoordinator, "_resolve", _presume_abort),
     ),
-    "resolve-read": _switch(
-        "a transaction that only reads goes on after its first locks have ended", (reads, "has_ended", _do_nothing)
+    "resolve-read": GuardSwitch(
+        "a transaction that only reads goes on after its first locks have ended", (reads, "has_ended", ignore)
     ),
-    "confirm-last": _switch(
+    "confirm-last": GuardSwitch(
         "the decider forgets a decision that a participant still needs", (Completion, "commit", _confirm_first)
     ),
-    "decision-move": _switch(
+    "decision-move": GuardSwitch(
         "an idempotency key moves away from its decision, and a retry runs again",
         (TransactionState, "uses", _uses_only_locks),
     ),
-    "retry-decision": _switch(
+    "retry-decision": GuardSwitch(
         "a retry runs again while the first attempt is unconfirmed", (TransactionState, "_keep", _keep_without_request)
     ),
-    "retry-reply": _switch(
+    "retry-reply": GuardSwitch(
         "a retry runs again after the first attempt is confirmed",
         (TransactionState, "_confirm", _confirm_without_reply),
     ),
-    "retry-error": _switch(
+    "retry-error": GuardSwitch(
         "a retry reports an error that its own first attempt has caused",
         (TransactionCoordinator, "_refuse", _refuse_unasked),
     ),
-    "recover-locks": _switch("the locks of a dead coordinator stay", (Recovery, "_resolve", _skip)),
-    "recover-decision": _switch("the decision of a dead coordinator stays", (Recovery, "_finish", _skip)),
+    "recover-locks": GuardSwitch("the locks of a dead coordinator stay", (Recovery, "_resolve", _skip)),
+    "recover-decision": GuardSwitch("the decision of a dead coordinator stays", (Recovery, "_finish", _skip)),
 }
