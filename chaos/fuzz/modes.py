@@ -15,17 +15,6 @@ from chaos.fuzz.checks import CheckError
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 from raftkv.versions import LATEST, V3
 
-MODES: Final = (
-    "replicated",
-    "single",
-    "eventual",
-    "sharded",
-    "tiered",
-    "extensions",
-    "permissions",
-    "process",
-    "release",
-)
 MIXED: Final = "mixed"
 """A pseudo-mode in which the seed selects one of the in-process modes."""
 _MIX: Final = ("single", "replicated", "eventual", "replicated")
@@ -38,6 +27,7 @@ _RUNNERS: Final = {
     "extensions": extensions.run,
     "permissions": permissions.run,
 }
+MODES: Final = (*_RUNNERS, "process", "release")
 EXTENDED_EVERY: Final = 3
 """Only every third seed uses the extensions, because they keep writes off the fast path."""
 

@@ -20,6 +20,7 @@ from chaos.fuzz.cases import Step, describe, select, size_of
 from chaos.fuzz.checks import CheckError
 from chaos.fuzz.modes import Case, Failure
 from chaos.fuzz.shrink import shrink
+from chaos.sim.explore.plan import ranges_text
 
 MEMORY_BYTES_MAX: Final = 2 << 30
 CPU_S_PER_COMMAND: Final = 0.1
@@ -37,9 +38,7 @@ def replay_command(case: Case, only: Sequence[int] = ()) -> str:
     if case.python is not None:
         args += ["--python", str(case.python)]
     if only:
-        kept = set(only)
-        spans = zip([n for n in only if n - 1 not in kept], [n for n in only if n + 1 not in kept], strict=True)
-        args += ["--only", ",".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)]
+        args += ["--only", ranges_text(frozenset(only))]
     return shlex.join(args)
 
 

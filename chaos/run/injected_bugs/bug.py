@@ -22,7 +22,7 @@ class InjectedBug:
     nemesis: str
     model: str
     """The model whose checker must report a violation, or the name of another check that must fail."""
-    runs: int
+    runs: int = 3
     """The number of runs within which the bug must be detected."""
     seconds: float = 8.0
     clients: int = 16

@@ -103,7 +103,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "cart",
         "kill-follower",
         "cart",
-        runs=3,
         settings=[("pending_drain_threshold", 10)],
     ),
     "merges-sums-by-maximum": InjectedBug(
@@ -113,7 +112,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "tally",
         "none",
         "tally",
-        runs=3,
         seconds=2.0,
     ),
     "stamps-again": InjectedBug(
@@ -123,7 +121,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "latest",
         "kill-all",
         "latest",
-        runs=3,
         seconds=6.0,
     ),
     "edit-clears-ttl": InjectedBug(
@@ -133,7 +130,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "eventual-ttl",
         "none",
         "eventual-ttl",
-        runs=3,
         seconds=2.0,
     ),
     "shortest-ttl-wins": InjectedBug(
@@ -143,7 +139,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "eventual-ttl",
         "partition-halves",
         "eventual-ttl",
-        runs=3,
         seconds=6.0,
     ),
     "lrem-loses-push": InjectedBug(
@@ -153,7 +148,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "eventual-list",
         "none",
         "eventual-list",
-        runs=3,
         seconds=2.0,
     ),
     "appends-at-head": InjectedBug(
@@ -163,7 +157,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "eventual-list",
         "none",
         "eventual-list",
-        runs=3,
         seconds=2.0,
     ),
     "drops-fields": InjectedBug(
@@ -173,7 +166,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "eventual-hash",
         "none",
         "eventual-hash",
-        runs=3,
         seconds=2.0,
     ),
     "keeps-deleted-fields": InjectedBug(
@@ -183,7 +175,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "eventual-hash",
         "none",
         "eventual-hash",
-        runs=3,
         seconds=2.0,
     ),
     "removed-takes-writes": InjectedBug(
@@ -193,6 +184,5 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "eventual-hash",
         "members",
         "eventual-hash",
-        runs=3,
     ),
 }

@@ -64,7 +64,6 @@ def _bug(
         "register",
         nemesis,
         "record",
-        runs=3,
         seconds=seconds,
         clients=2,
         shards=shards,

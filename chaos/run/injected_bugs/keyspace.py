@@ -38,7 +38,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "expiry",
         "clock",
         "expiring",
-        runs=3,
     ),
     "reuses-stale-record": InjectedBug(
         "a value that was loaded and then changed is spilled to its old record",
@@ -47,7 +46,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "register",
         "none",
         "register",
-        runs=3,
         seconds=12.0,
         tier=True,
     ),
@@ -58,7 +56,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "queue",
         "rebalance",
         "queue",
-        runs=3,
         shards=2,
     ),
     "give-keeps-keys": InjectedBug(
@@ -68,7 +65,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "append",
         "rebalance",
         "ownership",
-        runs=3,
         shards=2,
     ),
 }

@@ -119,7 +119,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "append",
         "power",
         "list",
-        runs=3,
     ),
     "counts-what-was-sent": InjectedBug(
         "a leader counts sent entries as replicated and commits without a quorum",
@@ -128,7 +127,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "append",
         "partition-leader",
         "list",
-        runs=3,
     ),
     "compares-indices": InjectedBug(
         "a follower skips an entry if it has one at that index, whatever its term",
@@ -137,7 +135,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "append",
         "partition-leader",
         "list",
-        runs=3,
     ),
     "reads-locally": InjectedBug(
         "every node serves reads from its local state",
@@ -146,7 +143,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "register",
         "partition-follower",
         "register",
-        runs=3,
     ),
     "leads-for-ever": InjectedBug(
         "an isolated leader does not step down for 30 s and serves reads without confirming its leadership",
@@ -155,7 +151,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "register",
         "partition-leader",
         "register",
-        runs=3,
     ),
     "reads-too-soon": InjectedBug(
         "a new leader reads before an entry of its own term is committed",
@@ -164,7 +159,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "register",
         "transfer",
         "register",
-        runs=3,
     ),
     "keeps-read-index": InjectedBug(
         "a follower reuses an earlier ReadIndex reply for later reads",
@@ -173,7 +167,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "register",
         "slow",
         "register",
-        runs=3,
     ),
     "reads-before-replay": InjectedBug(
         "a restarted node without a known leader serves reads before it has replayed its log",
@@ -182,7 +175,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "register",
         "kill-all",
         "register",
-        runs=3,
     ),
     "repeats-writes": InjectedBug(
         "a retried write is applied twice",
@@ -191,7 +183,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "retries",
         "kill-leader",
         "list",
-        runs=3,
     ),
     "refuses-what-is-done": InjectedBug(
         "an indeterminate write is reported as a definite failure",
@@ -200,7 +191,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "set",
         "kill-leader",
         "set",
-        runs=3,
     ),
     "crosses-replies": InjectedBug(
         "a follower matches the leader's replies to requests by order instead of by id",
@@ -209,6 +199,5 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "pipelines",
         "pause-leader",
         "register",
-        runs=3,
     ),
 }

@@ -111,7 +111,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "blocks",
         "none",
         "block",
-        runs=3,
         seconds=2.0,
     ),
     "ignores-watch": InjectedBug(
@@ -121,7 +120,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "register",
         "none",
         "register",
-        runs=3,
         seconds=2.0,
     ),
     "reads-ignore-locks": InjectedBug(
@@ -131,7 +129,6 @@ BUGS: Final[dict[str, InjectedBug]] = {
         "bank",
         "none",
         "bank",
-        runs=3,
         seconds=2.0,
         shards=2,
     ),
