@@ -102,7 +102,10 @@ def test_functions_with_many_seeds(nodes):
 @pytest.mark.parametrize("call", [b"TIME", SEED], ids=["time", "chance"])
 def test_a_script_that_uses_node_local_time_or_randomness_is_detected(finds, monkeypatch, call):
     own = count()
-    monkeypatch.setitem(runtime._SPECIAL, call, lambda *_: next(own) if call == SEED else [0, next(own)])
+    if call == SEED:
+        monkeypatch.setitem(runtime._SPECIAL, SEED, lambda *_: next(own))
+    else:
+        monkeypatch.setattr(runtime.ScriptRuntime, "_next_time_us", lambda _: next(own))
     finds(Simulator(BANK_PROFILE, range(1, 2), simulate=bank), {"digest", "halt"})
 
 
