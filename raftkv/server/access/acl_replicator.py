@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
@@ -26,7 +27,7 @@ from raftkv.machine.users import Users, UserTable, change_group
 from raftkv.server.access.access_control import AccessControl
 from raftkv.server.access.bootstrap import ADMIN, BootstrapUsers
 from raftkv.server.access.files import USER_CACHE_FILE, USERS_PENDING_FILE, write_user_cache
-from raftkv.server.client_state import Client, PendingGroup, PendingRequest, completed
+from raftkv.server.client_state import Client, PendingGroup, PendingRequest, completed, succeeded
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import PeerCalls
@@ -172,7 +173,7 @@ class AclReplicator(Component):
 
     async def _try_to_catch_up(self) -> None:
         with suppress(RaftKVError):
-            await _await_callback(self.catch_up)
+            await succeeded(self.catch_up)
 
     def _on_change(self) -> None:
         if self._users.table.revision > self._known.revision:  # otherwise this is log replay
@@ -243,7 +244,7 @@ class AclReplicator(Component):
 
     async def confirm(self) -> None:
         """Wait until every member enforces the changes committed so far. Raises PartialError if some do not confirm."""
-        await _await_callback(self.catch_up)
+        await succeeded(self.catch_up)
         await self._enforced_by_all(self._raft.status().applied_index)
 
     async def _enforced_by_all(self, index: int) -> None:
@@ -265,7 +266,7 @@ class AclReplicator(Component):
         """
         async with self._change_lock:
             while True:
-                await _await_callback(self.catch_up)
+                await succeeded(self.catch_up)
                 if edit is None and not self._initial_users:
                     return 0
                 remote = self.cluster if self._users.is_copy() else None
@@ -291,13 +292,13 @@ class AclReplicator(Component):
             while not self._calls.can_call(peer):
                 self._linked.clear()
                 await self._linked.wait()
-        await _await_callback(lambda done: self._calls.call(peer, "users", index, lambda _, error: done(error)))
+        await completed(partial(self._calls.call, peer, "users", index))
 
     async def _enforced(self, index: int) -> None:
         """Wait until the ACL change at ``index`` is applied on this node and saved to disk, so that it also holds after
         a crash.
         """
-        await _await_callback(lambda done: self._raft.await_applied(index, done))
+        await succeeded(partial(self._raft.await_applied, index))
         await self._save()
 
     def _enforce(self, index: int, done: Done) -> None:
@@ -306,13 +307,6 @@ class AclReplicator(Component):
             done(None if error is None else RaftKVError(str(error)))
 
         asyncio.ensure_future(self._enforced(index)).add_done_callback(ended)
-
-
-async def _await_callback(start: Callable[[Done], None]) -> None:
-    def begin(done: Callable[[None, RaftKVError | None], None]) -> None:
-        start(lambda error: done(None, error))
-
-    await completed(begin)
 
 
 def _equal_except_passwords(one: User, other: User | None) -> bool:

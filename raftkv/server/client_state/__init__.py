@@ -1,7 +1,7 @@
 """Per-client state: the client registry, pending requests, read consistency levels and command statistics."""
 
 from raftkv.server.client_state.accounting import Accounting
-from raftkv.server.client_state.awaiting import completed
+from raftkv.server.client_state.awaiting import completed, succeeded
 from raftkv.server.client_state.client import (
     CHANNEL,
     CONSOLE_CLIENT_NAME,
@@ -68,5 +68,6 @@ __all__ = [
     "resolve",
     "slot_of_reply",
     "slot_of_result",
+    "succeeded",
     "unreadable_response",
 ]

@@ -29,3 +29,12 @@ async def completed(start: Start[T]) -> T:
 
     start(done)
     return await future
+
+
+async def succeeded(start: Callable[[Callable[[RaftKVError | None], None]], None]) -> None:
+    """Like :func:`completed`, for an operation whose callback receives only the error, or None."""
+
+    def begin(done: Callable[[None, RaftKVError | None], None]) -> None:
+        start(lambda error: done(None, error))
+
+    await completed(begin)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import RaftKVError
 from raftkv.machine.quarantine import CLASSES, clear_group
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.client_state import PendingGroup, completed
+from raftkv.server.client_state import PendingGroup, completed, succeeded
 from raftkv.server.commands.common import declare_help
 from raftkv.server.commands.membership import require_leader
 from raftkv.server.context import ServerContext
@@ -31,11 +32,7 @@ _SINCE = "raftkv 0.1.0"
 async def raft_abort(context: ServerContext, argv: Argv) -> Reply:
     index = parse_int(argv[1], low=1)
     require_leader(context.node)
-
-    def start(done: Callable[[None, RaftKVError | None], None]) -> None:
-        context.node.replicator.abort_entry(index, lambda error: done(None, error))
-
-    await completed(start)
+    await succeeded(partial(context.node.replicator.abort_entry, index))
     return OK
 
 

@@ -8,15 +8,14 @@ leader rejects it with TRYAGAIN. Source: Raft thesis, chapter 4.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from raftkv.commands.registry import Argv, command
-from raftkv.errors import CommandError, NodeStoppedError, NoLeaderError, RaftKVError
+from raftkv.errors import CommandError, NodeStoppedError, NoLeaderError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import Add, MembershipChange, PeerStatus, Promote, Remove, ReplicationStatus
-from raftkv.server.client_state import completed
+from raftkv.server.client_state import completed, succeeded
 from raftkv.server.commands.topology import Member, members
 from raftkv.server.context import Node, ServerContext
 from raftkv.util.setting_types import Members, is_wildcard, split_address
@@ -258,11 +257,7 @@ async def raft_transfer(context: ServerContext, argv: Argv) -> Reply:
         known = ", ".join(sorted([status.node_id, *status.peers]))
         raise CommandError(f"No member with the id '{target}'; the members are: {known}")
     require_leader(context.node)
-
-    def start(done: Callable[[None, RaftKVError | None], None]) -> None:
-        replicator.transfer_leadership(target, lambda error: done(None, error))
-
-    await completed(start)
+    await succeeded(partial(replicator.transfer_leadership, target))
     replicator.pin_leader()
     context.node.shards.pin_leader(replicator.status().leader_id)
     return OK

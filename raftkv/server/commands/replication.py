@@ -17,7 +17,7 @@ from raftkv.commands.routing import Merge, all_shards
 from raftkv.errors import NodeStoppedError, RaftKVError
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
-from raftkv.server.client_state import completed
+from raftkv.server.client_state import completed, succeeded
 from raftkv.server.commands.common import read_timeout_ms, while_blocked
 from raftkv.server.commands.sentinel import SENTINEL_USER, sentinel_role
 from raftkv.server.commands.topology import leader, members
@@ -150,11 +150,7 @@ async def acknowledged_index(node: Node) -> int:
 
 async def sync_local(node: Node, index: int) -> int:
     """Fsync this node's log through the committed entry ``index``, and return the synced index."""
-
-    def start(done: Callable[[None, RaftKVError | None], None]) -> None:
-        node.replicator.await_synced(index, lambda error: done(None, error))
-
-    await completed(start)
+    await succeeded(partial(node.replicator.await_synced, index))
     return node.replicator.status().synced_index
 
 
