@@ -9,7 +9,8 @@ replica without loading the cold ones.
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final
 
 from raftkv.branches.changes import ADDED, CHANGED, DELETED, WORK_MAX, Comparison
 from raftkv.branches.creation import create_branch
@@ -18,19 +19,18 @@ from raftkv.branches.table import Branch, Branches
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.events import GENERIC, emits_or_deletes, no_events
-from raftkv.commands.glob import compile_glob, literal_prefix
+from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, UNSHARDED
-from raftkv.commands.scan_args import parse_cursor
+from raftkv.commands.scan_args import page_access, parse_page_options
 from raftkv.commands.traits import Growth, KeyPrefix, NewOptions, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.versions import V9, V10
 
-DIFF_COUNT_DEFAULT: Final = 100
 _DIFF_WORK_MAX: Final = WORK_MAX // 5
-_SINCE: Final = "raftkv 0.1.0"
+_branch_command = partial(command, group="branches", since="raftkv 0.1.0", version=V9)
 
 
 def _find_table(ctx: Context) -> Branches | None:
@@ -52,13 +52,10 @@ def _require_branch(ctx: Context, name: bytes) -> Branch:
     return table.by_name[name]
 
 
-@command(
+@_branch_command(
     "BRANCH.CREATE",
     arity=-2,
     flags="write denyoom dangerous noscript",
-    group="branches",
-    since=_SINCE,
-    version=V9,
     syntax="name [DB number] [NOINDEXES]",
     complexity="O(1) in the number of keys; indexes are built in the background",
     summary="Make an unused database, by default the highest, an isolated and writable copy of the selected one. "
@@ -82,13 +79,10 @@ def create(ctx: Context, argv: Argv) -> Reply:
     return create_branch(ctx, argv[1], number, indexes=indexes)
 
 
-@command(
+@_branch_command(
     "BRANCH.LIST",
     arity=1,
     flags="readonly",
-    group="branches",
-    since=_SINCE,
-    version=V9,
     complexity="O(N) for N branches",
     summary="List the branches, oldest first, each with its database, its parent and when it was created.",
     script_cost=costs.fixed(500, per_item=300),
@@ -102,45 +96,19 @@ def list_branches(ctx: Context, _argv: Argv) -> Reply:
     ]
 
 
-class _DiffOptions(NamedTuple):
-    cursor: int
-    keys_max: int
-    pattern: bytes
-
-
-def _parse_diff(argv: Argv) -> _DiffOptions:
-    options = dict(zip(map(bytes.upper, argv[2::2]), argv[3::2], strict=False))
-    if len(argv) != 2 + 2 * len(options) or not options.keys() <= {b"CURSOR", b"COUNT", b"MATCH"}:
-        raise syntax_error()
-    count = DIFF_COUNT_DEFAULT
-    if b"COUNT" in options:
-        count = parse_int(options[b"COUNT"], "COUNT must be a positive integer", low=1)
-    return _DiffOptions(parse_cursor(options.get(b"CURSOR", b"0")), count, options.get(b"MATCH", b"*"))
-
-
-def _diff_access(argv: Argv) -> list[KeyPrefix]:
-    try:
-        return [KeyPrefix(literal_prefix(_parse_diff(argv).pattern), "access")]
-    except CommandError:
-        return []  # the command fails in the same way before it looks at any key
-
-
-@command(
+@_branch_command(
     "BRANCH.DIFF",
     arity=-2,
     flags="readonly noscript",
-    group="branches",
-    since=_SINCE,
-    version=V9,
     syntax="name [CURSOR cursor] [COUNT count] [MATCH pattern]",
     complexity="O(COUNT) per call, plus the size of the values",
     summary="Iterate over the keys that a merge would add, change or delete, and mark the conflicts. Cursor 0 starts and "
     "ends the iteration.",
-    key_prefixes=_diff_access,
+    key_prefixes=lambda argv: page_access(argv[2:], takes_cursor=True),
     routing=UNSHARDED,
 )
 def diff(ctx: Context, argv: Argv) -> Reply:
-    options = _parse_diff(argv)
+    options = parse_page_options(argv[2:], takes_cursor=True)
     header, base = _require_branch(ctx, argv[1])
     sides, matches = Comparison(ctx.keyspace, header), compile_glob(options.pattern)
     found: list[Reply] = []
@@ -157,13 +125,10 @@ def diff(ctx: Context, argv: Argv) -> Reply:
     return [b"%d" % cursor, found]
 
 
-@command(
+@_branch_command(
     "BRANCH.MERGE",
     arity=-2,
     flags="write denyoom noscript",
-    group="branches",
-    since=_SINCE,
-    version=V9,
     syntax="name [OURS | THEIRS] [PARTIAL]",
     complexity="O(N + M) for N keys written in the branch and the size M of their values",
     summary="Atomically apply the changes of a branch to its parent. If both have changed a key, OURS keeps the parent's "
@@ -175,27 +140,24 @@ def diff(ctx: Context, argv: Argv) -> Reply:
     routing=UNSHARDED,
 )
 def merge_branch(ctx: Context, argv: Argv) -> Reply:
-    strategy, partial = None, False
+    strategy, is_partial = None, False
     for word in map(bytes.upper, argv[2:]):
         if word in {b"OURS", b"THEIRS"} and strategy is None:
             strategy = Strategy[word.decode()]
         elif word == b"PARTIAL":
-            partial = True
+            is_partial = True
         else:
             raise syntax_error()
     branch = _require_branch(ctx, argv[1])
-    plan = merge(ctx, branch, strategy, partial=partial)
+    plan = merge(ctx, branch, strategy, partial=is_partial)
     counts: dict[Reply, Reply] = {kind: plan.kinds[kind] for kind in (ADDED, CHANGED, DELETED)}
     return counts | {b"conflicts": len(plan.conflicts), b"remaining": branch.base.count}
 
 
-@command(
+@_branch_command(
     "BRANCH.DROP",
     arity=-2,
     flags="write dangerous noscript",
-    group="branches",
-    since=_SINCE,
-    version=V9,
     new_options=NewOptions(V10, b"IFUNCHANGED", lambda argv: argv[2:]),
     syntax="name [IFUNCHANGED]",
     complexity="O(N) for N keys that the branch does not share",

@@ -1,4 +1,4 @@
-"""Cursor and option parsing for SSCAN, HSCAN and ZSCAN.
+"""Cursor and option parsing for SSCAN, HSCAN and ZSCAN, and for BRANCH.DIFF and SCHEMA.SCAN.
 
 Source: https://redis.io/docs/latest/commands/scan/
 """
@@ -8,11 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.commands.args import parse_int, syntax_error
-from raftkv.commands.glob import compile_glob
+from raftkv.commands.glob import compile_glob, literal_prefix
 from raftkv.commands.registry import Context
+from raftkv.commands.traits import KeyPrefix
 from raftkv.errors import CommandError
 from raftkv.rules import versioned
 
@@ -86,3 +87,29 @@ def scan_option_names(argv: list[bytes]) -> list[bytes]:
         if word.upper() in (b"MATCH", b"COUNT"):
             next(words, None)
     return names
+
+
+class PageOptions(NamedTuple):
+    """The options of BRANCH.DIFF and SCHEMA.SCAN. Unlike those of SCAN, they cannot be repeated."""
+
+    cursor: int
+    keys_max: int
+    pattern: bytes
+
+
+def parse_page_options(args: list[bytes], *, takes_cursor: bool = False) -> PageOptions:
+    """Parse ``[MATCH pattern] [COUNT count]``, and ``[CURSOR cursor]`` if ``takes_cursor``. Raises CommandError."""
+    names = {b"COUNT", b"MATCH", b"CURSOR"} if takes_cursor else {b"COUNT", b"MATCH"}
+    options = dict(zip(map(bytes.upper, args[::2]), args[1::2], strict=False))
+    if len(args) != 2 * len(options) or not options.keys() <= names:
+        raise syntax_error()
+    count = parse_int(options.get(b"COUNT", b"100"), "COUNT must be a positive integer", low=1)
+    return PageOptions(parse_cursor(options.get(b"CURSOR", b"0")), count, options.get(b"MATCH", b"*"))
+
+
+def page_access(args: list[bytes], *, takes_cursor: bool = False) -> list[KeyPrefix]:
+    """Return the prefix of the keys that a call with these options can reveal."""
+    try:
+        return [KeyPrefix(literal_prefix(parse_page_options(args, takes_cursor=takes_cursor).pattern), "access")]
+    except CommandError:
+        return []  # the command fails in the same way before it looks at any key

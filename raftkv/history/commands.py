@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from functools import partial
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Final
@@ -24,7 +25,7 @@ from raftkv.versions import V9, V10
 LIST_COUNT_DEFAULT: Final = 100
 LIST_COUNT_MAX: Final = 10_000
 _STATES_BY_SEVERITY: Final = (b"recording", b"baseline", b"paused", b"overflow")
-_SINCE: Final = "raftkv 0.1.0"
+_history_command = partial(command, group="history", since="raftkv 0.1.0", version=V9)
 
 
 def _parse_numbers(words: Argv, ranges: dict[bytes, tuple[int, int]]) -> dict[bytes, int]:
@@ -45,13 +46,10 @@ def _keep_access(argv: Argv) -> list[KeyPrefix]:
     return [KeyPrefix(argv[1], "access delete" if len(argv) > 2 else "access")]
 
 
-@command(
+@_history_command(
     "HISTORY.KEEP",
     arity=-2,
     flags="logged admin noscript",
-    group="history",
-    since=_SINCE,
-    version=V9,
     syntax="prefix [AGE seconds] [BYTES limit]",
     complexity="O(N) for N existing keys, spread over several log entries",
     summary="Record the versions of the keys with a prefix, for at most AGE (default 1 day) and within BYTES (default "
@@ -75,13 +73,10 @@ def keep(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_history_command(
     "HISTORY.DROP",
     arity=2,
     flags="logged admin noscript",
-    group="history",
-    since=_SINCE,
-    version=V9,
     syntax="prefix",
     complexity="O(N) for N versions",
     summary="Remove a history rule and its versions. Returns 1 if the rule existed.",
@@ -126,13 +121,10 @@ def _merge_rules(_argv: Argv, replies: list[list[dict[bytes, Any]]]) -> Reply:
     return merged
 
 
-@command(
+@_history_command(
     "HISTORY.INFO",
     arity=1,
     flags="readonly",
-    group="history",
-    since=_SINCE,
-    version=V9,
     complexity="O(N) for N rules",
     summary="List the history rules of the database, each with its size and the oldest point that can be read.",
     reads_any_key=always,
@@ -156,14 +148,11 @@ def _describe_version(version: Version) -> Reply:
     }
 
 
-@command(
+@_history_command(
     "HISTORY.LIST",
     arity=-2,
     flags="readonly",
     keys=(1, 1, 1),
-    group="history",
-    since=_SINCE,
-    version=V9,
     syntax="key [COUNT count] [BEFORE index]",
     complexity="O(log N + M) for N versions of the key and M returned",
     summary="List the versions of a key, newest first: at most COUNT (default 100), and only those before an index.",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+from functools import partial
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final
@@ -23,7 +24,7 @@ from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.versions import V9
 
-_COMMON: Final[dict[str, Any]] = {"group": "hooks", "since": "raftkv 0.1.0", "version": V9}
+_hook_command = partial(command, group="hooks", since="raftkv 0.1.0", version=V9, acl_categories="admin scripting")
 _PHASES: Final[dict[bytes, Phase]] = {b"BEFORE": BEFORE, b"CHECK": CHECK, b"AFTER": AFTER}
 _ANY_PATTERN: Final = [KeyPrefix(b"", "update")]
 """Removing a hook needs write access to all keys, because the call does not show which keys the hook protects."""
@@ -73,7 +74,7 @@ def _creator_rules(ctx: Context) -> bytes | None:
     return None
 
 
-@command(
+@_hook_command(
     "HOOK.ADD",
     arity=-5,
     flags="logged denyoom admin noscript",
@@ -81,12 +82,10 @@ def _creator_rules(ctx: Context) -> bytes | None:
     complexity="O(N) for N hooks",
     summary="Bind a library function to the keys that match a pattern, to transform writes (BEFORE), validate their "
     "results (CHECK) or react to them (AFTER). It runs with the caller's current permissions.",
-    acl_categories="admin scripting",
     key_prefixes=lambda argv: pattern_access(argv[2]) + _ANY_PATTERN * _replaces(argv),
     events=no_events,
     growth=Growth.PROPORTIONAL,
     routing=CATALOG,
-    **_COMMON,
 )
 def hook_add(ctx: Context, argv: Argv) -> Reply:
     _, name, pattern, phase_name, function_name = argv[:5]
@@ -103,18 +102,16 @@ def hook_add(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_hook_command(
     "HOOK.DEL",
     arity=2,
     flags="logged admin noscript",
     syntax="name",
     complexity="O(N) for N hooks",
     summary="Remove a hook and its errors. Returns 1 if it existed.",
-    acl_categories="admin scripting",
     key_prefixes=lambda _argv: _ANY_PATTERN,
     events=no_events,
     routing=CATALOG,
-    **_COMMON,
 )
 def hook_del(ctx: Context, argv: Argv) -> Reply:
     return int(remove_hook(ctx, LUA, argv[1]))
@@ -128,15 +125,13 @@ def _merge_hooks(_argv: Argv, replies: list[Any]) -> Reply:
     return [*hooks.values()]
 
 
-@command(
+@_hook_command(
     "HOOK.LIST",
     arity=1,
     flags="readonly admin noscript",
     complexity="O(N) for N hooks",
     summary="List the hooks of the selected database in the order in which they run, with their numbers of failures.",
-    acl_categories="admin scripting",
     routing=all_shards(_merge_hooks),
-    **_COMMON,
 )
 def hook_list(ctx: Context, _argv: Argv) -> Reply:
     table = find_table(ctx)
@@ -161,17 +156,15 @@ def _merge_errors(argv: Argv, replies: list[Any]) -> Reply:
     return [*islice(heapq.merge(*replies, key=itemgetter(b"time"), reverse=True), int(argv[2]) if argv[1:] else None)]
 
 
-@command(
+@_hook_command(
     "HOOK.ERRORS",
     arity=-1,
     flags="readonly admin noscript",
     syntax="[COUNT count]",
     complexity="O(N) for N errors",
     summary=f"List the errors of the selected database's AFTER hooks, newest first. The last {FAILURES_MAX} are kept.",
-    acl_categories="admin scripting",
     reads_any_key=always,
     routing=all_shards(_merge_errors),
-    **_COMMON,
 )
 def hook_errors(ctx: Context, argv: Argv) -> Reply:
     table, count = find_table(ctx), FAILURES_MAX

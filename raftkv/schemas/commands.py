@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import parse_int, printable_arg, syntax_error
+from raftkv.commands.args import printable_arg
 from raftkv.commands.events import no_events
-from raftkv.commands.glob import compile_glob, literal_prefix
+from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
-from raftkv.commands.scan_args import parse_cursor
+from raftkv.commands.scan_args import page_access, parse_cursor, parse_page_options
 from raftkv.commands.traits import Growth, KeyPrefix
 from raftkv.errors import CommandError
 from raftkv.hooks.checks import register_check
@@ -26,8 +27,7 @@ from raftkv.store.slots import SLOTS
 from raftkv.versions import V9
 
 KIND: Final = "schema"
-SCAN_COUNT_DEFAULT: Final = 100
-_COMMON: Final[dict[str, Any]] = {"group": "schemas", "since": "raftkv 0.1.0", "version": V9}
+_schema_command = partial(command, group="schemas", since="raftkv 0.1.0", version=V9)
 
 register_check(KIND, lambda stored: SchemaValidator(*split_stored(stored)))
 
@@ -43,7 +43,7 @@ def _all_keys(_argv: Argv) -> list[KeyPrefix]:
     return [KeyPrefix(b"", "access update")]
 
 
-@command(
+@_schema_command(
     "SCHEMA.SET",
     arity=4,
     flags="logged denyoom admin noscript",
@@ -56,7 +56,6 @@ def _all_keys(_argv: Argv) -> list[KeyPrefix]:
     events=no_events,
     growth=Growth.PROPORTIONAL,
     routing=CATALOG,
-    **_COMMON,
 )
 @versioned
 def schema_set(ctx: Context, argv: Argv) -> Reply:
@@ -65,7 +64,7 @@ def schema_set(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_schema_command(
     "SCHEMA.DEL",
     arity=2,
     flags="logged admin noscript",
@@ -76,27 +75,25 @@ def schema_set(ctx: Context, argv: Argv) -> Reply:
     key_prefixes=_all_keys,
     events=no_events,
     routing=CATALOG,
-    **_COMMON,
 )
 def schema_del(ctx: Context, argv: Argv) -> Reply:
     return int(remove_hook(ctx, KIND, argv[1]))
 
 
-@command(
+@_schema_command(
     "SCHEMA.GET",
     arity=2,
     flags="readonly",
     syntax="name",
     summary="Get the text of a schema as it was set, or nil.",
     routing=ANY_SHARD,
-    **_COMMON,
 )
 def schema_get(ctx: Context, argv: Argv) -> Reply:
     schema = find_hook(ctx, KIND, argv[1])
     return None if schema is None else split_stored(schema.source)[0]
 
 
-@command(
+@_schema_command(
     "SCHEMA.LIST",
     arity=1,
     flags="readonly",
@@ -104,35 +101,12 @@ def schema_get(ctx: Context, argv: Argv) -> Reply:
     summary="List the schemas of the selected database by name, each with its key pattern.",
     script_cost=costs.fixed(500, per_item=300),
     routing=ANY_SHARD,
-    **_COMMON,
 )
 def schema_list(ctx: Context, _argv: Argv) -> Reply:
     return [{b"name": schema.name, b"pattern": schema.pattern} for schema in list_hooks(ctx, KIND)]
 
 
-class _ScanOptions(NamedTuple):
-    keys_max: int
-    pattern: bytes
-
-
-def _parse_scan(argv: Argv) -> _ScanOptions:
-    options = dict(zip(map(bytes.upper, argv[3::2]), argv[4::2], strict=False))
-    if len(argv) != 3 + 2 * len(options) or not options.keys() <= {b"COUNT", b"MATCH"}:
-        raise syntax_error()
-    count = SCAN_COUNT_DEFAULT
-    if b"COUNT" in options:
-        count = parse_int(options[b"COUNT"], "COUNT must be a positive integer", low=1)
-    return _ScanOptions(count, options.get(b"MATCH", b"*"))
-
-
-def _scan_access(argv: Argv) -> list[KeyPrefix]:
-    try:
-        return [KeyPrefix(literal_prefix(_parse_scan(argv).pattern), "access")]
-    except CommandError:
-        return []  # the command fails in the same way before it looks at any key
-
-
-@command(
+@_schema_command(
     "SCHEMA.SCAN",
     arity=-3,
     flags="readonly noscript",
@@ -140,12 +114,11 @@ def _scan_access(argv: Argv) -> list[KeyPrefix]:
     complexity="O(COUNT) per call, plus the size of the values",
     summary="Iterate over the existing keys that violate a schema, each with the reason. A call examines about COUNT "
     "keys (default 100). Cursor 0 starts and ends the iteration.",
-    key_prefixes=_scan_access,
+    key_prefixes=lambda argv: page_access(argv[3:]),
     routing=Routing(Route.CURSOR, parse=lambda argv: parse_cursor(argv[2]) % SLOTS),
-    **_COMMON,
 )
 def schema_scan(ctx: Context, argv: Argv) -> Reply:
-    options, cursor = _parse_scan(argv), parse_cursor(argv[2])
+    options, cursor = parse_page_options(argv[3:]), parse_cursor(argv[2])
     schema = find_hook(ctx, KIND, argv[1])
     if schema is None:
         raise CommandError(f"no such schema '{printable_arg(argv[1])}'; SCHEMA.LIST lists those of the database")
