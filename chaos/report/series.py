@@ -10,7 +10,7 @@ import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from chaos.history import NEVER, Operation, Outcome
@@ -94,23 +94,17 @@ def summarize(operations: Sequence[Operation], until: float = 0.0) -> Series:
     )
 
 
-@dataclass(slots=True)
 class _Accumulator:
     """The counts and latencies that are collected in one pass over the operations."""
 
-    until: float
-    width: float
-    latencies: list[list[float]] = field(init=False)
-    """The latencies of acknowledged operations, by slice."""
-    counts: dict[Outcome, Counter[int]] = field(init=False)
-    points: dict[Outcome, Counter[tuple[int, int]]] = field(init=False)
-    reasons: dict[Outcome, defaultdict[str, list[float]]] = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.latencies = [[] for _ in range(math.ceil(self.until / self.width - 1e-9))]
-        self.counts = {"ok": Counter(), "fail": Counter(), "info": Counter()}
-        self.points = {"ok": Counter(), "fail": Counter()}
-        self.reasons = {"fail": defaultdict(list), "info": defaultdict(list)}
+    def __init__(self, until: float, width: float) -> None:
+        self.until = until
+        self.width = width
+        self.latencies: list[list[float]] = [[] for _ in range(math.ceil(until / width - 1e-9))]
+        """The latencies of acknowledged operations, by slice."""
+        self.counts: dict[Outcome, Counter[int]] = {"ok": Counter(), "fail": Counter(), "info": Counter()}
+        self.points: dict[Outcome, Counter[tuple[int, int]]] = {"ok": Counter(), "fail": Counter()}
+        self.reasons: dict[Outcome, dict[str, list[float]]] = {"fail": defaultdict(list), "info": defaultdict(list)}
 
     def add(self, one: Operation) -> None:
         at = one.invoked if one.completed == NEVER else one.completed
