@@ -5,6 +5,7 @@ Source: https://redis.io/docs/latest/commands/?group=hyperloglog, version 7.0.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
@@ -23,6 +24,7 @@ _SELFTEST_ELEMENTS: Final = 5000
 """The number of elements that PFSELFTEST counts."""
 _SELFTEST_ERROR_MAX: Final = 0.05
 """The largest relative error that PFSELFTEST accepts."""
+_hyperloglog_command = partial(command, group="hyperloglog", since="2.8.9")
 
 
 def _sketch(ctx: Context, key: bytes) -> bytes | None:
@@ -44,13 +46,11 @@ def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytearray, bool]:
     return found, dense
 
 
-@command(
+@_hyperloglog_command(
     "PFADD",
     arity=-2,
     flags="write denyoom fast",
     keys=(1, 1, 1),
-    group="hyperloglog",
-    since="2.8.9",
     version=2,
     syntax="key [element [element ...]]",
     complexity="O(N) for N elements",
@@ -68,13 +68,11 @@ def pfadd(ctx: Context, argv: Argv) -> Reply:
     return 1
 
 
-@command(
+@_hyperloglog_command(
     "PFCOUNT",
     arity=-2,
     flags="readonly",
     keys=(1, -1, 1),
-    group="hyperloglog",
-    since="2.8.9",
     version=2,
     syntax="key [key ...]",
     complexity="O(N) for N keys",
@@ -89,13 +87,11 @@ def pfcount(ctx: Context, argv: Argv) -> Reply:
     return 0 if value is None else hyperloglog.count(value)
 
 
-@command(
+@_hyperloglog_command(
     "PFMERGE",
     arity=-2,
     flags="write denyoom",
     keys=(1, -1, 1),
-    group="hyperloglog",
-    since="2.8.9",
     version=2,
     syntax="destkey [sourcekey [sourcekey ...]]",
     complexity="O(N) for N keys",
@@ -125,13 +121,11 @@ def _decode(value: bytes) -> bytes:
     return b" ".join(forms)
 
 
-@command(
+@_hyperloglog_command(
     "PFDEBUG",
     arity=3,
     flags="write denyoom admin",
     keys=(2, 2, 1),
-    group="hyperloglog",
-    since="2.8.9",
     version=2,
     syntax="(DECODE | ENCODING | GETREG | TODENSE) key",
     complexity="O(1): there are 16384 registers",
@@ -158,12 +152,10 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
     return list(registers) if word == b"GETREG" else int(sparse)
 
 
-@command(
+@_hyperloglog_command(
     "PFSELFTEST",
     arity=1,
     flags="admin",
-    group="hyperloglog",
-    since="2.8.9",
     version=2,
     summary="Test the sparse and dense HyperLogLog encodings on a known set. Returns an error if the estimate is wrong.",
     script_cost=costs.fixed(50_000_000),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
@@ -25,14 +26,14 @@ from raftkv.versions import V8
 
 TIME_SYNTAX: Final = "EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds"
 TIME_OPTIONS: Final = frozenset((b"EX", b"PX", b"EXAT", b"PXAT"))
+_string_command = partial(command, group="string")
 
 
-@command(
+@_string_command(
     "GET",
     arity=2,
     flags="readonly fast",
     keys=(1, 1, 1),
-    group="string",
     since="1.0.0",
     syntax="key",
     summary="Get the string at a key, or nil if the key does not exist.",
@@ -126,12 +127,11 @@ def _set_key_flags(argv: Argv) -> str:
     return "RW update" if _reads_old_value(argv) else "OW update"
 
 
-@command(
+@_string_command(
     "SET",
     arity=-3,
     flags="write denyoom",
     keys=(1, 1, 1),
-    group="string",
     since="1.0.0",
     new_options=NewOptions(V8, b" ".join(COMPARISONS), _set_options),
     syntax=f"key value [NX | XX | {COMPARISON_SYNTAX}] [GET] [{TIME_SYNTAX} | KEEPTTL]",
@@ -177,12 +177,11 @@ def _store(db: Database, key: bytes, value: bytes, at_ms: int | None, *, keep_tt
             db.set_expiry(key, at_ms)
 
 
-@command(
+@_string_command(
     "SETNX",
     arity=3,
     flags="write denyoom fast",
     keys=(1, 1, 1),
-    group="string",
     since="1.0.0",
     syntax="key value",
     summary="Set a key only if it does not exist. Returns 1 if it was set.",
@@ -205,12 +204,11 @@ def _setex_events(write: Write) -> Iterator[Event]:
         yield GENERIC, b"expire" if write.exists(key) else b"del", key
 
 
-@command(
+@_string_command(
     "SETEX",
     arity=4,
     flags="write denyoom",
     keys=(1, 1, 1),
-    group="string",
     since="2.0.0",
     syntax="key seconds value",
     summary="Set a key to a string with a TTL in seconds.",
@@ -226,12 +224,11 @@ def setex(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_string_command(
     "PSETEX",
     arity=4,
     flags="write denyoom",
     keys=(1, 1, 1),
-    group="string",
     since="2.6.0",
     syntax="key milliseconds value",
     summary="Set a key to a string with a TTL in milliseconds.",
@@ -247,12 +244,11 @@ def psetex(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_string_command(
     "GETSET",
     arity=3,
     flags="write denyoom fast",
     keys=(1, 1, 1),
-    group="string",
     since="1.0.0",
     syntax="key value",
     summary="Set a key to a string and return its previous value.",
@@ -265,12 +261,11 @@ def getset(ctx: Context, argv: Argv) -> Reply:
     return old
 
 
-@command(
+@_string_command(
     "GETDEL",
     arity=2,
     flags="write fast",
     keys=(1, 1, 1),
-    group="string",
     since="6.2.0",
     syntax="key",
     summary="Get the string at a key and delete the key.",
@@ -291,12 +286,11 @@ def _getex_events(write: Write) -> Iterator[Event]:
         yield GENERIC, event, key
 
 
-@command(
+@_string_command(
     "GETEX",
     arity=-2,
     flags="write fast",
     keys=(1, 1, 1),
-    group="string",
     since="6.2.0",
     syntax=f"key [{TIME_SYNTAX} | PERSIST]",
     summary="Get the string at a key and optionally set or remove its TTL.",
@@ -317,12 +311,11 @@ def getex(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ many keys
-@command(
+@_string_command(
     "MGET",
     arity=-2,
     flags="readonly fast",
     keys=(1, -1, 1),
-    group="string",
     since="1.0.0",
     syntax="key [key ...]",
     complexity="O(N)",
@@ -341,12 +334,11 @@ def _mset_events(write: Write) -> Iterator[Event]:
         yield STRING, b"set", (write.db_index, key)
 
 
-@command(
+@_string_command(
     "MSET",
     arity=-3,
     flags="write denyoom",
     keys=(1, -1, 2),
-    group="string",
     since="1.0.1",
     syntax="key value [key value ...]",
     complexity="O(N)",
@@ -366,12 +358,11 @@ def mset(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_string_command(
     "MSETNX",
     arity=-3,
     flags="write denyoom",
     keys=(1, -1, 2),
-    group="string",
     since="1.0.1",
     syntax="key value [key value ...]",
     complexity="O(N)",
@@ -420,12 +411,11 @@ def _msetex_events(write: Write) -> Iterator[Event]:
         yield STRING, b"set", (write.db_index, key)
 
 
-@command(
+@_string_command(
     "MSETEX",
     arity=-4,
     flags="write denyoom movablekeys",
     key_finder=_msetex_keys,
-    group="string",
     since="8.4.0",
     version=V8,
     syntax=f"numkeys key value [key value ...] [NX | XX] [{TIME_SYNTAX} | KEEPTTL]",
@@ -457,12 +447,11 @@ def _check_length(length: int) -> None:
         raise CommandError(msg)
 
 
-@command(
+@_string_command(
     "APPEND",
     arity=3,
     flags="write denyoom fast",
     keys=(1, 1, 1),
-    group="string",
     since="2.0.0",
     syntax="key value",
     complexity="O(1) amortized",
@@ -477,12 +466,11 @@ def append(ctx: Context, argv: Argv) -> Reply:
     return ctx.db.patch(key, size + len(tail), [(size, tail)])
 
 
-@command(
+@_string_command(
     "STRLEN",
     arity=2,
     flags="readonly fast",
     keys=(1, 1, 1),
-    group="string",
     since="2.2.0",
     syntax="key",
     summary="Get the length of a string in bytes.",
@@ -493,24 +481,22 @@ def strlen(ctx: Context, argv: Argv) -> Reply:
     return len(ctx.db.typed(argv[1], bytes) or b"")
 
 
-@command(
+@_string_command(
     "GETRANGE",
     arity=4,
     flags="readonly",
     keys=(1, 1, 1),
-    group="string",
     since="2.4.0",
     syntax="key start end",
     complexity="O(N) in the length of the reply",
     summary="Get an inclusive byte range of a string. Negative offsets count from the end.",
     script_cost=costs.no_cost,
 )
-@command(
+@_string_command(
     "SUBSTR",
     arity=4,
     flags="readonly",
     keys=(1, 1, 1),
-    group="string",
     since="1.0.0",
     syntax="key start end",
     complexity="O(N) in the length of the reply",
@@ -528,12 +514,11 @@ def getrange(ctx: Context, argv: Argv) -> Reply:
     return value[first : last + 1]
 
 
-@command(
+@_string_command(
     "SETRANGE",
     arity=4,
     flags="write denyoom",
     keys=(1, 1, 1),
-    group="string",
     since="2.2.0",
     syntax="key offset value",
     complexity="O(N) in the length of the whole string, which is copied",

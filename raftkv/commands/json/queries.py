@@ -8,6 +8,7 @@ from __future__ import annotations
 import heapq
 import math
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -31,23 +32,22 @@ from raftkv.store.index_builds import add_index
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.json import JSON
 
+_query_command = partial(command, group="json", since="raftkv 0.1.0", reads_any_key=always)
+
 
 def _collections(ctx: Context) -> Collections:
     ctx.db.get_or_stub(b"")  # raises for an eventual database, whose keys are stored elsewhere
     return ctx.db.collections or Collections()
 
 
-@command(
+@_query_command(
     "JSON.INDEX ADD",
     arity=-4,
     flags="write denyoom",
-    group="json",
-    since="raftkv 0.1.0",
     version=3,
     syntax="collection path [PREFIX prefix]",
     complexity="O(1), then O(N log N) in the background for N keys of the database",
     summary="Index a path in the documents whose keys start with the prefix (by default the collection name and a colon). Returns 1 if the index is new.",
-    reads_any_key=always,
     growth=Growth.AMPLIFYING,
     routing=CATALOG,
 )
@@ -61,17 +61,14 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
     return int(add_index(ctx.keyspace, ctx.db, Definition(name, prefix, argv[3])))
 
 
-@command(
+@_query_command(
     "JSON.INDEX DEL",
     arity=-3,
     flags="write",
-    group="json",
-    since="raftkv 0.1.0",
     version=3,
     syntax="collection [path]",
     complexity="O(N) for N entries",
     summary="Drop one or all indexes of a collection, keeping the documents. Returns the number dropped.",
-    reads_any_key=always,
     routing=CATALOG,
 )
 def json_index_del(ctx: Context, argv: Argv) -> Reply:
@@ -91,17 +88,14 @@ def _merge_indexes(_argv: Argv, replies: list[Any]) -> Reply:
     return [*map(add_up, indexes.values())]
 
 
-@command(
+@_query_command(
     "JSON.INDEX LIST",
     arity=-2,
     flags="readonly",
-    group="json",
-    since="raftkv 0.1.0",
     version=3,
     syntax="[collection]",
     complexity="O(N) for N indexes",
     summary="List the indexes of the database or of one collection, with their sizes.",
-    reads_any_key=always,
     routing=all_shards(_merge_indexes),
 )
 def json_index_list(ctx: Context, argv: Argv) -> Reply:
@@ -124,15 +118,12 @@ def json_index_list(ctx: Context, argv: Argv) -> Reply:
     ]
 
 
-@command(
+@_query_command(
     "JSON.INDEX HELP",
     arity=2,
     flags="",
-    group="json",
-    since="raftkv 0.1.0",
     version=3,
     summary="List the JSON.INDEX subcommands.",
-    reads_any_key=always,
     routing=ANY_SHARD,
 )
 def json_index_help(ctx: Context, _argv: Argv) -> Reply:
@@ -183,17 +174,14 @@ def _merge_matches(argv: Argv, replies: list[Any]) -> Reply:
     return explained
 
 
-@command(
+@_query_command(
     "JSON.FIND",
     arity=-3,
     flags="readonly",
-    group="json",
-    since="raftkv 0.1.0",
     version=3,
     syntax="collection query [LIMIT count] [AFTER last] [RETURN path | NOCONTENT | COUNT | EXPLAIN]",
     complexity="O(log N + M) for M entries of an index, else O(N) for N documents",
     summary="Find the documents of a collection that match a condition. Returns keys and documents in key order.",
-    reads_any_key=always,
     routing=all_shards(_merge_matches),
 )
 def json_find(ctx: Context, argv: Argv) -> Reply:

@@ -4,6 +4,8 @@ as reads.
 
 from __future__ import annotations
 
+from functools import partial
+
 from raftkv.commands import costs
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
@@ -22,6 +24,7 @@ _READS = "readonly noscript stale skip_monitor no_mandatory_keys"
 _SYNTAX = "numkeys [key [key ...]] [arg [arg ...]]"
 _COST = "Depends on the script"
 _SHA_LENGTH = 40
+_script_command = partial(command, group="scripting")
 
 
 def not_busy_error() -> CommandError:
@@ -57,11 +60,10 @@ def _is_read_only(script: Script, *, read_only: bool) -> bool:
 
 
 # ------------------------------------------------------------------ by source
-@command(
+@_script_command(
     "EVAL",
     arity=-3,
     flags=_WRITES,
-    group="scripting",
     since="2.6.0",
     version=2,
     syntax=f"script {_SYNTAX}",
@@ -83,11 +85,10 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
     return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
 
 
-@command(
+@_script_command(
     "EVAL_RO",
     arity=-3,
     flags=_READS,
-    group="scripting",
     since="7.0.0",
     version=2,
     syntax=f"script {_SYNTAX}",
@@ -103,11 +104,10 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ by SHA-1
-@command(
+@_script_command(
     "EVALSHA",
     arity=-3,
     flags=_WRITES,
-    group="scripting",
     since="2.6.0",
     version=2,
     syntax=f"sha1 {_SYNTAX}",
@@ -131,11 +131,10 @@ def evalsha(ctx: Context, argv: Argv, *, read_only: bool = False) -> Reply:
     return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
 
 
-@command(
+@_script_command(
     "EVALSHA_RO",
     arity=-3,
     flags=_READS,
-    group="scripting",
     since="7.0.0",
     version=2,
     syntax=f"sha1 {_SYNTAX}",
@@ -148,11 +147,10 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ SCRIPT
-@command(
+@_script_command(
     "SCRIPT LOAD",
     arity=3,
     flags="logged noscript stale",
-    group="scripting",
     since="2.6.0",
     version=2,
     syntax="script",
@@ -169,11 +167,10 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
     return name
 
 
-@command(
+@_script_command(
     "SCRIPT EXISTS",
     arity=-3,
     flags="noscript",
-    group="scripting",
     since="2.6.0",
     version=2,
     syntax="sha1 [sha1 ...]",
@@ -192,11 +189,10 @@ def check_flush(argv: Argv, message: str) -> None:
         raise CommandError(message)
 
 
-@command(
+@_script_command(
     "SCRIPT FLUSH",
     arity=-2,
     flags="logged noscript",
-    group="scripting",
     since="2.6.0",
     version=2,
     syntax="[ASYNC | SYNC]",
@@ -210,11 +206,10 @@ def script_flush(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_script_command(
     "SCRIPT KILL",
     arity=2,
     flags="noscript allow_busy",
-    group="scripting",
     since="2.6.0",
     version=2,
     summary="Always fails with NOTBUSY: scripts run atomically and are stopped by a step limit.",
@@ -224,11 +219,10 @@ def script_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy_error()
 
 
-@command(
+@_script_command(
     "SCRIPT DEBUG",
     arity=3,
     flags="noscript",
-    group="scripting",
     since="3.2.0",
     version=2,
     syntax="<YES | SYNC | NO>",
@@ -244,11 +238,10 @@ def script_debug(ctx: Context, argv: Argv) -> Reply:
     raise no_debugger_error(ctx.version)
 
 
-@command(
+@_script_command(
     "SCRIPT HELP",
     arity=2,
     flags="loading stale",
-    group="scripting",
     since="5.0.0",
     version=2,
     summary="List the SCRIPT subcommands.",

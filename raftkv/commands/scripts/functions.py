@@ -5,6 +5,7 @@ https://redis.io/docs/latest/develop/programmability/functions-intro/
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
@@ -31,6 +32,7 @@ _READS: Final = "readonly noscript stale skip_monitor no_mandatory_keys"
 _SYNTAX: Final = "function numkeys [key [key ...]] [arg [arg ...]]"
 _FLAG_ORDER: Final = ("no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys")
 _POLICIES: Final = (b"FLUSH", b"APPEND", b"REPLACE")
+_function_command = partial(command, group="scripting", since="7.0.0")
 
 
 # ------------------------------------------------------------------ calls
@@ -57,12 +59,10 @@ def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     return function.runtime.run(ctx, function.program, argv, count, function.flags, reads=reads)
 
 
-@command(
+@_function_command(
     "FCALL",
     arity=-3,
     flags=_WRITES,
-    group="scripting",
-    since="7.0.0",
     version=2,
     syntax=_SYNTAX,
     key_finder=keys_of_script,
@@ -75,12 +75,10 @@ def fcall(ctx: Context, argv: Argv) -> Reply:
     return _call(ctx, argv, read_only=False)
 
 
-@command(
+@_function_command(
     "FCALL_RO",
     arity=-3,
     flags=_READS,
-    group="scripting",
-    since="7.0.0",
     version=2,
     syntax=_SYNTAX,
     key_finder=keys_of_script,
@@ -110,12 +108,10 @@ def _library_name(_ctx: Context, code: bytes) -> bytes:
     return name
 
 
-@command(
+@_function_command(
     "FUNCTION LOAD",
     arity=-3,
     flags="write denyoom noscript",
-    group="scripting",
-    since="7.0.0",
     version=2,
     syntax="[REPLACE] function-code",
     complexity="O(1)",
@@ -138,12 +134,10 @@ def function_load(ctx: Context, argv: Argv) -> Reply:
     return name
 
 
-@command(
+@_function_command(
     "FUNCTION DELETE",
     arity=3,
     flags="write noscript",
-    group="scripting",
-    since="7.0.0",
     version=2,
     syntax="library-name",
     summary="Delete a library and its functions, on all nodes.",
@@ -159,12 +153,10 @@ def function_delete(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_function_command(
     "FUNCTION FLUSH",
     arity=-2,
     flags="write noscript",
-    group="scripting",
-    since="7.0.0",
     version=2,
     syntax="[ASYNC | SYNC]",
     complexity="O(N) with N the number of functions",
@@ -180,12 +172,10 @@ def function_flush(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_function_command(
     "FUNCTION LIST",
     arity=-2,
     flags="noscript",
-    group="scripting",
-    since="7.0.0",
     version=2,
     syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]",
     complexity="O(N) with N the number of functions",
@@ -219,12 +209,10 @@ def function_list(ctx: Context, argv: Argv) -> Reply:
     return found
 
 
-@command(
+@_function_command(
     "FUNCTION STATS",
     arity=2,
     flags="noscript allow_busy",
-    group="scripting",
-    since="7.0.0",
     version=2,
     summary="Count the libraries and functions. Never reports a running function, because functions run atomically.",
     routing=ANY_SHARD,
@@ -236,12 +224,10 @@ def function_stats(ctx: Context, _argv: Argv) -> Reply:
     return {b"running_script": None, b"engines": {b"LUA": counts}}
 
 
-@command(
+@_function_command(
     "FUNCTION KILL",
     arity=2,
     flags="noscript allow_busy",
-    group="scripting",
-    since="7.0.0",
     version=2,
     summary="Always fails with NOTBUSY: functions run atomically and are stopped by a step limit.",
     routing=ANY_SHARD,
@@ -250,12 +236,10 @@ def function_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy_error()
 
 
-@command(
+@_function_command(
     "FUNCTION DUMP",
     arity=2,
     flags="noscript",
-    group="scripting",
-    since="7.0.0",
     version=2,
     complexity="O(N) with N the number of functions",
     summary="Serialize all libraries in a format that Redis can restore.",
@@ -265,12 +249,10 @@ def function_dump(ctx: Context, _argv: Argv) -> Reply:
     return dump_functions(ctx.keyspace.library.functions.values())
 
 
-@command(
+@_function_command(
     "FUNCTION RESTORE",
     arity=-3,
     flags="write denyoom noscript",
-    group="scripting",
-    since="7.0.0",
     version=2,
     syntax="serialized-value [FLUSH | APPEND | REPLACE]",
     complexity="O(N) with N the number of functions",
@@ -297,12 +279,10 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_function_command(
     "FUNCTION HELP",
     arity=2,
     flags="loading stale",
-    group="scripting",
-    since="7.0.0",
     version=2,
     summary="List the FUNCTION subcommands.",
     script_cost=costs.fixed(800),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ ALIASES_MAX: Final = 64
 SYNONYMS_MAX: Final = 16_384
 """The most terms in the groups of one index, where a term counts once for each of its groups."""
 SYNONYM_BYTES_MAX: Final = 128
+_alias_command = partial(command, group="search", since="raftkv 0.1.0", reads_any_key=always)
 
 
 def _alias_target(ctx: Context, alias: bytes, name: bytes) -> SearchIndex:
@@ -45,17 +47,14 @@ def _move_alias(ctx: Context, alias: bytes, target: SearchIndex | None) -> Reply
     return OK
 
 
-@command(
+@_alias_command(
     "FT.ALIASADD",
     arity=3,
     flags="write denyoom",
-    group="search",
-    since="raftkv 0.1.0",
     version=V10,
     syntax="alias index",
     complexity="O(1)",
     summary="Give a search index another name.",
-    reads_any_key=always,
     script_cost=costs.fixed(300_000),
     growth=Growth.PROPORTIONAL,
     routing=CATALOG,
@@ -67,17 +66,14 @@ def ft_aliasadd(ctx: Context, argv: Argv) -> Reply:
     return _move_alias(ctx, argv[1], target)
 
 
-@command(
+@_alias_command(
     "FT.ALIASUPDATE",
     arity=3,
     flags="write denyoom",
-    group="search",
-    since="raftkv 0.1.0",
     version=V10,
     syntax="alias index",
     complexity="O(1)",
     summary="Give a search index another name, and take that alias from the index that had it.",
-    reads_any_key=always,
     script_cost=costs.fixed(300_000),
     growth=Growth.PROPORTIONAL,
     routing=CATALOG,
@@ -86,17 +82,14 @@ def ft_aliasupdate(ctx: Context, argv: Argv) -> Reply:
     return _move_alias(ctx, argv[1], _alias_target(ctx, argv[1], argv[2]))
 
 
-@command(
+@_alias_command(
     "FT.ALIASDEL",
     arity=2,
     flags="write",
-    group="search",
-    since="raftkv 0.1.0",
     version=V10,
     syntax="alias",
     complexity="O(1)",
     summary="Remove an alias of a search index.",
-    reads_any_key=always,
     script_cost=costs.fixed(300_000),
     routing=CATALOG,
 )
@@ -106,17 +99,14 @@ def ft_aliasdel(ctx: Context, argv: Argv) -> Reply:
     return _move_alias(ctx, argv[1], None)
 
 
-@command(
+@_alias_command(
     "FT.SYNUPDATE",
     arity=-4,
     flags="write denyoom",
-    group="search",
-    since="raftkv 0.1.0",
     version=V10,
     syntax="index group [SKIPINITIALSCAN] term [term ...]",
     complexity="O(N) for N synonyms of the index",
     summary="Add terms to a group of synonyms, each of which then finds the others.",
-    reads_any_key=always,
     script_cost=costs.fixed(300_000),
     growth=Growth.AMPLIFYING,
     routing=CATALOG,
@@ -140,17 +130,14 @@ def ft_synupdate(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_alias_command(
     "FT.SYNDUMP",
     arity=2,
     flags="readonly",
-    group="search",
-    since="raftkv 0.1.0",
     version=V10,
     syntax="index",
     complexity="O(N) for N synonyms of the index",
     summary="List the synonyms of a search index, each with its groups.",
-    reads_any_key=always,
     script_cost=costs.fixed(5_000, per_item=50),
     routing=ANY_SHARD,
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -23,14 +24,20 @@ from raftkv.store.index_builds import add_index, drop_search_indexes, redefine_i
 from raftkv.versions import V8, V10
 
 _FIELD_SYNTAX: Final = "field [AS alias] (TAG | TEXT | NUMERIC | GEO | GEOSHAPE | VECTOR) [option ...]"
+_index_command = partial(
+    command,
+    group="search",
+    since="raftkv 0.1.0",
+    reads_any_key=always,
+    script_cost=costs.fixed(300_000),
+    routing=CATALOG,
+)
 
 
-@command(
+@_index_command(
     "FT.CREATE",
     arity=-5,
     flags="write denyoom",
-    group="search",
-    since="raftkv 0.1.0",
     version=V8,
     syntax=(
         "index [ON (HASH | JSON)] [PREFIX count prefix [prefix ...]] [FILTER expression] [LANGUAGE language] "
@@ -40,10 +47,7 @@ _FIELD_SYNTAX: Final = "field [AS alias] (TAG | TEXT | NUMERIC | GEO | GEOSHAPE 
     ),
     complexity="O(1), then O(N log N) in the background for N keys of the database",
     summary="Create a search index over the hashes or JSON documents whose keys start with a prefix.",
-    reads_any_key=always,
-    script_cost=costs.fixed(300_000),
     growth=Growth.AMPLIFYING,
-    routing=CATALOG,
 )
 @versioned
 def ft_create(ctx: Context, argv: Argv) -> Reply:
@@ -56,20 +60,15 @@ def ft_create(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_index_command(
     "FT.ALTER",
     arity=-5,
     flags="write denyoom",
-    group="search",
-    since="raftkv 0.1.0",
     version=V10,
     syntax=f"index [SKIPINITIALSCAN] SCHEMA ADD {_FIELD_SYNTAX}",
     complexity="O(N) for N documents, then O(N log N) in the background for N keys of the database",
     summary="Add fields to a search index, and rebuild it.",
-    reads_any_key=always,
-    script_cost=costs.fixed(300_000),
     growth=Growth.AMPLIFYING,
-    routing=CATALOG,
 )
 def ft_alter(ctx: Context, argv: Argv) -> Reply:
     index = find_index(ctx, argv[1])
@@ -93,22 +92,17 @@ def _deleted_documents(argv: Argv) -> list[KeyPrefix]:
     return [KeyPrefix(b"", "delete")] if b"DD" in map(bytes.upper, argv[2:]) else []
 
 
-@command(
+@_index_command(
     "FT.DROPINDEX",
     arity=-2,
     flags="write dangerous",
-    group="search",
-    since="raftkv 0.1.0",
     version=V8,
     syntax="index [DD]",
     complexity="O(N) for N documents",
     summary="Drop a search index. With DD, also delete the documents that it holds.",
-    reads_any_key=always,
     key_prefixes=_deleted_documents,
     checks_writes=True,
     events=emits(b"del", GENERIC),
-    script_cost=costs.fixed(300_000),
-    routing=CATALOG,
 )
 def ft_dropindex(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[2:] if word]  # some clients send "" in place of DD
@@ -121,22 +115,17 @@ def _documents_not_kept(argv: Argv) -> list[KeyPrefix]:
     return [] if b"KEEPDOCS" in map(bytes.upper, argv[2:]) else [KeyPrefix(b"", "delete")]
 
 
-@command(
+@_index_command(
     "FT.DROP",
     arity=-2,
     flags="write dangerous",
-    group="search",
-    since="raftkv 0.1.0",
     version=V10,
     syntax="index [KEEPDOCS]",
     complexity="O(N) for N documents",
     summary="Drop a search index and, without KEEPDOCS, delete the documents that it holds. Prefer FT.DROPINDEX.",
-    reads_any_key=always,
     key_prefixes=_documents_not_kept,
     checks_writes=True,
     events=emits(b"del", GENERIC),
-    script_cost=costs.fixed(300_000),
-    routing=CATALOG,
 )
 def ft_drop(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[2:] if word]  # some clients send "" in place of KEEPDOCS

@@ -8,6 +8,7 @@ https://redis.io/docs/latest/commands/?group=stream
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
@@ -33,6 +34,7 @@ from raftkv.versions import V8
 
 _ENTRY_BYTES_MAX: Final = 1 << 30
 _POLICY_OPTIONS: Final = NewOptions(V8, b" ".join(POLICIES), trim_option_words)
+_stream_command = partial(command, keys=(1, 1, 1), group="stream", since="5.0.0")
 
 
 def _trim_cost(steps: int, per_entry: int) -> Cost:
@@ -55,13 +57,10 @@ def create_stream(ctx: Context, key: bytes) -> Stream:
 
 
 # ------------------------------------------------------------------ add
-@command(
+@_stream_command(
     "XADD",
     arity=-5,
     flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] "
     "<* | id> field value [field value ...]",
@@ -118,13 +117,10 @@ def _new_id(ctx: Context, last_id: Id, given: tuple[Id, bool] | None) -> Id:
 
 
 # ------------------------------------------------------------------ read
-@command(
+@_stream_command(
     "XLEN",
     arity=2,
     flags="readonly fast",
-    keys=(1, 1, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key",
     summary="Get the number of entries in a stream.",
@@ -152,13 +148,10 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
     return NIL_ARRAY if count == 0 else entries_reply(stream.between(low, high, count, reverse=reverse))
 
 
-@command(
+@_stream_command(
     "XRANGE",
     arity=-4,
     flags="readonly",
-    keys=(1, 1, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key start end [COUNT count]",
     complexity="O(log N + M) for M of N entries",
@@ -169,13 +162,10 @@ def xrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, reverse=False)
 
 
-@command(
+@_stream_command(
     "XREVRANGE",
     arity=-4,
     flags="readonly",
-    keys=(1, 1, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key end start [COUNT count]",
     complexity="O(log N + M) for M of N entries",
@@ -187,13 +177,10 @@ def xrevrange(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ remove
-@command(
+@_stream_command(
     "XDEL",
     arity=-3,
     flags="write fast",
-    keys=(1, 1, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key id [id ...]",
     complexity="O(log N) for each id, of N entries",
@@ -211,13 +198,10 @@ def xdel(ctx: Context, argv: Argv) -> Reply:
     return removed
 
 
-@command(
+@_stream_command(
     "XTRIM",
     arity=-4,
     flags="write",
-    keys=(1, 1, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]",
     complexity="O(N) for N entries that are removed",
@@ -236,13 +220,10 @@ def xtrim(ctx: Context, argv: Argv) -> Reply:
     return removed
 
 
-@command(
+@_stream_command(
     "XSETID",
     arity=-3,
     flags="write denyoom fast",
-    keys=(1, 1, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
     summary="Set the last ID of a stream, which new IDs must exceed. Intended for tools that copy streams.",

@@ -9,6 +9,7 @@ https://redis.io/docs/latest/commands/?group=stream
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
@@ -38,6 +39,7 @@ from raftkv.store.stream import ID_MIN, Id, Stream, id_text
 _ATTEMPTS_FACTOR: Final = 10
 """The number of pending entries that XAUTOCLAIM scans per entry that it may claim."""
 _CLAIMS_MAX: Final = (2**63 - 1) // 16
+_group_command = partial(command, group="stream")
 
 
 # ------------------------------------------------------------------ groups
@@ -97,12 +99,11 @@ def _start(raw: bytes, stream: Stream | None, *, strict: bool) -> Id:
     return parse_id(raw, strict=strict)
 
 
-@command(
+@_group_command(
     "XGROUP CREATE",
     arity=-5,
     flags="write denyoom",
     keys=(2, 2, 1),
-    group="stream",
     since="5.0.0",
     version=2,
     syntax="key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
@@ -124,12 +125,11 @@ def xgroup_create(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_group_command(
     "XGROUP SETID",
     arity=-5,
     flags="write",
     keys=(2, 2, 1),
-    group="stream",
     since="5.0.0",
     version=2,
     syntax="key group <id | $> [ENTRIESREAD entries-read]",
@@ -146,12 +146,11 @@ def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
-@command(
+@_group_command(
     "XGROUP DESTROY",
     arity=4,
     flags="write",
     keys=(2, 2, 1),
-    group="stream",
     since="5.0.0",
     version=2,
     syntax="key group",
@@ -167,12 +166,11 @@ def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
     return int(gone is not None)
 
 
-@command(
+@_group_command(
     "XGROUP CREATECONSUMER",
     arity=5,
     flags="write denyoom",
     keys=(2, 2, 1),
-    group="stream",
     since="6.2.0",
     version=2,
     syntax="key group consumer",
@@ -189,12 +187,11 @@ def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
     return 1
 
 
-@command(
+@_group_command(
     "XGROUP DELCONSUMER",
     arity=5,
     flags="write",
     keys=(2, 2, 1),
-    group="stream",
     since="5.0.0",
     version=2,
     syntax="key group consumer",
@@ -211,11 +208,10 @@ def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     return group.drop(argv[4])
 
 
-@command(
+@_group_command(
     "XGROUP HELP",
     arity=2,
     flags="",
-    group="stream",
     since="5.0.0",
     version=2,
     summary="List the XGROUP subcommands.",
@@ -227,12 +223,11 @@ def xgroup_help(ctx: Context, _argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ pending
-@command(
+@_group_command(
     "XACK",
     arity=-4,
     flags="write fast",
     keys=(1, 1, 1),
-    group="stream",
     since="5.0.0",
     version=2,
     syntax="key group id [id ...]",
@@ -266,12 +261,11 @@ def _summary(group: Group) -> Reply:
     return [len(group), id_text(edges[0]), id_text(edges[1]), busy]
 
 
-@command(
+@_group_command(
     "XPENDING",
     arity=-3,
     flags="readonly",
     keys=(1, 1, 1),
-    group="stream",
     since="5.0.0",
     version=2,
     syntax="key group [[IDLE min-idle-time] start end count [consumer]]",
@@ -361,12 +355,11 @@ def _parse_ids(args: list[bytes]) -> list[Id]:
     return ids
 
 
-@command(
+@_group_command(
     "XCLAIM",
     arity=-6,
     flags="write fast",
     keys=(1, 1, 1),
-    group="stream",
     since="5.0.0",
     version=2,
     syntax="key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] "
@@ -417,12 +410,11 @@ def _parse_autoclaim(options: list[bytes]) -> tuple[int, bool]:
     return count, ids_only
 
 
-@command(
+@_group_command(
     "XAUTOCLAIM",
     arity=-6,
     flags="write fast",
     keys=(1, 1, 1),
-    group="stream",
     since="6.2.0",
     version=2,
     syntax="key group consumer min-idle-time start [COUNT count] [JUSTID]",

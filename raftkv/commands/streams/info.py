@@ -5,6 +5,7 @@ Source: https://redis.io/docs/latest/commands/xinfo-stream/, version 8.8.
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -30,6 +31,7 @@ _NO_PRODUCERS: Final[dict[bytes, Reply]] = {
     **dict.fromkeys((b"pids-tracked", b"iids-tracked", b"iids-added", b"iids-duplicates"), 0),
 }
 """What Redis reports for a stream that has never had an idempotent producer, which is every stream here."""
+_info_command = partial(command, group="stream", since="5.0.0", script_cost=costs.fixed(2500, per_item=100))
 
 
 def _stream(ctx: Context, argv: Argv) -> Stream:
@@ -56,18 +58,15 @@ def _entries_read(ctx: Context, group: Group) -> int | None:
     return None if group.read == UNKNOWN else counter_reply(ctx, group.read)
 
 
-@command(
+@_info_command(
     "XINFO STREAM",
     arity=-3,
     flags="readonly",
     keys=(2, 2, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key [FULL [COUNT count]]",
     complexity="O(1), and with FULL O(N) for N entries, groups and consumers returned",
     summary="Get the length, IDs and first and last entries of a stream. FULL adds its groups and consumers.",
-    script_cost=costs.fixed(2500, per_item=100),
 )
 @versioned
 def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
@@ -149,18 +148,15 @@ def _full_group(ctx: Context, stream: Stream, name: bytes, limit: int | None) ->
     }
 
 
-@command(
+@_info_command(
     "XINFO GROUPS",
     arity=3,
     flags="readonly",
     keys=(2, 2, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key",
     complexity="O(N) for N groups",
     summary="List the consumer groups of a stream, with their lag.",
-    script_cost=costs.fixed(2500, per_item=100),
 )
 def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
     stream = _stream(ctx, argv)
@@ -177,18 +173,15 @@ def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
     ]
 
 
-@command(
+@_info_command(
     "XINFO CONSUMERS",
     arity=4,
     flags="readonly",
     keys=(2, 2, 1),
-    group="stream",
-    since="5.0.0",
     version=2,
     syntax="key group",
     complexity="O(N) for N consumers",
     summary="List the consumers of a group, with their idle times.",
-    script_cost=costs.fixed(2500, per_item=100),
 )
 @versioned
 def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
@@ -211,15 +204,12 @@ def _consumer_info(ctx: Context, consumer: Consumer) -> Reply:
     }
 
 
-@command(
+@_info_command(
     "XINFO HELP",
     arity=2,
     flags="",
-    group="stream",
-    since="5.0.0",
     version=2,
     summary="List the XINFO subcommands.",
-    script_cost=costs.fixed(2500, per_item=100),
     routing=ANY_SHARD,
 )
 def xinfo_help(ctx: Context, _argv: Argv) -> Reply:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 
 from raftkv.commands import costs, random_draws
@@ -13,13 +14,13 @@ from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.vectors.layout import TRAILER, Quantization
 from raftkv.versions import V8
 
+_vector_command = partial(command, keys=(1, 1, 1), group=GROUP)
 
-@command(
+
+@_vector_command(
     "VCARD",
     arity=2,
     flags="readonly fast",
-    keys=(1, 1, 1),
-    group=GROUP,
     since="8.0.0",
     version=V8,
     syntax="key",
@@ -29,12 +30,10 @@ def vcard(ctx: Context, argv: Argv) -> Reply:
     return len(vector_set(ctx, argv[1]) or ())
 
 
-@command(
+@_vector_command(
     "VDIM",
     arity=2,
     flags="readonly fast",
-    keys=(1, 1, 1),
-    group=GROUP,
     since="8.0.0",
     version=V8,
     syntax="key",
@@ -47,12 +46,10 @@ def vdim(ctx: Context, argv: Argv) -> Reply:
     return vectors.layout.dimensions
 
 
-@command(
+@_vector_command(
     "VISMEMBER",
     arity=3,
     flags="readonly",
-    keys=(1, 1, 1),
-    group=GROUP,
     since="8.2.0",
     version=V8,
     syntax="key element",
@@ -63,12 +60,10 @@ def vismember(ctx: Context, argv: Argv) -> Reply:
     return vectors is not None and argv[2] in vectors.records
 
 
-@command(
+@_vector_command(
     "VGETATTR",
     arity=3,
     flags="readonly fast",
-    keys=(1, 1, 1),
-    group=GROUP,
     since="8.0.0",
     version=V8,
     syntax="key element",
@@ -79,12 +74,10 @@ def vgetattr(ctx: Context, argv: Argv) -> Reply:
     return None if vectors is None else vectors.attributes.get(argv[2])
 
 
-@command(
+@_vector_command(
     "VEMB",
     arity=-3,
     flags="readonly fast",
-    keys=(1, 1, 1),
-    group=GROUP,
     since="8.0.0",
     version=V8,
     syntax="key element [RAW]",
@@ -108,12 +101,10 @@ def vemb(ctx: Context, argv: Argv) -> Reply:
     return [*reply, peak] if layout.quantization is Quantization.Q8 else reply
 
 
-@command(
+@_vector_command(
     "VINFO",
     arity=2,
     flags="readonly fast",
-    keys=(1, 1, 1),
-    group=GROUP,
     since="8.0.0",
     version=V8,
     syntax="key",
@@ -138,12 +129,10 @@ def vinfo(ctx: Context, argv: Argv) -> Reply:
     }
 
 
-@command(
+@_vector_command(
     "VRANDMEMBER",
     arity=-2,
     flags="readonly",
-    keys=(1, 1, 1),
-    group=GROUP,
     since="8.0.0",
     version=V8,
     syntax="key [count]",
@@ -178,12 +167,10 @@ def _parse_bound(word: bytes, which: str) -> bytes | None:
     return word[1:]
 
 
-@command(
+@_vector_command(
     "VRANGE",
     arity=-4,
     flags="readonly",
-    keys=(1, 1, 1),
-    group=GROUP,
     since="8.4.0",
     version=V8,
     syntax="key start end [count]",
