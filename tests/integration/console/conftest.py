@@ -103,7 +103,8 @@ def served(console_cluster, request):
 @pytest.fixture
 def console(browser, served):
     """A new tab. The test fails on an error in it, a violation of its policy, or a request to another host."""
-    context = browser.new_context(viewport={"width": 1280, "height": 800})
+    # The diagram's animation would keep the browser drawing all the time.
+    context = browser.new_context(viewport={"width": 1280, "height": 800}, reduced_motion="reduce")
     tab = Console(context.new_page(), *served)
     yield tab
     context.close()
