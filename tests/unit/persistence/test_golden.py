@@ -109,7 +109,9 @@ def test_the_cold_values_of_an_old_snapshot_match_their_stored_digests():
 
 def test_every_file_has_its_content_beside_it():
     files = {
-        path.name for path in GOLDEN.iterdir() if path.suffix not in {".py", ".expected", ".json"} and path.is_file()
+        path.name
+        for path in GOLDEN.iterdir()
+        if path.suffix not in {".py", ".expected", ".json"} and path.name not in {"__pycache__", "logs"}
     }
     assert files == set(NAMES)
     assert set(NEWEST) <= set(NAMES)
