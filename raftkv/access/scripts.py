@@ -56,7 +56,10 @@ def script_wrapper(rights: Rights, caller: bytes) -> Callable[[bytes], bytes]:
 
 def as_unrestricted(argv: Argv, version: int = LATEST) -> Argv:
     """Return the form in which a command of an unrestricted user enters the log of a cluster at ``version``."""
-    return _with_all_rules(argv, version) if argv[0].upper() == HOOK_ADD and len(argv) > 2 else argv
+    if argv[0].upper() != HOOK_ADD or len(argv) < 3:
+        return argv
+    # Below the command's own version, as in a cluster that has just started, it can run only after an upgrade.
+    return _with_all_rules(argv, version if version >= TABLE[HOOK_ADD].version else LATEST)
 
 
 @versioned

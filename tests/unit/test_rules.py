@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import legacy
+from raftkv.access import scripts
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import all_commands
 from raftkv.rules import CURRENT, rules_of, versioned
@@ -45,6 +46,13 @@ def test_mistaken_declarations_are_refused(rule):
         legacy.replaces(written_in)(old)
     with pytest.raises(TypeError, match="needs one of these parameters"):
         versioned(written_in)
+
+
+@pytest.mark.parametrize("version", [1, 8])
+def test_a_hook_that_is_sent_before_the_first_upgrade_needs_no_old_rule(monkeypatch, version):
+    argv = b"HOOK.ADD audit k* AFTER f".split()
+    monkeypatch.setitem(scripts._with_all_rules.__globals__, "rules_of", None)
+    assert scripts.as_unrestricted(argv, version) == scripts.as_unrestricted(argv)
 
 
 def test_every_versioned_function_has_an_override():

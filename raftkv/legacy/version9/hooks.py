@@ -16,13 +16,12 @@ from raftkv.rules import Rule
 from raftkv.schemas.commands import KIND, schema_set
 from raftkv.schemas.dialects import Dialect
 from raftkv.schemas.validator import SchemaValidator
-from raftkv.versions import V9
 
 
-@amends(scripts._with_all_rules)
-def _with_all_rules(newer: Rule, argv: Argv, version: int) -> Argv:
-    """Version 9 would take explicit rules for a restriction. In earlier ones, HOOK.ADD can run only after an upgrade."""
-    return argv if version == V9 else newer(argv, version)
+@replaces(scripts._with_all_rules)
+def _with_all_rules(argv: Argv, _version: int) -> Argv:
+    """Version 9 would take explicit rules for a restriction."""
+    return argv
 
 
 @amends(scripts._resolve)
