@@ -34,8 +34,8 @@ V10: Final = 10
 patterns. Search as in Redis 8.4, the probabilistic types, and Redis's dumps of module values.
 """
 V11: Final = 11
-"""Timelines of archives and backups, and sums of transaction IDs. Its nodes also restrict the votes of members that may
-have lost entries.
+"""Timelines of archives and backups, sums of transaction IDs, and RAFT.PUTBACK. Its nodes also restrict the votes of
+members that may have lost entries.
 """
 LATEST: Final = V11
 """The highest version that this build supports."""

@@ -10,6 +10,7 @@ from raftkv.access.permissions import SCRIPTS
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.batch import commands_in
+from raftkv.machine.runner import Runner
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.store.digest import slot_digest
@@ -60,6 +61,9 @@ class CheckedKeyspace:
     def follow_up(self, _context: Context, _argv: Argv, script: Callable[[], object], /) -> None:
         """Run the AFTER hooks of a command."""
         script()
+
+    def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
+        return Runner().put_back(context, database, undo)
 
     def _definitions(self) -> object:
         return self.keyspace.library.digest(), [extension.checksum for extension in extensions_of(self.keyspace)]

@@ -10,17 +10,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import chain
 from typing import Any, Final
 
 from raftkv.commands import costs, longdouble
-from raftkv.commands.args import INT64_MAX, format_float, parse_mpop
-from raftkv.commands.events import emits, list_move_events, multi_pop_events
+from raftkv.commands.args import INT64_MAX, format_float, parse_mpop, syntax_error
+from raftkv.commands.events import emits, list_move_events, multi_pop_events, no_events
 from raftkv.commands.key_finders import counted_keys_after_timeout
 from raftkv.commands.lists import is_left, move, pop_first
 from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.zsets.members import pop_first_scored, pop_from, zset_at
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Reply
+
+_ADDITIONS: Final = frozenset({b"LPUSH", b"RPUSH", b"ZADD"})
 
 
 @lru_cache(maxsize=256)  # consumers repeat a few timeouts, and parsing one costs more than the pop
@@ -285,3 +288,37 @@ def bzmpop(ctx: Context, argv: Argv) -> Reply:
     keys, lowest, count = parse_mpop(argv[1:], b"MIN", b"MAX")
     _leading_timeout(argv)
     return pop_first_scored(ctx, keys, count, lowest=lowest)
+
+
+# -------------------------------------------------------------------- undelivered elements
+def put_back_command(undo: list[Argv]) -> Argv:
+    """Return the RAFT.PUTBACK that runs the commands of :attr:`Blocking.undo`."""
+    return [b"RAFT.PUTBACK", *chain.from_iterable(undo)]
+
+
+def _undo_in(argv: Argv) -> list[Argv]:
+    return [argv[1:5], argv[5:]] if argv[1].upper() == b"LREM" and len(argv) > 7 else [argv[1:]]
+
+
+@command(
+    "RAFT.PUTBACK",
+    arity=-4,
+    flags="logged internal admin noscript no_multi movablekeys",
+    group="raft",
+    since="raftkv 0.3.0",
+    version=11,
+    key_finder=lambda argv: [step[1] for step in _undo_in(argv)],
+    summary="Undo a blocking pop whose reply was not delivered, even if memory or a disk is full or a hook objects. Only "
+    "the proxy may send it. Reply 1 if the elements are back.",
+    events=no_events,
+    syntax="<[LREM destination count element] <LPUSH | RPUSH> key element [element ...] | "
+    "ZADD key NX score member [score member ...]>",
+    complexity="That of the commands",
+)
+def put_back(ctx: Context, argv: Argv) -> Reply:
+    undo = _undo_in(argv)
+    if undo[-1][0].upper() not in _ADDITIONS:
+        raise syntax_error()
+    if ctx.follow_ups is None:
+        raise CommandError("RAFT.PUTBACK needs keys of one shard in a linearizable database")
+    return int(ctx.follow_ups.put_back(ctx, ctx.db_index, undo))

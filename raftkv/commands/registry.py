@@ -71,6 +71,10 @@ class FollowUps(Protocol):
         """End the command ``argv``, and call ``script``, whose commands are observed and counted as any script's are."""
         ...
 
+    def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
+        """Run the commands of :attr:`Blocking.undo`, which no limit or hook refuses. Return whether all had an effect."""
+        ...
+
 
 class Caller(Protocol):
     """The ACL permissions of the user who runs a script, when that user is restricted."""
@@ -281,7 +285,7 @@ class Command:
     flags: frozenset[str]
     """The Redis command flags: write, readonly, denyoom, admin, pubsub, noscript, blocking, loading, stale, fast and so
     on. The internal flag ``logged``, hidden from clients, sends a command such as EVAL through the log even if it may
-    not write.
+    not write. As in Redis 8, an ``internal`` command is unknown to clients, and only nodes may send it.
     """
     keys: tuple[int, int, int]
     """The first key index, the last key index (negative counts from the end) and the step; (0, 0, 0) if there are no

@@ -67,7 +67,7 @@ from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import DATABASES_MAX, Keyspace, type_name
 from raftkv.store.slots import key_slot
-from raftkv.versions import EXACTLY_ONCE_POPS, PUT_BACK_ON_FULL_DISK, TIMED_WAKEUPS
+from raftkv.versions import EXACTLY_ONCE_POPS, TIMED_WAKEUPS
 
 ASK: Final = b"ASK"
 TRY: Final = b"TRY"
@@ -330,7 +330,7 @@ class BlockedClients:
         batch.reply = encode_msgpack(outcome), b""
         self._toggle_checksum(batch)
         for undo in pops:
-            self.put_back(context, batch.database, undo)
+            self._runner.put_back(context, batch.database, undo)
         self.serve(context)
         self._resend_reply(batch)
         return 1
@@ -444,37 +444,13 @@ class BlockedClients:
         """
         if blocked.is_batch:
             for undo in blocked.batch_undo():
-                self.put_back(context, blocked.database, undo)
+                self._runner.put_back(context, blocked.database, undo)
             return
-        is_undone = self.put_back(context, blocked.database, blocked.undo) and (
+        is_undone = self._runner.put_back(context, blocked.database, blocked.undo) and (
             bool(blocked.undo) or (_is_nil_or_error(blocked.reply) and not _is_redirect(blocked.reply))
         )
         if blocked.run is not None and (is_undone or context.version not in EXACTLY_ONCE_POPS):
             self._sessions.discard_reply(blocked.run)
-
-    def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
-        """Run the commands that undo one pop, and return whether all had an effect."""
-        guard = self._runner.guard
-        if guard is not None and context.keyspace.locked_slots and guard.defer_put_back(database, undo):
-            return True
-        before, context.db_index = context.db_index, database
-        context.is_undo = True
-        full, context.out_of_memory = context.out_of_memory, False  # an element must not be lost for lack of memory,
-        refusal = self._runner.refusal if context.version in PUT_BACK_ON_FULL_DISK else None  # or of disk
-        if refusal is not None:
-            self._runner.set_refusal(None)
-        is_undone, refused, context.refused_slots = True, context.refused_slots, set()
-        for argv in undo:
-            if guard is not None:
-                guard.thaw(key_slot(argv[1]))
-            reply = self._runner.call(context, argv)
-            if not reply or isinstance(reply, CommandError):
-                is_undone = False
-                break  # the key now holds something else
-        context.db_index, context.out_of_memory, context.is_undo, context.refused_slots = before, full, False, refused
-        if refusal is not None:
-            self._runner.set_refusal(refusal)
-        return is_undone
 
     # ------------------------------------------------------------ serving
     def serve(self, context: Context) -> None:

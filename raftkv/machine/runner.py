@@ -28,7 +28,8 @@ from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.encoder import encode_short
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.string_pool import StringPool
-from raftkv.versions import GROWTH_CEILING, LATEST
+from raftkv.store.slots import key_slot
+from raftkv.versions import GROWTH_CEILING, LATEST, PUT_BACK_ON_FULL_DISK
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
@@ -222,6 +223,30 @@ class Runner:
         self.follow_up(context, argv, script)
         for observer in self.observers:
             observer.end(context, argv)
+
+    def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
+        """Run the commands that undo one pop, and return whether all had an effect."""
+        guard = self.guard
+        if guard is not None and context.keyspace.locked_slots and guard.defer_put_back(database, undo):
+            return True
+        before, context.db_index = context.db_index, database
+        context.is_undo = True
+        full, context.out_of_memory = context.out_of_memory, False  # an element must not be lost for lack of memory,
+        refusal = self.refusal if context.version in PUT_BACK_ON_FULL_DISK else None  # or of disk
+        if refusal is not None:
+            self.set_refusal(None)
+        is_undone, refused, context.refused_slots = True, context.refused_slots, set()
+        for argv in undo:
+            if guard is not None:
+                guard.thaw(key_slot(argv[1]))
+            reply = self.call(context, argv)
+            if not reply or isinstance(reply, CommandError):
+                is_undone = False
+                break  # the key now holds something else
+        context.db_index, context.out_of_memory, context.is_undo, context.refused_slots = before, full, False, refused
+        if refusal is not None:
+            self.set_refusal(refusal)
+        return is_undone
 
     def _run(self, context: Context, argv: Argv) -> Reply:
         keyspace = context.keyspace

@@ -100,7 +100,7 @@ def test_every_data_command_is_compared() -> None:
     named = {template.split()[0] for group in ALL_GROUPS for template in group.templates}
     declared = {command.name for command in TABLE.values() if command.scope == "data" and not command.parent}
     not_in_redis, random = {"MDEL", "CINCR", "CDECR", "CINCRBY", "CGET"}, {"RANDOMKEY"}
-    not_in_redis |= {"CLEAR", "DELETE", "RAFT.AS", *(name for name in declared if name.startswith("JSON."))}
+    not_in_redis |= {"CLEAR", "DELETE", *(name for name in declared if name.startswith(("RAFT.", "JSON.")))}
     not_in_redis |= {
         name for name in declared if name.startswith(("TS.", "FT.", "HISTORY.", "BRANCH.", "HOOK.", "SCHEMA."))
     }

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from itertools import count
+from pathlib import Path
 
 from chaos.patches import inject
 from raftkv.server.connections.reply_writer import ReplyWriter
+from raftkv.server.proxy import sessions
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.upstream import Upstream
 from raftkv.server.shards.transactions import turns
@@ -44,6 +46,40 @@ def delay_requests_of_proxies(seconds):
         asyncio.get_running_loop().call_later(seconds, write, self, context, data)
 
     inject(Upstream, "write", delay)
+
+
+def hold_replies_with(word, path):
+    """Keep a shard's replies that contain ``word`` from the proxy while the file ``path`` exists, and write to the file.
+
+    A tunnel that breaks meanwhile loses its reply. A connection within the process never does.
+    """
+    collect, close, gate, held = Upstream._collect, Upstream.connection_lost, Path(path), {}
+
+    def release(self):
+        if gate.exists():
+            asyncio.get_running_loop().call_later(0.01, release, self)
+        elif self in held:
+            collect(self, held.pop(self))
+
+    def hold(self, data):
+        if word.encode() in data and gate.exists():
+            held[self] = data
+            gate.write_text("held")
+            release(self)
+        else:
+            collect(self, data)
+
+    def lose(self, _exc):
+        if (data := held.pop(self, None)) and self.target is None:
+            collect(self, data)
+        close(self, _exc)
+
+    inject(Upstream, "_collect", hold)
+    inject(Upstream, "connection_lost", lose)
+
+
+def shorten_sessions_of_writes(seconds):
+    inject(sessions, "TTL_S", seconds)
 
 
 def never_time_turns_out():

@@ -391,7 +391,7 @@ class TransactionState:
             self.locks.release(context.keyspace, transaction, self._claims.pop(transaction))
             if prepared.put_backs:
                 for database, undo in prepared.put_backs:
-                    self._host.blocked.put_back(context, database, undo)
+                    self._host.runner.put_back(context, database, undo)
                 self._host.blocked.serve(context)
             self._notify()
 

@@ -111,6 +111,8 @@ class Client:
     account: User = DEFAULT
     rights: Rights | None = None
     """The client's ACL permissions; None means unrestricted."""
+    is_internal: bool = False
+    """Whether the commands are a proxy's own, and not those of its clients."""
     script_wrapper: tuple[Rights, Callable[[bytes], bytes]] | None = None
     """The cached function that attaches rights to this client's encoded scripts, and the rights that it attaches."""
     provisional: bool = False

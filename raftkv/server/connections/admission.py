@@ -16,7 +16,7 @@ from typing import Final
 from raftkv.access.permissions import NEED_RIGHTS
 from raftkv.access.scripts import as_unrestricted, script_wrapper, wrap_script
 from raftkv.commands.cluster_wide import cluster_wide_handler, not_alone_error
-from raftkv.commands.registry import Argv, Command
+from raftkv.commands.registry import Argv, Command, unknown_command_message
 from raftkv.commands.scripts.evaluation import no_debugger_error
 from raftkv.errors import AuthError, CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
@@ -93,6 +93,8 @@ def authorize(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -
 
 def _authorized(node: ConnectionHost, client: Client, command: Command, argv: Argv) -> Argv:
     node.access.check(client, command, argv)
+    if "internal" in command.flags and not client.is_internal:
+        raise CommandError(unknown_command_message(argv))
     if client.rights is not None:
         if argv[0].upper() in NEED_RIGHTS:
             return wrap_script(argv, client.rights, node.access.caller_name(client))

@@ -78,6 +78,7 @@ class Routing(Component):
             if command.scope == "data"
             and not command.subcommands
             and command.blocking is None
+            and "internal" not in command.flags
             and cluster_wide_handler(command) is None
             and name in (command.name.encode(), command.name.lower().encode())
         }

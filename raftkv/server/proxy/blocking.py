@@ -4,6 +4,7 @@ Closing the upstream connection when a client disconnects could lose an element 
 proxy unblocks the command, waits for its reply, and puts back whatever that holds.
 
 A pop is a session request. If it is resent after a failover, it gets the element that an earlier attempt has popped.
+Putting an element back is a session request too, which is repeated until it has run.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
-from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
@@ -25,6 +27,11 @@ from raftkv.store.slots import key_slot
 
 UNBLOCK_S: Final = 0.05
 """The interval at which the request to unblock is repeated, because it may arrive before the command has blocked."""
+PUT_BACK_S: Final = 0.1
+"""The pause after a shard could not take an element back."""
+_UNKNOWN: Final = b"-%b " % UnknownOutcomeError.code.encode()
+_TRANSIENT: Final = frozenset(b"-TRYAGAIN -CLUSTERDOWN -LOADING -MISCONF -SESSIONEXPIRED -OOM -NOSPACE -NOPERM".split())
+"""The errors of a write that did not run, and may run later. NOPERM follows only a concurrent change of the users."""
 
 
 class BlockedCommand:
@@ -51,6 +58,13 @@ class BlockedCommand:
             upstream.transport.write(UNBLOCK)
             self._has_unblocked = True
             self._timer = self._loop.call_later(UNBLOCK_S, self.unblock)
+
+    def abandon(self) -> None:
+        """Unblock the command of a client that will get no element. The caller must :meth:`undo` the reply."""
+        self._sender = self._sender.but(unrestricted=True)  # the client may be gone because its user is
+        if self._exchange is not None:
+            self._exchange.sender = self._sender
+        self.unblock()
 
     async def run(self) -> bytes:
         """Return the encoded reply. The command follows its slot through any number of moves."""
@@ -105,6 +119,7 @@ class BlockedCommand:
             limit_s = self._deadline - self._loop.time() + self._router.node.settings.request_timeout_ms / 1000
         await asyncio.wait([rest], timeout=limit_s)
         if not rest.done():
+            self.abandon()
             self._router.spawn(self._undo_late(rest))
         return rest.done()
 
@@ -161,27 +176,33 @@ class BlockedCommand:
     async def undo(self, reply: bytes) -> None:
         """Put back what a reply holds that could not be delivered."""
         command, argv = self._resolved.command, self._resolved.argv
-        if reply in NILS or reply.startswith(b"-") or command.blocking is None or not command.write:
+        if command.blocking is None or not command.write:
             return
-        value = decode(reply)
         try:
-            for step in command.blocking.undo(argv, value):
-                if not await self._repeat_until_run(step):
-                    break
+            is_empty = reply in NILS or (reply.startswith(b"-") and not reply.startswith(_UNKNOWN))
+            if not is_empty and (undo := command.blocking.undo(argv, decode(reply))):
+                await self._put_back(undo)
         except RaftKVError as error:
             self._router.node.log.warning(
-                "the proxy may have lost an element that it popped for a client that had disconnected",
+                "the proxy may have lost an element that it popped for a client that no longer waited",
                 command=command.name,
                 client=self._sender.context.address,
                 cause=str(error),
             )
 
-    async def _repeat_until_run(self, argv: Argv) -> Any:
+    async def _put_back(self, undo: list[Argv]) -> None:
+        """During an upgrade, send the plain commands, which a shard checks like any write."""
+        argv = put_back_command(undo)
+        is_supported = self._router.node.shards.all_accept(argv)
+        for step, key in [(argv, undo[0][1])] if is_supported else [(step, step[1]) for step in undo]:
+            if not await self._repeat_until_run(step, key_slot(key)):
+                break
+
+    async def _repeat_until_run(self, argv: Argv, slot: int) -> object:
+        """Return the reply to a write of the proxy's own. Raises an error that waiting does not cure."""
         own = self._sender.but(unrestricted=True)
-        async for _ in self._router.attempts():
-            try:
-                return await self._router.call(own, argv, key_slot(argv[1]), writes=True)
-            except RaftKVError as error:
-                if error.code not in {BusyError.code, NoLeaderError.code}:
-                    raise
-        raise BusyError("its shard stayed unavailable")
+        while True:
+            (reply,) = await self._router.run(own, [argv], [slot], writes=True, patient=True)
+            if reply.partition(b" ")[0] not in _TRANSIENT:
+                return decode(reply)
+            await asyncio.sleep(PUT_BACK_S)

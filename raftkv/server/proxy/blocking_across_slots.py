@@ -7,6 +7,7 @@ which does not wait. While that finds nothing, the proxy waits on all its shards
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from raftkv.commands.registry import Argv
@@ -16,10 +17,15 @@ from raftkv.protocol.encoder import encode
 from raftkv.server.connections import transact
 from raftkv.server.proxy.blocking import BlockedCommand
 from raftkv.server.proxy.context import NILS
+from raftkv.store.slots import key_slot
 
 RETRY_S: Final = 0.1
 OUTCOME_S: Final = KEEP_MS / 1000
 """A pop that may have committed is not given up while the shards remember it, since its element would be lost."""
+_MOVE_BACK: Final = b"""if redis.call('LPOS', KEYS[1], ARGV[3]) then
+  redis.call(ARGV[1], KEYS[2], ARGV[3])
+  redis.call('LREM', KEYS[1], ARGV[2], ARGV[3])
+end"""
 
 
 class BlockedAcrossSlots(BlockedCommand):
@@ -55,6 +61,15 @@ class BlockedAcrossSlots(BlockedCommand):
         user, context = self._sender.user, self._sender.context
         extra_s = OUTCOME_S if self._resolved.command.write else 0
         return await transact(self._router.node, user, context.db, context.proto, [argv], outcome_timeout_s=extra_s)
+
+    async def _put_back(self, undo: list[Argv]) -> None:
+        """Undo a move between slots atomically. If that fails, the element stays in its destination, as in Redis."""
+        if len({key_slot(step[1]) for step in undo}) == 1:
+            await super()._put_back(undo)
+            return
+        (_, destination, count, element), (push, source, _) = undo
+        with suppress(RaftKVError):
+            await self._attempt([b"EVAL", _MOVE_BACK, b"2", destination, source, push, count, element])
 
     def _may_repeat(self, error: RaftKVError) -> bool:
         if error.definite:

@@ -109,7 +109,7 @@ class ProxyDispatcher(Dispatcher):
         if self._paths is not None:
             self._transactions.release()
         if self._blocked is not None:
-            self._blocked[0].unblock()
+            self._blocked[0].abandon()
         if self._subscriptions is not None:
             self._subscriptions.repair()
 

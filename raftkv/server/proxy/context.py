@@ -34,6 +34,8 @@ from raftkv.server.client_state import Client, Consistency
 
 REQUEST_KEY: Final = "upstream"
 """The member of a tunnel's request that asks for an upstream connection."""
+OWN_KEY: Final = "own"
+"""The member that says whether the connection carries only unrestricted exchanges, and so needs no user."""
 UNBLOCK: Final = b"\n"
 WITHDRAWN: Final = b"-TRYAGAIN the proxy sent no heartbeats\r\n"
 """The reply to a blocked pop that took nothing and must be sent again (:mod:`raftkv.server.proxy.heartbeats`)."""

@@ -6,7 +6,7 @@ are one request of a session, so they run exactly once: a retry gets the stored 
 
 A write has no session, and is never sent twice, if it is
 
-* for this node's own shard, where it is as safe as that of any client of this node,
+* a client's write for this node's own shard, where it is as safe as that of any client of this node,
 * for an eventual database, or for a shard below cluster version 10,
 * not a data command, or
 * *declined*: the shard would reject one of the commands before it logs them. Without a session, each gets its own reply.
@@ -47,18 +47,18 @@ class Exchange(Delivery):
         "_began",
         "_count",
         "_data",
-        "_destination",
         "_failures",
         "_needs_session",
         "_pool",
-        "_sender",
         "_session",
         "_sessions",
+        "_shard",
         "_writes",
         "is_final",
         "is_patient",
         "on_sent",
         "outcome",
+        "sender",
         "upstream",
     )
 
@@ -74,8 +74,7 @@ class Exchange(Delivery):
         writes: bool,
     ) -> None:
         """``data`` holds ``count`` commands. Without ``sessions``, writes are sent only once."""
-        self._pool, self._sessions, self._sender = pool, sessions, sender
-        self._destination = Destination(shard, sender.user)
+        self._pool, self._sessions, self._shard, self.sender = pool, sessions, shard, sender
         self._data, self._count, self._writes = data, count, writes
         self._needs_session = sessions is not None
         self._session: Session | None = None
@@ -91,12 +90,16 @@ class Exchange(Delivery):
         """The connection of the attempt in progress."""
         self.outcome: Outcome | None = None
 
+    @property
+    def _destination(self) -> Destination:
+        return Destination(self._shard, self.sender.user, self.sender.context.unrestricted)
+
     def try_start(self, answered: Callable[[Exchange], None]) -> bool:
         """Make the first attempt without a task, if a connection and a session are idle. If ``answered`` finds no
         :attr:`outcome`, or if the result is False, the caller must continue with :meth:`run`.
         """
         if self._sessions is not None:
-            self._session = self._sessions.take(self._destination.shard, self._sender)
+            self._session = self._sessions.take(self._shard, self.sender, is_patient=self.is_patient)
             if self._session is None:
                 return False
         if (upstream := self._pool.take(self._destination)) is None:
@@ -116,7 +119,7 @@ class Exchange(Delivery):
             if self._failures > 1:
                 await asyncio.sleep(RETRY_S)
             if self._needs_session and self._sessions is not None and self._session is None:
-                self._session = await self._sessions.lease(self._destination.shard, self._sender)
+                self._session = await self._sessions.lease(self._shard, self.sender, is_patient=self.is_patient)
                 self._needs_session = self._session is not None
             ended = asyncio.get_running_loop().create_future()
             self._send(await self._pool.lease(self._destination), partial(_wake, ended))
@@ -137,7 +140,7 @@ class Exchange(Delivery):
         head = b"" if session is None else session_head(session.identity, session.sequence, len(self._data))
         self.upstream, upstream.is_patient = upstream, self.is_patient
         upstream.is_repeatable = self._failures < READ_ATTEMPTS - 1 if not self._writes else session is not None
-        upstream.send(self._sender.context, self._data, self._count, partial(self._answered, upstream, ended), head)
+        upstream.send(self.sender.context, self._data, self._count, partial(self._answered, upstream, ended), head)
         if self.on_sent is not None:
             self.on_sent()
 
@@ -148,7 +151,10 @@ class Exchange(Delivery):
         if not cause and not replies.startswith(FAILED):
             self._pool.release(upstream)
             if self.in_doubt and self._session is not None and self._is_refused_for_now(replies):
-                self._end(b"", self._lost("its keys stayed locked"))
+                if self.is_patient:
+                    self._retry_or_end(BusyError("its keys stayed locked"))
+                else:
+                    self._end(b"", self._lost("its keys stayed locked"))
             elif not self.in_doubt or self.is_final is None or self.is_final(replies):
                 self._end(replies, None)
         else:
@@ -196,14 +202,14 @@ class Exchange(Delivery):
     def _retry_or_end(self, error: RaftKVError) -> None:
         node = self._pool.node
         patience_s = node.settings.request_timeout_ms / 1000
-        if self.is_patient and self.in_doubt and self._sessions is not None:
-            patience_s = max(patience_s, self._sessions.ttl_s)  # giving up could lose an element
+        if self.is_patient and self.in_doubt and self._session is not None:
+            patience_s = max(patience_s, self._session.ttl_s)  # giving up could lose an element
         self._failures += 1
         if self._failures > 1 and node.now >= self._began + patience_s:
             self._end(b"", self._lost(f"its last error was {error.code}") if self.in_doubt else error)
 
     def _lost(self, cause: str) -> RaftKVError:
-        return lost(self._destination.shard, cause, writes=self._writes)
+        return lost(self._shard, cause, writes=self._writes)
 
     def _end(self, replies: bytes, error: RaftKVError | None) -> None:
         self.outcome = replies, error

@@ -16,7 +16,7 @@ from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.routing.members import Suspects
 from raftkv.routing.retries import Attempts
 from raftkv.server.connections import ConnectionHost
-from raftkv.server.proxy.context import REQUEST_KEY
+from raftkv.server.proxy.context import OWN_KEY, REQUEST_KEY
 from raftkv.server.proxy.heartbeats import Heartbeats
 from raftkv.server.proxy.pipe import connect_in_process
 from raftkv.server.proxy.upstream import Destination, Upstream
@@ -111,7 +111,7 @@ class Pool:
 
     async def _open_to(self, destination: Destination, target: TunnelTarget | None, patience_s: float) -> Upstream:
         node = self.node
-        request = {"user": destination.user, "address": "?:0", REQUEST_KEY: True}
+        request = {"user": destination.user, "address": "?:0", REQUEST_KEY: True, OWN_KEY: destination.is_own}
         upstream = Upstream(destination, node.settings.node_id if target is None else target.node_id, self._forget)
         if target is None:
             connect_in_process(upstream, self._serve(request))

@@ -24,6 +24,7 @@ from raftkv.server.connections import (
     Dispatcher,
     MovedError,
     PendingPipeline,
+    Relay,
     Resolution,
     blocking_timeout_ms,
     exec_,
@@ -34,6 +35,7 @@ from raftkv.server.connections import (
 from raftkv.server.proxy.context import (
     FRAME_MARK,
     NILS,
+    OWN_KEY,
     SESSION_MARK,
     UNBLOCK,
     WITHDRAWN,
@@ -62,7 +64,8 @@ def accept_upstream(
     if node.clients.count >= node.clients_max:
         raise BusyError("it has reached maxclients")
     dispatcher = partial(UpstreamReceiver, heartbeats, request.get("run_id", ""))
-    return Connection(node, dispatcher, relay=relay_of(node, request, stream))
+    relay = Relay("?:0", "", stream) if request.get(OWN_KEY) else relay_of(node, request, stream)
+    return Connection(node, dispatcher, relay=relay)
 
 
 class UpstreamReceiver(Dispatcher):
@@ -143,8 +146,9 @@ class UpstreamReceiver(Dispatcher):
             leave_transaction(client)
         if context.multi:
             client.transaction, client.transaction_failed = [], False
+        client.is_internal = context.unrestricted
         if context.unrestricted:
-            client.rights = client.socket_state.permit = None
+            client.authenticated, client.rights, client.socket_state.permit = True, None, None
         elif self._announced.unrestricted:
             self.node.access.init_client(client)
             if not client.authenticated or client.user != client.certificate_user:

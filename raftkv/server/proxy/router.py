@@ -150,7 +150,7 @@ class Router:
         in_session = (
             writes
             and not once
-            and shard != self.home
+            and (shard != self.home or sender.context.unrestricted)
             and self.sessions.are_supported(shard)
             and not self.is_eventual(sender.context.db)
         )

@@ -19,7 +19,9 @@ from raftkv.server.connections import ConnectionHost
 from raftkv.server.proxy.context import NO_SESSIONS, Context, Sender, Upkeep
 
 TTL_S: Final = 30
-"""How long the sessions of a proxy that has died stay in a shard, unless ``session_ttl_s`` is shorter."""
+"""How long the sessions of a proxy that has died stay in a shard, unless ``session_ttl_s`` is shorter. Those of patient
+exchanges stay for all of ``session_ttl_s``, so that the proxy can find a popped element after a long outage.
+"""
 SHORT_IDLE_S: Final = 0.5
 """An idle session is closed after this long if it holds large replies, or if its shard is draining."""
 LARGE_REPLY_BYTES: Final = 1 << 20
@@ -36,6 +38,7 @@ class Session:
 
     shard: int
     identity: bytes
+    ttl_s: int
     sender: Sender
     """Its last user, whose connections also carry its upkeep."""
     used_at: float
@@ -52,28 +55,30 @@ class Sessions:
         self._node = node
         self._call = call
         self._spawn = spawn
-        self._idle: defaultdict[int, list[Session]] = defaultdict(list)
+        self._idle: defaultdict[tuple[int, int], list[Session]] = defaultdict(list)
+        """By shard and TTL."""
         self._leased: dict[Session, None] = {}
         self._unsupported_until: dict[int, float] = {}
 
-    @property
-    def ttl_s(self) -> int:
-        return min(TTL_S, self._node.settings.session_ttl_s)
+    def _ttl_s(self, *, is_patient: bool) -> int:
+        longest_s = self._node.settings.session_ttl_s
+        return longest_s if is_patient else min(TTL_S, longest_s)
 
     def are_supported(self, shard: int) -> bool:
         """Return False if the shard has recently said that it is too old for these sessions."""
         return self._unsupported_until.get(shard, 0.0) <= self._node.now
 
-    def take(self, shard: int, sender: Sender) -> Session | None:
+    def take(self, shard: int, sender: Sender, *, is_patient: bool) -> Session | None:
         """Lease an idle session for a new request, if there is one."""
-        idle = self._idle[shard]
+        idle = self._idle[shard, self._ttl_s(is_patient=is_patient)]
         return self._lend(idle.pop(), sender) if idle else None
 
-    async def lease(self, shard: int, sender: Sender) -> Session | None:
+    async def lease(self, shard: int, sender: Sender, *, is_patient: bool) -> Session | None:
         """Lease a session, opening one if necessary. Return None if the shard is too old. Raises NoLeaderError."""
-        if session := self.take(shard, sender):
+        if session := self.take(shard, sender, is_patient=is_patient):
             return session
-        reply = await self._call(shard, _with_upkeep(sender, Upkeep(open_ttl_ms=1000 * self.ttl_s)))
+        ttl_s = self._ttl_s(is_patient=is_patient)
+        reply = await self._call(shard, _with_upkeep(sender, Upkeep(open_ttl_ms=1000 * ttl_s)))
         if reply == NO_SESSIONS:
             self._unsupported_until[shard] = self._node.now + UNSUPPORTED_S
             return None
@@ -83,7 +88,7 @@ class Sessions:
                 cause = f"shard {shard} did not open a session for the proxy ({code}); the command did not run"
             raise NoLeaderError(cause)
         identity = bytes.fromhex(reply[-2 - 2 * SESSION_ID_BYTES : -2].decode())
-        return self._lend(Session(shard, identity, sender, self._node.now), sender)
+        return self._lend(Session(shard, identity, ttl_s, sender, self._node.now), sender)
 
     def _lend(self, session: Session, sender: Sender) -> Session:
         session.sender = sender
@@ -95,7 +100,7 @@ class Sessions:
         """End the lease of a session whose request was answered."""
         del self._leased[session]
         session.used_at, session.reply_bytes = self._node.now, reply_bytes
-        self._idle[session.shard].append(session)
+        self._idle[session.shard, session.ttl_s].append(session)
 
     def discard(self, session: Session) -> None:
         """End the lease of a session that may have expired, or whose request is still in doubt."""
@@ -104,8 +109,8 @@ class Sessions:
 
     def step(self) -> None:
         """Renew the sessions of long exchanges, and close those that are idle."""
-        now, ttl_s = self._node.now, self.ttl_s
-        due = [session for session in self._leased if now - session.used_at > ttl_s / 4]
+        now = self._node.now
+        due = [session for session in self._leased if now - session.used_at > session.ttl_s / 4]
         for session in due:
             session.used_at = now
         self._send_upkeep(due, close=False)
@@ -115,7 +120,7 @@ class Sessions:
 
         def is_needed(session: Session) -> bool:
             is_cheap = session.shard in active and session.reply_bytes < LARGE_REPLY_BYTES
-            return now - session.used_at < (ttl_s / 2 if is_cheap else SHORT_IDLE_S)
+            return now - session.used_at < (min(TTL_S, session.ttl_s) / 2 if is_cheap else SHORT_IDLE_S)
 
         for idle in self._idle.values():
             self._send_upkeep([session for session in idle if not is_needed(session)], close=True)

@@ -28,6 +28,8 @@ class Destination(NamedTuple):
 
     shard: int
     user: str
+    is_own: bool = False
+    """Whether it is for the proxy's own commands, which must also run once their user is deleted or disabled."""
 
 
 class Upstream(asyncio.Protocol):

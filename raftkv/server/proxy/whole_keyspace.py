@@ -94,7 +94,7 @@ async def _run(router: Router, connection: Connection, resolved: ResolvedCommand
     try:
         return await while_blocked(connection.context, reply())
     except asyncio.CancelledError:  # the client has disconnected
-        command.unblock()
+        command.abandon()
         router.spawn(put_back())
         raise
 

@@ -82,6 +82,7 @@ WRITES = [
     command
     for command in data_commands()
     if command.write and not command.subcommands and (command.parent or command.name) not in TESTED_ELSEWHERE
+    if "internal" not in command.flags  # no client can send it
 ]
 ATTEMPTS_MAX = 1000
 

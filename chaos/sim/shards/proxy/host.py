@@ -31,11 +31,9 @@ class ProxyProcess:
         self.node, self._others, self._on_pop = node, others, partial(on_pop, node)
         self.loop, self.shards, self.machine, self.settings = node.loop, node.shards, node.machine, node.settings
         self.clock, self.now = node, node.monotonic()
-        self.log = self.tunnels = self
+        self.log, self.tunnels = node.control.replica.log, self
         self.replicator = node.control.replica
         self.run_id = f"{node.id}/{node.incarnation}"
-        self.warnings = 0
-        """How often the proxy has reported that it could not put an element back."""
         self._rng = Random(f"{node.world.label}/{self.run_id}/proxy")  # noqa: S311 -- seeded on purpose
         self._changes_seen = -1
         self.router: Router = Router(cast("ConnectionHost", self), self._serve)
@@ -44,10 +42,6 @@ class ProxyProcess:
     @property
     def is_serving(self) -> bool:
         return self.node.loop is self.loop and self.node.is_serving
-
-    def warning(self, event: str, **fields: object) -> None:
-        self.warnings += 1
-        self.node.control.replica.log.warning(event, **fields)
 
     def _step(self) -> None:
         self.loop.call_later(STEP_S, self._step)

@@ -137,19 +137,22 @@ class Jobs:
     """Checks that each element is delivered once or stays in its list.
 
     Besides the exceptions of :mod:`chaos.sim.workloads.blocking`, each pop with an unknown outcome may lose one.
+    That includes those that a proxy had yet to settle when it crashed.
     """
 
     def __init__(self) -> None:
         self.pushed: list[bytes] = []
         self.delivered: list[bytes] = []
         self.unknown_pops = 0
+        self.left_to: list[ProxyProcess] = []
+        """For each pop that timed out while its shard did not answer, the proxy that must settle it."""
         self._sent: defaultdict[bytes, list[Delivery]] = defaultdict(list)
 
     def on_pop(self, node: ShardNode, reply: bytes) -> None:
         """Record a shard's reply to a proxy."""
         self._sent[reply.split()[-1]].append(Delivery("a proxy", node, node.incarnation, node.reaches_all_peers))
 
-    def check(self, world: World, reported_losses: int) -> None:
+    def check(self, world: World) -> None:
         left = [item for key in QUEUES for item in world.query(0, key, command_of((key, b"")))]
         found = Counter(self.delivered + left)
         for element, count in found.items():
@@ -157,7 +160,8 @@ class Jobs:
                 raise Violation("given twice", f"{element.decode()} was delivered or kept {count} times")
         members = (member for group in world.groups for member in group.members.values())
         found.update(word for member in members for reply in member.unwitnessed for word in reply.split())
-        lost, allowed = [item for item in self.pushed if item not in found], self.unknown_pops + reported_losses
+        lost = [item for item in self.pushed if item not in found]
+        allowed = self.unknown_pops + sum(not proxy.is_serving for proxy in self.left_to)
         if len(lost) > allowed:
             raise Violation("lost element", f"{lost} are missing, but only {allowed} pops have an unknown outcome")
 
@@ -194,12 +198,12 @@ class ProxyConsumer(ProxyClient):
         while not (running.done() or self.world.draining) and loop.time() < leaves_at:
             await asyncio.wait([running], timeout=min(THINK_S, leaves_at - began))
         if has_left := not running.done():
-            command.unblock()
+            command.abandon()
         reply = await running
         if reply in context.NILS and not (timeout_ms or has_left):
             raise Violation("early timeout", f"{self.name} got nil from a pop without a timeout")
         if reply in context.NILS and timeout_ms and loop.time() - began > self.world.profile.request_s:
-            self._jobs.unknown_pops += 1  # the proxy has stopped waiting for the shard
+            self._jobs.left_to.append(cast("ProxyProcess", router.node))
         if has_left and not reply.startswith(b"-"):
             await command.undo(reply)
             return encode(None, 2)
@@ -232,7 +236,7 @@ class ProxyWorkloads:
     def check_final_state(self) -> None:
         """Check the settled cluster against what the clients have seen."""
         self._history.check(LISTS)
-        self._jobs.check(self._world, sum(proxy.warnings for proxy in self._all))
+        self._jobs.check(self._world)
 
     def stop(self) -> None:
         for proxy in self._all:

@@ -81,7 +81,7 @@ def test_the_class_of_every_command_is_what_its_declaration_says():
         if command.name in {"XREAD", "XREADGROUP"}:  # only the scan tells those without BLOCK apart
             assert together == (WRITE if command.write else READ), name
             assert name not in router.kinds
-        elif command.scope != "data" or command.subcommands or runs_alone:
+        elif command.scope != "data" or command.subcommands or runs_alone or "internal" in command.flags:
             assert together == EACH, name
             assert name not in router.kinds
         else:
