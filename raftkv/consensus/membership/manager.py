@@ -707,12 +707,12 @@ class Membership:
             if (
                 handshake is None
                 or handshake.outdated
-                or self._is_foreign(handshake.ancestry)
                 or (member.disk and member.disk != handshake.disk)
                 or handshake.disk in self.latest.removed
             ):
                 continue  # no handshake yet, or only one from another node with this id
-            if not member.disk or (handshake.address and handshake.address != member.address):
+            is_news = not member.disk or (handshake.address and handshake.address != member.address)
+            if is_news and not self._is_foreign(handshake.ancestry):  # slow, and this runs at every heartbeat
                 updates.append((member.node_id, handshake.disk, handshake.address))
         incarnation = "" if self.latest.incarnation else self.new_incarnation()
         # A restart forgets the commit index. A second entry with the ID proves that the first one was committed.
