@@ -8,7 +8,7 @@ Source: https://redis.io/docs/latest/commands/blpop/ and related commands, versi
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import chain
 from typing import Any, Final
@@ -22,6 +22,8 @@ from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.zsets.members import pop_first_scored, pop_from, zset_at
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Reply
+from raftkv.rules import versioned
+from raftkv.store.keyspace import type_name
 
 _ADDITIONS: Final = frozenset({b"LPUSH", b"RPUSH", b"ZADD"})
 
@@ -291,6 +293,13 @@ def bzmpop(ctx: Context, argv: Argv) -> Reply:
 
 
 # -------------------------------------------------------------------- undelivered elements
+@versioned
+def can_undo(ctx: Context, undo: Sequence[Argv]) -> bool:
+    """Return False for a move whose source now holds another type. Its element must then stay in the destination."""
+    source = ctx.db.get_or_stub(undo[1][1]) if len(undo) > 1 else None
+    return source is None or type_name(source) == "list"
+
+
 def put_back_command(undo: list[Argv]) -> Argv:
     """Return the RAFT.PUTBACK that runs the commands of :attr:`Blocking.undo`."""
     return [b"RAFT.PUTBACK", *chain.from_iterable(undo)]

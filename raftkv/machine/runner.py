@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
+from raftkv.commands.blocking import can_undo
 from raftkv.commands.registry import TABLE, Argv, Context, lookup, unknown_command_message
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import decode_scalars, parse
@@ -235,8 +236,8 @@ class Runner:
         refusal = self.refusal if context.version in PUT_BACK_ON_FULL_DISK else None  # or of disk
         if refusal is not None:
             self.set_refusal(None)
-        is_undone, refused, context.refused_slots = True, context.refused_slots, set()
-        for argv in undo:
+        is_undone, refused, context.refused_slots = can_undo(context, undo), context.refused_slots, set()
+        for argv in undo if is_undone else ():
             if guard is not None:
                 guard.thaw(key_slot(argv[1]))
             reply = self.call(context, argv)

@@ -1,5 +1,6 @@
-"""Transactions across shards."""
+"""Transactions across shards, and undelivered elements."""
 
+from raftkv.commands import blocking
 from raftkv.legacy import replaces
 from raftkv.machine.shards import transactions
 
@@ -7,3 +8,9 @@ from raftkv.machine.shards import transactions
 @replaces(transactions._add_to_sum)
 def _skip(*_args: object) -> None:
     """Shards counted their transactions, but kept no sums of their IDs."""
+
+
+@replaces(blocking.can_undo)
+def _always(*_args: object) -> bool:
+    """An undelivered element left the destination of its move, even if the source could not take it."""
+    return True

@@ -66,10 +66,10 @@ class BlockedAcrossSlots(BlockedCommand):
         """Undo a move between slots atomically. If that fails, the element stays in its destination, as in Redis."""
         if len({key_slot(step[1]) for step in undo}) == 1:
             await super()._put_back(undo)
-            return
-        (_, destination, count, element), (push, source, _) = undo
-        with suppress(RaftKVError):
-            await self._attempt([b"EVAL", _MOVE_BACK, b"2", destination, source, push, count, element])
+        elif self._router.node.machine.keyspace.write_gate is None:  # a hook could change the script's element
+            (_, destination, count, element), (push, source, _) = undo
+            with suppress(RaftKVError):
+                await self._attempt([b"EVAL", _MOVE_BACK, b"2", destination, source, push, count, element])
 
     def _may_repeat(self, error: RaftKVError) -> bool:
         if error.definite:

@@ -31,6 +31,7 @@ from raftkv.server.connections import (
     Special,
     authorize,
     blocking_timeout_ms,
+    close_if_disconnected,
     exec_across_slots,
     exec_once_across_slots,
     has_hung_up,
@@ -225,10 +226,8 @@ class ProxyDispatcher(Dispatcher):
         slots = {*map(key_slot, keys_in(resolved.command, resolved.argv))}
         kind = BlockedAcrossSlots if len(slots) > 1 else BlockedCommand
         command = kind(self._router, self._sender, resolved, timeout_ms)
-        if self.connection.is_half_closed or has_hung_up(
-            self.connection
-        ):  # the client may be gone, so it must not block
-            command.unblock()
+        if self.connection.is_half_closed or has_hung_up(self.connection):
+            command.unblock()  # the client may be gone, so it must not block
         else:
             client.blocked, client.blocked_command = True, resolved.argv
         self.connection.suspend()
@@ -237,11 +236,10 @@ class ProxyDispatcher(Dispatcher):
 
     async def _block(self, resolved: ResolvedCommand, command: BlockedCommand) -> bytes:
         client, reply = self.client, await command.run()
-        is_gone = client.closing or (client.blocked and has_hung_up(self.connection))
+        is_gone = close_if_disconnected(self.connection, was_awaiting=client.blocked)
         error, self._unblocked_with = self._unblocked_with, None
         client.blocked, client.blocked_command, self._blocked = False, None, None
         if is_gone:
-            self.connection.close()
             await command.undo(reply)
             return reply
         try:

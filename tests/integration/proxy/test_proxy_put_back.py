@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import ExitStack, closing, contextmanager
 from itertools import product
 
@@ -58,11 +59,16 @@ def popped(rig, *command, user=()):
         with sharded.connect_proxy() as worker:
             if user:
                 worker.request("AUTH", *user)
-            worker.send(encode(command))
+            worker.send(b"".join(map(encode, command if isinstance(command[0], tuple) else [command])))
             wait_until(gate.read_text, "the reply is on its way")
             yield worker
     finally:
         gate.unlink()
+
+
+def put_backs(connection):
+    found = re.search(rb"cmdstat_raft.putback:calls=(\d+)", connection.request("INFO", "commandstats"))
+    return int(found[1]) if found else 0
 
 
 def wait_for_job(connection, key):
@@ -129,6 +135,27 @@ def test_a_member_returns_with_its_score_in_full_memory(rig, owner):
         with popped(rig, "BZPOPMIN", key, 0):
             assert not connection.request("EXISTS", key)
         wait_until(lambda: connection.request("ZSCORE", key, JOB) == b"1.5", "the member is back")
+
+
+def test_a_move_whose_source_has_become_a_string_keeps_its_element(rig, owner):
+    connection, key = owner
+    connection.request("RPUSH", key, JOB)
+    with popped(rig, "BLMOVE", key, b"{%b}taken" % key, "LEFT", "RIGHT", 0):
+        connection.request("SET", key, "string")
+        before = put_backs(connection)
+    wait_until(lambda: put_backs(connection) > before, "the proxy has tried to undo the move")
+    wait_for_job(connection, b"{%b}taken" % key)
+
+
+def test_a_client_that_has_closed_before_its_pipelined_pop_starts(rig):
+    sharded, key = rig[0], rig[0].key_in(1, "pipelined")
+    with sharded.connect(1) as connection:
+        connection.request("RPUSH", key, JOB)
+        before = put_backs(connection)
+        with popped(rig, ("LRANGE", key, 0, 0), ("BLPOP", key, 0)):
+            pass
+        wait_until(lambda: put_backs(connection) > before, "the proxy has undone the pop")
+        wait_for_job(connection, key)
 
 
 def test_the_element_of_a_deleted_user(rig, owner):

@@ -137,6 +137,15 @@ def test_full_disk_does_not_prevent_undo_except_in_old_logs(stage: BlockingHarne
     assert stage.do("RPUSH q b; LRANGE q 0 -1") == [stage.machine.refusal, left]
 
 
+@pytest.mark.parametrize(("version", "left"), [(11, [b"a"]), (10, [])])
+def test_a_move_is_not_undone_by_half_except_in_old_logs(stage: BlockingHarness, version: int, left: list) -> None:
+    stage.block(1, "BLMOVE q r LEFT LEFT 0")
+    stage.do("RPUSH q a")
+    stage.do("SET q string")
+    stage.apply(blocked_clients.leave_group(b"n1/a", 1, 0), version=version)
+    assert stage.do("LRANGE r 0 -1") == [left]
+
+
 def test_next_client_gets_an_element_that_was_put_back(stage: BlockingHarness) -> None:
     stage.block(1, "BLPOP q 0")
     stage.block(1, "BLPOP q 0", origin=b"n2/b")
