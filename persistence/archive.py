@@ -312,6 +312,7 @@ class ArchiveWriter:
         self.digest = b""
         """The :func:`payload_digest` of the entry ``archived``, if it was read when the archive was opened."""
         self.archived_stamp_ms = 0
+        self._newest_file = ""
         self._chain = NO_CHAIN
         self._files = files
         self._lock = lock
@@ -475,8 +476,8 @@ class ArchiveWriter:
         if self._writer is None:
             return 0
         header, content = self._writer.finish()
-        write_file(self._directory, self._entries_name(header), content, self._files)
-        self._writer = None
+        write_file(self._directory, name := self._entries_name(header), content, self._files)
+        self._writer, self._newest_file = None, join(self._directory, name)
         self._chain = header.digest
         self._set_position(self.added, self.timestamp_ms)
         return len(content)

@@ -93,6 +93,7 @@ class SharedArchiveWriter(ArchiveWriter):
                 self.base_index, self.base_taken_ms = base.index, base.taken_ms
                 self._set_position(LogPosition(base.index, base.term), base.stamp_ms or 0)
             for file in run.entries[-1:]:
+                self._newest_file = file.path
                 self._set_position(LogPosition(file.last, file.last_term), file.last_stamp_ms)
             if not run.first and (start := _start_in(run, starts)):
                 self._needs_base_from = start.after
@@ -122,9 +123,11 @@ class SharedArchiveWriter(ArchiveWriter):
         self._set_position(LogPosition(start.after, start.term), start.stamp_ms)
 
     def require_run(self) -> None:
-        """Tell the guard if the run was deleted. On S3, further writes would succeed, and restore nothing."""
-        if self.archived.index and not (self._anchor and self._storage.exists(self._anchor)):
-            self._anchor = self._find_anchor(self._storage.names(self.path))  # pruning deletes that file too
+        """Tell the guard if the run was deleted, or has returned to an old copy. Further writes would restore nothing."""
+        ends = filter(None, (self._anchor, self._newest_file))
+        if self.archived.index and not (self._anchor and all(map(self._storage.exists, ends))):
+            self._anchor = self._find_anchor(self._storage.names(self.path))  # pruning deletes those files too
+            self._newest_file = ""
             if not self._anchor:
                 self._guard.found_deleted(self.path)
 

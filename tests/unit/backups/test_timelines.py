@@ -185,6 +185,17 @@ def test_a_displaced_leader_adds_nothing_to_a_directory_that_was_deleted_and_wri
     assert contents(log) == before != {}
 
 
+@pytest.mark.parametrize("later_writes", [0, 1])
+def test_a_prefix_that_returns_to_an_old_copy_is_completed_from_the_log(tmp_path, later_writes):
+    leader = Leader(tmp_path).set(1).archive()
+    shutil.copytree(leader.folder, tmp_path / "old")
+    leader.set(2).archive().set(3).archive()
+    shutil.rmtree(leader.folder)
+    shutil.copytree(tmp_path / "old", leader.folder)
+    leader.set(4, later_writes).archive().archive().archive()
+    assert [index for _, index, _ in archived(leader.folder)] == [*range(1, leader.applied + 1)]
+
+
 def test_an_abandoned_timeline_is_listed_and_can_be_deleted(tmp_path):
     original = Leader(tmp_path).archive().back_up()
     returned = Leader(tmp_path, original)
