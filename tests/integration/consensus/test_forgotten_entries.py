@@ -10,6 +10,7 @@ from chaos.cluster import wait_until
 from persistence.loss_marker import FILE_NAME
 from raftkv.consensus.appends import DIVERGED
 from raftkv.protocol.typed import ErrorText
+from tests.integration.consensus.test_upgrades import lead
 
 
 def roles(cluster):
@@ -171,6 +172,7 @@ def test_a_cluster_that_has_continued_from_a_copy_reports_the_member_that_it_has
 def test_a_removal_that_was_rolled_back_halts_no_member(cluster, tmp_path):
     cluster.wait_founded()
     copies = [copy_disk(cluster, node, tmp_path) for node in (0, 1)]
+    lead(cluster, 2)
     with cluster.connect(2) as client:
         wait_until(lambda: not isinstance(client.call("RAFT.REMOVE", "n1"), ErrorText), "the removal")
     request(cluster, 2, "GET", "counter")
