@@ -20,11 +20,13 @@ import threading
 import time
 from functools import cache
 from importlib import import_module
+from operator import attrgetter
 from pathlib import Path
 
 from chaos.cluster import spawn_patched
 from chaos.patches import NO_PATCH, Patch, inject
 from raftkv.admin import topology
+from tests.injected.founding import campaign_once_connected
 
 ROOT = Path(__file__).resolve().parents[1]
 POLL_S = 0.005
@@ -147,6 +149,9 @@ class ForkServerPool:
         return start(member, members, extra, env, forked)
 
     def _fork_node(self, member, members, extra, env, patch=NO_PATCH):
+        # Ports are shuffled, so any founder can become the first leader.
+        if not member.log.exists() and member == min(members, key=attrgetter("peer_port"), default=None):
+            patch += Patch.of(campaign_once_connected)
         return self._server(member.number).spawn(member, members, extra, env, patch)
 
     def run(self, *args, timeout=90.0):
