@@ -29,7 +29,7 @@ SCALE ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help run test test-extended test-docker test-kubernetes check lint types unit docs dist image bench soak sanitize frameworks fuzz \
   lock newest lowest pythons clean quick-tests extended-tests collect setup system-packages docker-dependencies downloads programs \
-  test-all other-builds short-tests short-sanitize short-without-c short-image-python
+  test-all all-tests other-builds short-tests short-sanitize short-without-c short-image-python
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{sub("%", "PART", $$1); printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -48,10 +48,11 @@ test-extended: setup ## install Debian packages (as root or with sudo), build th
 	@+$(call beside,docs collect,other-builds)
 	@$(MAKE) --no-print-directory extended-tests
 
-# The same work as the two targets above, but the type checks use the time in which the Docker tests wait.
+# The same work as the two targets above, but the type checks use the time in which the Docker tests wait, and the unit
+# tests the time in which the cluster tests wait.
 test-all: setup ## run test and test-extended, as CI does
 	@+$(call beside,lint types docs collect,other-builds)
-	@$(MAKE) --no-print-directory quick-tests extended-tests
+	@$(MAKE) --no-print-directory all-tests
 
 # Each side takes its ports from its own half (tests/ports.py).
 half = PYTEST_XDIST_WORKER=gw$(1) PYTEST_XDIST_WORKER_COUNT=2
@@ -85,11 +86,15 @@ QUICK = tests/unit tests/compatibility $$(grep -rl --include='test_*.py' mark.qu
 quick-tests: $(TOOLS)
 	@$(BIN)/python -m pytest --numprocesses $(WORKERS) --timeout 600 -m 'quick and not soak' $(QUICK)
 
-# Cluster tests spend much time waiting, so one extra worker runs simulations meanwhile (tests/conftest.py).
-SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient
+# Cluster tests wait for half of their time, so there are three workers for two cores. One more runs simulations in the
+# time that is still left (tests/conftest.py).
+SPREAD = --numprocesses $$(($(WORKERS) * 3 / 2 + 1)) --patient
 
 extended-tests: $(TOOLS)
 	@$(BIN)/python -m pytest $(SPREAD) --timeout 600 -m 'not quick and not soak'
+
+all-tests: $(TOOLS)
+	@$(BIN)/python -m pytest $(SPREAD) --timeout 600 -m 'not soak'
 
 # Compiles the test modules once, instead of once in each worker.
 collect: $(TOOLS)
@@ -180,7 +185,7 @@ newest: ## run all tests with the newest dependency versions, ignoring the lock 
 	@$(MAKE) --no-print-directory test-all VENV=build/newest LOCK=
 
 lowest: ## run all tests with the lowest dependency versions that pyproject.toml allows
-	@$(MAKE) --no-print-directory setup quick-tests extended-tests VENV=build/lowest LOCK=requirements/lowest.txt
+	@$(MAKE) --no-print-directory setup all-tests VENV=build/lowest LOCK=requirements/lowest.txt
 
 # A pyenv shim such as python3.12 works only if its version is selected, so select every installed version.
 pythons: $(TOOLS) ## run the unit tests on PYTHONS (3.11 to 3.14), and check that each applies a log like the default Python

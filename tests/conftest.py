@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import gc
 import os
-from functools import cache
+from collections.abc import Iterator
+from functools import cache, cached_property
 from typing import Any
 
 import pytest
@@ -69,12 +70,16 @@ class ByCost(LoadScopeScheduling):
 
     def _assign_work_unit(self, node: Any) -> None:
         if self.config.getoption("patient") and node.gateway.id == f"gw{self.numnodes - 1}":
-            simulated = next((scope for kind in SIMULATED for scope in self.workqueue if scope.startswith(kind)), None)
+            simulated = next(filter(self.workqueue.__contains__, self._simulated), None)
             if simulated is None or not self._clusters_run():
                 node.shutdown()
                 return
             self.workqueue.move_to_end(simulated, last=False)
         super()._assign_work_unit(node)
+
+    @cached_property
+    def _simulated(self) -> Iterator[str]:
+        return iter([scope for kind in SIMULATED for scope in self.workqueue if scope.startswith(kind)])
 
     def _clusters_run(self) -> bool:
         units = [self.workqueue, *self.assigned_work.values()]
