@@ -27,6 +27,7 @@ from tests.integration.grpc_api.calls import connect, grpc, with_grpc
 from tests.integration.web import ApiClient
 from tests.plugin_modules import plugin, read, write
 from tests.ports import free_layout, free_ports
+from tests.repetition import in_soak
 
 PASSWORD = "p" * 64
 FRAMING = {"MULTI", "EXEC", "RAFT.ONCE"}
@@ -47,6 +48,7 @@ class User:
     def __init__(self, connection, web, rpc):
         self.connection, self.web, self.rpc = connection, web, rpc
         self.session, self.sequence = connection.call("RAFT.SESSION", "OPEN"), 0
+        self.turns = count()
 
     def _send(self, *commands):
         self.connection.send(encode_commands(commands))
@@ -95,10 +97,12 @@ class User:
     def grpc_once(self, argv):
         return self.grpc(argv, idempotency_key=next(NAMES).decode())
 
-    def over_every_route(self, argv):
-        for route in ROUTES:
-            if "session" not in route or isinstance(self.session, bytes):  # the proxy has no sessions
-                yield route, getattr(self, route)(argv)
+    def over_every_route(self, argv, step=1):
+        """With a ``step``, take only every n-th route, and other ones at the next call."""
+        has_sessions = isinstance(self.session, bytes)  # the proxy has none
+        routes = [route for route in ROUTES if has_sessions or "session" not in route]
+        for route in routes[next(self.turns) % step :: step]:
+            yield route, getattr(self, route)(argv)
 
 
 ROUTES = [name for name in vars(User) if not name.startswith("_") and name != "over_every_route"]
@@ -168,24 +172,29 @@ def calls_with_keys():
             yield command, next(filter(command.keys_of, (generator.call(command) for _ in range(100))))
 
 
-def assert_denied(user, command, argv):
-    for route, reply in user.over_every_route(argv):
+route_steps = pytest.mark.parametrize("step", [4, in_soak(1)], ids=["routes in turn", "all routes"])
+
+
+def assert_denied(user, command, argv, step):
+    for route, reply in user.over_every_route(argv, step):
         is_unavailable = command.full_name in UNAVAILABLE or "needs a timeout" in reply
         assert "NOPERM" in reply or (is_unavailable and "INVALID" in reply), (route, argv, reply)
 
 
-def test_no_route_runs_a_command_that_the_user_lacks(site):
+@route_steps
+def test_no_route_runs_a_command_that_the_user_lacks(site, step):
     with site.user("~* &* " + " ".join(f"+{name}" for name in FRAMING)) as user:
         for command in runnable_commands():
             if "no_auth" not in command.flags and command.full_name not in ALWAYS_ALLOWED | FRAMING:
                 name = command.full_name.encode().split()
-                assert_denied(user, command, name + [b""] * (abs(command.arity) - len(name)))
+                assert_denied(user, command, name + [b""] * (abs(command.arity) - len(name)), step)
 
 
-def test_no_route_reaches_a_key_that_the_user_lacks(site):
+@route_steps
+def test_no_route_reaches_a_key_that_the_user_lacks(site, step):
     with site.user("~app:* +@all") as user:
         for command, argv in calls_with_keys():
-            assert_denied(user, command, argv)
+            assert_denied(user, command, argv, step)
             reply = user.alone([b"EVAL", b"return redis.call(unpack(ARGV))", b"1", OWN, *argv])
             assert "can't access" in reply or "from script" in reply, (argv, reply)
 

@@ -1,5 +1,5 @@
 """Tries every boundary value at every argument position of every data command. The fuzzer would need days to do so by
-chance.
+chance. CI tries a third of the values at each position, and the soak all.
 """
 
 from __future__ import annotations
@@ -40,40 +40,44 @@ def set_up(checked, command):
             checked.call(0, 1, argv)
 
 
-def variants(checked, command, seed, replacements):
-    """Yield a well-formed call with each replacement at each position, resetting the keys for each position."""
+def variants(checked, command, seed, replacements, step=1):
+    """Yield a well-formed call with each replacement at each position, resetting the keys for each position.
+
+    With a ``step``, each position gets only every n-th replacement, and its neighbours get the others.
+    """
     generator = Generator(Random(f"{command.full_name}/{seed}"))
     generator.boundary_share = 0
     call = generator.well_formed(command)
     for at in range(len(command.full_name.split()), len(call)):
-        set_up(checked, command)
-        yield from (bounded(command, [*call[:at], word, *call[at + 1 :]]) for word in replacements)
+        if words := replacements[(len(command.full_name) + at) % step :: step]:
+            set_up(checked, command)
+            yield from (bounded(command, [*call[:at], word, *call[at + 1 :]]) for word in words)
 
 
-def try_every_argument(checked, command, seed):
-    for argv in variants(checked, command, seed, dict.fromkeys(arguments.ANY)):
+def try_every_argument(checked, command, seed, step=1):
+    for argv in variants(checked, command, seed, [*dict.fromkeys(arguments.ANY)], step):
         check_replies(encode(checked.call(0, 1, argv), 3))
 
 
 @pytest.mark.extended
 @every_command
 def test_any_argument_is_handled_at_any_position(checked, command):
-    try_every_argument(checked, command, 0)
+    try_every_argument(checked, command, 0, step=3)
 
 
 @pytest.mark.soak
 @every_command
 def test_any_argument_is_handled_at_any_position_soak(checked, command):
-    for seed in range(1, 1 + scaled(2)):
+    for seed in range(1 + scaled(2)):
         try_every_argument(checked, command, seed)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("each", [1, pytest.param(len(arguments.COSTLY), marks=pytest.mark.soak)])
-def test_allocation_of_a_call_is_bounded_by_its_inputs(checked, each):
+@pytest.mark.parametrize(("each", "step"), [(1, 3), pytest.param(len(arguments.COSTLY), 1, marks=pytest.mark.soak)])
+def test_allocation_of_a_call_is_bounded_by_its_inputs(checked, each, step):
     rng = Random(1)
     for command in data_commands():
-        for argv in variants(checked, command, 0, rng.sample(arguments.COSTLY, each)):
+        for argv in variants(checked, command, 0, rng.sample(arguments.COSTLY, each), step):
             tracemalloc.start()
             try:
                 encode(checked.call(0, 1, argv), 3)
