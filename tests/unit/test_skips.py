@@ -35,6 +35,7 @@ def test_expected_failure():
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("ci", "fast_path", "summary"),
     [

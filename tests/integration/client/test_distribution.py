@@ -32,8 +32,6 @@ with RaftKV(sys.argv[1:]) as db:
         print([db.incr("n") for _ in range(100)][-1], flush=True)
 """
 
-pytestmark = pytest.mark.quick
-
 
 def pip(python, *arguments):
     command = [sys.executable, "-I", "-m", "pip", "--disable-pip-version-check", "--python", python, *arguments]
@@ -58,6 +56,7 @@ def python(wheel, tmp_path_factory):
     return home / "bin" / "python"
 
 
+@pytest.mark.quick
 def test_the_wheel_has_every_module_that_it_imports_and_no_server(wheel, python):
     assert pip(python, "check") == "No broken requirements found.\n"
     with zipfile.ZipFile(wheel) as files:

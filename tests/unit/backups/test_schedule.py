@@ -78,6 +78,7 @@ def test_only_the_files_of_a_sharded_backup_are_deleted(tmp_path):
     assert names(tmp_path) == ["notes"]
 
 
+@pytest.mark.extended
 def test_a_kill_at_any_change_of_a_file_leaves_a_backup_and_its_archive(tmp_path, monkeypatch):
     stored = Stored(tmp_path / "start")
     for index in (5, 10, 15):

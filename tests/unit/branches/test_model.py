@@ -255,6 +255,7 @@ BUGS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bug", soak_after(1, reversed(BUGS)))
 def test_the_model_catches_an_injected_bug(monkeypatch, bug):
     monkeypatch.setattr(*BUGS[bug])

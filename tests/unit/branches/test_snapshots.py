@@ -74,6 +74,7 @@ writes = st.builds(str.format, st.sampled_from(WRITES), st.sampled_from(KEYS))
 events = st.sampled_from(["BRANCH.CREATE two DB 3", "BRANCH.DROP two", "FLUSHDB", "restart", "spill", "digest"])
 
 
+@pytest.mark.extended
 @settings(max_examples=25, deadline=None)
 @given(
     before=st.lists(writes, min_size=4, max_size=10),

@@ -110,6 +110,7 @@ def test_files_as_editors_save_them(encoding, tmp_path):
             assert run(tmp_path, text.replace("\n", ending).encode(encoding))[0] == expected
 
 
+@pytest.mark.extended
 def test_a_damaged_file_gets_a_verdict_or_a_message_with_its_line(tmp_path):
     samples = [
         as_json(),

@@ -192,6 +192,7 @@ def test_axis_has_between_four_and_nine_ticks(until):
     assert ticks(until)[-1] <= until * (1 + 1e-9)
 
 
+@pytest.mark.extended
 def test_page_size_is_bounded_for_a_long_history():
     random = Random(1)
     operations = [

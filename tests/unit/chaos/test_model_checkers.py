@@ -150,6 +150,7 @@ def test_every_model_has_a_checker_a_final_read_and_signatures():
     assert CHECKERS.keys() == FINAL_READS.keys() | {"jepsen-bank", "jepsen-counter"} == SIGNATURES.keys()
 
 
+@pytest.mark.extended
 def test_large_history_is_checked_in_seconds():
     """The replies determine the order, so almost no search is needed. A full search would not finish."""
     history, rng = HistoryBuilder(), Random(1)

@@ -13,6 +13,7 @@ from raftkv.errors import ConfigError
 pytestmark = pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs Linux and cc")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["my runs", "12:30"])
 def test_synced_data_survives_in_a_directory_that_ld_preload_cannot_name(tmp_path, name):
     data = tmp_path / name / "data"

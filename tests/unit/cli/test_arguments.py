@@ -16,6 +16,7 @@ from raftkv.errors import ConfigError
 NAMES = st.sampled_from(sorted(chaining.ARGUMENTS))
 
 
+@pytest.mark.extended
 @given(st.lists(st.tuples(NAMES, NAMES | st.text(), NAMES | st.text()), min_size=1))
 def test_chained_commands_round_trip_whatever_their_arguments(drawn):
     commands = [list(item[: 1 + chaining.ARGUMENTS[item[0]]]) for item in drawn]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from raftkv.admin.topology import spawn
 from tests.ports import free_layout
 
@@ -17,6 +19,7 @@ def test_a_node_ignores_the_working_directory(tmp_path, monkeypatch):
     assert "fsync" in member.log.read_text()
 
 
+@pytest.mark.extended
 def test_python_m_ignores_the_working_directory(tmp_path):
     for name in ("persistence", "typer"):
         (tmp_path / f"{name}.py").write_text("raise SystemExit(9)")

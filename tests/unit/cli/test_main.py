@@ -42,6 +42,7 @@ def raftkv(*words: str, **env: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.extended
 def test_every_setting_is_a_flag_of_server():
     shown = raftkv("server", "--help").stdout
     missing = [
@@ -103,6 +104,7 @@ def test_a_wrong_setting_stops_the_start_and_is_named(words: list[str], env: dic
         assert part in done.stderr
 
 
+@pytest.mark.extended
 def test_a_file_of_settings_is_checked_before_dev_starts_anything(tmp_path: Path):
     file = tmp_path / "raftkv.toml"
     file.write_text('fsinc = "no"\n')
@@ -112,6 +114,7 @@ def test_a_file_of_settings_is_checked_before_dev_starts_anything(tmp_path: Path
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.extended
 def test_dev_refuses_ports_in_use_before_it_starts_anything(tmp_path: Path):
     with socket.socket() as taken:
         taken.bind((LOOPBACK, 0))
@@ -177,12 +180,14 @@ def test_a_non_utf_8_path_is_printed_unchanged(tmp_path: Path):
     assert os.fsencode(path) in done.stdout
 
 
+@pytest.mark.extended
 def test_cli_fails_when_the_connection_is_refused():
     done = raftkv("cli", "-p", "1", "ping")
     assert done.returncode == 1
     assert "Connection refused" in done.stderr
 
 
+@pytest.mark.extended
 def test_an_unwritable_output_is_reported(tmp_path: Path):
     Log.open(str(tmp_path / "log"), LogOptions(preallocate=False)).close()
     with Path("/dev/full").open("w", encoding="utf-8") as full:

@@ -118,6 +118,7 @@ def in_a_script_under_a_ceiling(node, argv):
     in_a_script(node, argv)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "run",
     [in_python, on_the_fast_path, in_a_script, with_notifications, in_a_script_under_a_ceiling],

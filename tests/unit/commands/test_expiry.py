@@ -126,6 +126,7 @@ def test_scan_does_not_walk_through_the_whole_backlog(version, ends):
     assert (cursor == b"0", keys) == (ends, [])
 
 
+@pytest.mark.extended
 def test_replicas_with_different_histories_expire_the_same_keys_and_report_each_once():
     rng, events = Random(1), []
     machines = [StateMachine(), StateMachine(collect_replies=False), StateMachine()]

@@ -201,6 +201,7 @@ def test_a_script_pays_for_the_memory_that_it_reserves(node):
     assert ("steps" in str(reply), node("DBSIZE") < 100) == (True, True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("create", "calls_max"), [("TDIGEST.CREATE k COMPRESSION 10000", 20), ("TOPK.RESERVE k 20000", 70)]
 )

@@ -203,6 +203,7 @@ def random_command(rng):
     return [*to_argv(line), b"PARAMS", b"2", b"v", bytes(4)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", soak_after(1, range(30)))
 def test_shards_agree_with_one_node(seed):
     rng, (whole, *shards) = Random(seed), [Node() for _ in range(4)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -84,6 +85,7 @@ def test_single_node_replies_like_a_plain_database(row):
     assert node.content() == {key: (plain(database.get(key)), database.expire_at(key)) for key in list(database.keys())}
 
 
+@pytest.mark.extended
 @for_all(st.lists(st.lists(commands, min_size=1, max_size=12), max_size=6), examples=35, soak=scaled(150))
 def test_pipelines_are_captured_together(pipelines):
     wall = WallClock()
@@ -155,6 +157,7 @@ def settle(nodes):
                     node.copy_stripes(other)
 
 
+@pytest.mark.extended
 @for_all(steps, examples=35, soak=scaled(150))
 def test_replicas_converge(happens):
     wall = WallClock()

@@ -76,6 +76,7 @@ def test_a_transaction_has_one_budget_and_copies_only_what_checks_need(monkeypat
     assert node.read("GET k") == b"v"
 
 
+@pytest.mark.extended
 def test_a_transaction_is_discarded_exactly_if_a_pipeline_would_have_a_refusal():
     forms = "SET _ x", "APPEND _ xy", "RPUSH _ x", "LMOVE _ _ LEFT LEFT", "RENAME _ _", "COPY _ _ REPLACE", "DEL _"
     dump = "local value = redis.call('DUMP', keys[1]) return #value < 16"

@@ -108,6 +108,7 @@ def test_a_pipeline_stops_at_the_limit(case):
     assert follower.machine.digest() == node.machine.digest()
 
 
+@pytest.mark.extended
 def test_indexes_over_documents_count():
     node = Node(quick=False, maxmemory=LIMIT)
     members = ",".join(f'"f{n}":{n}' for n in range(40))

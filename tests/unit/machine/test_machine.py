@@ -159,6 +159,7 @@ parts = st.one_of(
 logs = st.lists(st.tuples(st.integers(-50, 500), st.lists(parts, min_size=1, max_size=4)), max_size=12)
 
 
+@pytest.mark.extended
 @for_all(logs, st.integers(0, 12), examples=20, soak=scaled(100))
 def test_replicas_agree_from_prepared_commands_from_bytes_and_across_a_snapshot(log, moved_at):
     leader, follower, late = Replica(digest_interval=3), Replica(digest_interval=3), Replica(digest_interval=3)

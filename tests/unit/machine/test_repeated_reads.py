@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import tracemalloc
 
+import pytest
+
 from raftkv.commands.registry import Context
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
@@ -31,6 +33,7 @@ def run_directly(machine, commands):
     return machine.runner.run(Context(machine.keyspace), commands)
 
 
+@pytest.mark.extended
 @each_once(read=READS, run=[lambda machine, commands: apply(machine, TXN, commands), run_directly])
 def test_the_replies_share_their_elements(read, run):
     machine, argv = StateMachine(), read.encode().split()

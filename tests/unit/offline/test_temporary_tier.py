@@ -150,6 +150,7 @@ store.load([stub])
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (None, 74)], ids=["SIGTERM", "damage"])
 def test_a_tool_that_is_stopped_removes_its_files(temporary, number, status):
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
@@ -175,6 +176,7 @@ def test_the_next_tool_removes_only_what_a_killed_one_left(temporary):
     running.remove()
 
 
+@pytest.mark.extended
 def test_a_spawned_replay_removes_its_files_when_its_node_dies(temporary, tmp_path):
     restored(from_backup(saved(tmp_path / "b", history())), tmp_path / "data")
     gc.collect()

@@ -89,6 +89,7 @@ def test_records_are_read_back_in_the_order_asked(tmp_path, compression):
     assert error_of(engine.read, [1]) == error_of(engine.write, []) == errno.EBADF
 
 
+@pytest.mark.extended
 def test_space_stays_bounded_under_churn_and_returns_after_a_mass_delete(engine):
     rng, live = Random(1), list(range(3000))
     fill(engine, live)

@@ -133,6 +133,7 @@ def test_acls(command, allowed, denied):
     assert [rules for rules in (allowed, *denied) if rights(rules).refusal(lookup(argv), argv) is None] == [allowed]
 
 
+@pytest.mark.extended
 def test_the_validator_is_not_imported_until_it_is_used():
     code = "import sys, raftkv.machine.machine; print('raftkv.schemas' in sys.modules, 'jsonschema_rs' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", code]).split() == [b"True", b"False"]

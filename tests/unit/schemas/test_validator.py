@@ -294,6 +294,7 @@ def with_subschemas(inner):
     return st.builds(dict.__or__, keywords, keywords)
 
 
+@pytest.mark.extended
 @settings(max_examples=200, deadline=None)
 @given(
     st.recursive(st.booleans() | st.sampled_from(ASSERTIONS), with_subschemas, max_leaves=6),

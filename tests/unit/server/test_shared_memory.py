@@ -43,6 +43,7 @@ def about(multiple):
     return pytest.approx(multiple, rel=0.1)
 
 
+@pytest.mark.extended
 def test_each_value_counts_once_whoever_holds_it():
     node = branched(maxmemory="100mb")
     assert copies(node) == about(1)

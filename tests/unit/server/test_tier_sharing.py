@@ -86,6 +86,7 @@ def test_a_child_may_read_in_any_order_while_reading_ahead(store):
     assert status_of(forked.start("test", work)) == 0
 
 
+@pytest.mark.extended
 def test_a_request_larger_than_the_socket_buffers_does_not_deadlock(store):
     engine = store.engine
     wait_until(lambda: not error_of(engine.write, [(number, b"%d" % number) for number in range(100_000)]))
@@ -153,6 +154,7 @@ for index in itertools.count(2):
 """
 
 
+@pytest.mark.extended
 def test_a_damaged_tier_ends_the_process_without_blaming_an_entry(tmp_path):
     command = [sys.executable, "-c", EXIT_WHILE_APPLYING, str(tmp_path)]
     ended = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)

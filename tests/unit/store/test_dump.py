@@ -209,6 +209,7 @@ os.wait()
 """
 
 
+@pytest.mark.extended
 def test_dump_in_a_forked_child_copies_few_pages():
     """Taking a reference to a key or value would dirty its page, and copy-on-write would duplicate the data set.
 

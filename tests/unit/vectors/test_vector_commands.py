@@ -156,6 +156,7 @@ def test_restore_rejects_old_entries_and_invalid_numbers():
             VECTOR_SET.from_elements([element._replace(record=record)])
 
 
+@pytest.mark.extended
 def test_a_node_without_vectors_does_not_load_numpy():
     code = "import sys, raftkv.server.start; sys.exit('numpy' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
