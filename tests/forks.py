@@ -27,6 +27,7 @@ from chaos.cluster import spawn_patched
 from chaos.patches import NO_PATCH, Patch, inject
 from raftkv.admin import topology
 from tests.injected.founding import campaign_once_connected
+from tests.injected.machine import activate_power_shim
 
 ROOT = Path(__file__).resolve().parents[1]
 POLL_S = 0.005
@@ -124,8 +125,10 @@ class ForkServer:
         self._process.communicate()
 
 
-def only_settings(env):
-    return all(name.startswith("RAFTKV_") for name in env)
+def can_fork(env):
+    """Return whether ``env`` holds only settings, and at most the library of :mod:`chaos.power` with its variables."""
+    has_only_power = "POWER_ROOT" in env and " " not in env["LD_PRELOAD"]
+    return all(name.startswith(("RAFTKV_", "POWER_", "LD_PRELOAD") if has_only_power else "RAFTKV_") for name in env)
 
 
 class ForkServerPool:
@@ -133,10 +136,11 @@ class ForkServerPool:
 
     def __init__(self):
         self._servers = []
+        self._powered = None
 
     def spawn(self, member, members, extra=(), env=None):
-        """Like :func:`raftkv.admin.topology.spawn`, and falls back to it if ``env`` holds more than settings."""
-        if not only_settings(env or {}):
+        """Like :func:`raftkv.admin.topology.spawn`, and falls back to it unless :func:`can_fork`."""
+        if not can_fork(env or {}):
             return topology.spawn(member, members, extra, env)
         process = self._fork_node(member, members, extra, env)
         member.pid_file.write_text(f"{process.pid}\n")
@@ -145,13 +149,15 @@ class ForkServerPool:
     def spawn_patched(self, member, members, extra, env, patch):
         """Like :func:`chaos.cluster.spawn_patched`, but forks unless the patch includes :data:`NEW_INTERPRETER`."""
         forked = Patch(tuple(call for call in patch.calls if call not in NEW_INTERPRETER.calls))
-        start = self._fork_node if forked == patch and only_settings(env) else spawn_patched
+        start = self._fork_node if forked == patch and can_fork(env) else spawn_patched
         return start(member, members, extra, env, forked)
 
     def _fork_node(self, member, members, extra, env, patch=NO_PATCH):
         # Ports are shuffled, so any founder can become the first leader.
         if not member.log.exists() and member == min(members, key=attrgetter("peer_port"), default=None):
             patch += Patch.of(campaign_once_connected)
+        if "POWER_ROOT" in (env or {}):
+            return self._powered_server(env).spawn(member, members, extra, env, Patch.of(activate_power_shim) + patch)
         return self._server(member.number).spawn(member, members, extra, env, patch)
 
     def run(self, *args, timeout=90.0):
@@ -167,7 +173,15 @@ class ForkServerPool:
             self._servers = [ForkServer() for _ in range(FORK_SERVERS)]
         return self._servers[number % FORK_SERVERS]
 
+    def _powered_server(self, env):
+        """All builds of the library are alike, so the first one serves every test."""
+        self._powered = self._powered or ForkServer(env={"LD_PRELOAD": env["LD_PRELOAD"]})
+        return self._powered
+
     def close(self):
+        if self._powered:
+            self._powered.close()
+            self._powered = None
         while self._servers:
             self._servers.pop().close()
 

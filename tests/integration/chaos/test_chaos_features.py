@@ -39,7 +39,7 @@ def test_all_features_together(tmp_path, nemeses, shards, seconds):
         (("--features", "hooks", "--cluster", "compose"), "cannot be combined with --cluster"),
     ],
 )
-def test_an_unsupported_feature_is_refused_before_anything_starts(tmp_path, options, message):
-    done = chaos("run", *options, cwd=tmp_path)
+def test_an_unsupported_feature_is_refused_before_anything_starts(light_chaos, tmp_path, options, message):
+    done = light_chaos("run", *options, cwd=tmp_path)
     assert (done.returncode, message in done.stderr) == (2, True), done.stderr
     assert not (tmp_path / "runs").exists()
