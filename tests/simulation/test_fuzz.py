@@ -40,7 +40,7 @@ from raftkv.store.value_types.sets import SET
 from raftkv.store.value_types.streams import STREAM
 from raftkv.versions import LATEST
 from tests.integration.releases import BEFORE_AUTOPILOT, BEFORE_TIERING, PREVIOUS, SECOND, SUPPORTS, Releases
-from tests.repetition import in_soak, scaled, soak_after
+from tests.repetition import scaled, soak_after
 from tests.simulation.engines import Fuzzer, switch_off
 
 needs_c = pytest.mark.skipif(fast.FORM == "python", reason="the bug is in code that only the C path reaches")
@@ -97,7 +97,7 @@ def test_the_other_process_runs_on_the_given_interpreter(tmp_path):
     assert shlex.split(search.replay_command(case))[-2:] == ["--python", str(python)]
 
 
-@pytest.mark.parametrize("release", [SECOND, in_soak(BEFORE_TIERING), BEFORE_AUTOPILOT, PREVIOUS])
+@pytest.mark.parametrize("release", soak_after(1, [PREVIOUS, SECOND, BEFORE_TIERING, BEFORE_AUTOPILOT]))
 def test_entries_do_what_they_did_in_their_release(releases, release):
     case = Case("release", 1, LENGTH, releases.tree(release))
     assert {step.version for step in case.steps()} == {SUPPORTS[release]}

@@ -25,7 +25,7 @@ BUGS = {
 
 @pytest.mark.parametrize(("nodes", "profile"), [(3, "crashes"), (5, "everysec"), (3, "members")])
 @pytest.mark.parametrize(
-    "seeds", [range(1, 3), pytest.param(range(3, 30), marks=pytest.mark.soak)], ids=["few", "many"]
+    "seeds", [range(1, 2), pytest.param(range(2, 30), marks=pytest.mark.soak)], ids=["one", "many"]
 )
 def test_the_cluster_recovers(nodes, profile, seeds):
     for seed in seeds:

@@ -26,7 +26,6 @@ IN_CI = {
     ("one shard", "kill decider"),
     ("three shards", "kill coordinator"),
     ("watch", "write"),
-    ("two rounds", "kill coordinator"),
     ("two rounds", "late"),
     ("once", "isolate coordinator"),
     ("once", "move decider"),
@@ -43,7 +42,7 @@ IN_CI = {
     ("lease in two rounds", "expire"),
 }
 REPLICATED = ("two shards", "two rounds", "session")
-"""The kinds that also run on shards of three nodes, which takes much longer."""
+"""The kinds that the soak also runs on shards of three nodes. In CI, ``test_shards.py`` runs transactions on those."""
 BUGS = {
     "lock-read": ("two shards", "read", "not serializable"),
     "lock-write": ("two shards", "write", "locked key changed"),
@@ -83,8 +82,7 @@ def plan_of(kind: str, interruption: str, nodes: int = 1) -> Plan:
 def _cases():
     for case in CASES:
         for nodes in (1, 3) if case[0] in REPLICATED else (1,):
-            is_in_ci = case in IN_CI if nodes == 1 else case == ("two shards", "kill coordinator")
-            yield pytest.param(*case, nodes, marks=() if is_in_ci else pytest.mark.soak)
+            yield pytest.param(*case, nodes, marks=() if case in IN_CI and nodes == 1 else pytest.mark.soak)
 
 
 @pytest.mark.parametrize(("kind", "interruption", "nodes"), [*_cases()])

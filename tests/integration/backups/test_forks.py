@@ -10,6 +10,7 @@ from chaos.cluster import wait_until
 from chaos.patches import Patch
 from tests.injected.backups import live_in_another_network, never_test_restores, stall_backups
 from tests.integration.backups.helpers import ask, contents, info, new_key, restored, run, wait_archived, wait_backed_up
+from tests.repetition import in_soak
 
 
 def shared(prefix, **more):
@@ -81,7 +82,7 @@ def test_all_shards_follow_one_that_has_forked(make_sharded, tmp_path):
     assert (contents(tmp_path / "a") | contents(tmp_path / "b")).keys() == {"{b}common", "{a}new"}
 
 
-@pytest.mark.parametrize("idle", [0, 1])
+@pytest.mark.parametrize("idle", [0, in_soak(1)])
 def test_a_sharded_copy_leaves_the_directory_of_an_idle_shard_alone(make_sharded, tmp_path, idle):
     prefix, busy = tmp_path / "prefix", 1 - idle
     production, copy = make_sharded(2, **shared(prefix)), make_sharded(0, **shared(prefix))

@@ -125,7 +125,9 @@ def test_a_wiped_member_is_kept_out_and_then_gets_its_data_back(tmp_path):
         assert not local.cluster.members[node].data.exists(), "a power cut must not undo a wipe"
 
 
-@pytest.mark.parametrize(("nodes", "absent"), [([0, 1], [2]), ([0, 1, 2], [])], ids=["majority", "all"])
+@pytest.mark.parametrize(
+    ("nodes", "absent"), [([0, 1], [2]), pytest.param([0, 1, 2], [], marks=pytest.mark.soak)], ids=["majority", "all"]
+)
 def test_old_disks_lose_only_the_writes_after_their_copies(tmp_path, monkeypatch, nodes, absent):
     def write(_target, _rng):
         written.append(f"key{len(written)}")

@@ -15,6 +15,7 @@ from raftkv.errors import RaftKVError
 from tests.forks import FORKS
 from tests.integration.load_checks import check_load
 from tests.ports import free_ports
+from tests.repetition import in_soak
 
 
 def run(cluster, *words, at=None):
@@ -183,7 +184,7 @@ def test_one_member_at_a_time_may_restart(make_cluster):
     assert state(cluster).restarting == names[second]
 
 
-@pytest.mark.parametrize("release", ["", "61f1494d", "26f3cce1"], ids=["current", "61f1494d", "26f3cce1"])
+@pytest.mark.parametrize("release", ["", in_soak("61f1494d"), "26f3cce1"], ids=["current", "61f1494d", "26f3cce1"])
 def test_only_the_broken_member_may_restart(make_cluster, releases, release):
     cluster = releases.found(make_cluster(3, start=False), release) if release else make_cluster(3)
     broken = cluster.follower()

@@ -11,6 +11,7 @@ from persistence.loss_marker import FILE_NAME
 from raftkv.consensus.appends import DIVERGED
 from raftkv.protocol.typed import ErrorText
 from tests.integration.consensus.test_upgrades import lead
+from tests.repetition import in_soak
 
 
 def roles(cluster):
@@ -129,7 +130,7 @@ def grow(cluster, folder, *, copy_has_learners):
     return go_back
 
 
-@pytest.mark.parametrize("copy_has_learners", [False, True])
+@pytest.mark.parametrize("copy_has_learners", [in_soak(False), True])
 def test_a_copy_from_before_the_cluster_grew_yields_to_the_first_voter_that_it_meets(
     make_cluster, tmp_path, copy_has_learners
 ):

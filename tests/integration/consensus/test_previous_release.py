@@ -15,6 +15,7 @@ from tests.integration.consensus.test_upgrades import lead, version
 from tests.integration.eventual.nodes import wait_served
 from tests.integration.load_checks import check_load
 from tests.integration.releases import BEFORE_AUTOPILOT, CURRENT, PREVIOUS, SUPPORTS
+from tests.repetition import in_soak
 
 SETTINGS = {"eventual": "1", "databases": "shop=2", "maxmemory": "4mb", "maxmemory_policy": "tier", "fsync": "no"}
 BOTH = pytest.mark.parametrize("old", [BEFORE_AUTOPILOT, PREVIOUS])
@@ -170,7 +171,7 @@ def test_every_feature_survives_a_downgrade_and_an_upgrade_under_load(make_clust
     check_load(cluster, load)
 
 
-@BOTH
+@pytest.mark.parametrize("old", [in_soak(BEFORE_AUTOPILOT), PREVIOUS])
 def test_backups_open_in_both_releases_until_the_version_rises(make_cluster, releases, tmp_path, old):
     tools = {old: releases.forks(old), CURRENT: FORKS}
     cluster = populated(make_cluster(1, start=False, **SETTINGS), releases, old)

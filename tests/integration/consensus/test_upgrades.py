@@ -88,7 +88,7 @@ def check_refusals(db, remedy):
     assert db.exists("in-multi", "bits", "s") == 0
 
 
-@pytest.mark.parametrize("release", [SECOND, in_soak(BEFORE_TIERING), BEFORE_AUTOPILOT, PREVIOUS])
+@pytest.mark.parametrize("release", [SECOND, in_soak(BEFORE_TIERING), in_soak(BEFORE_AUTOPILOT), PREVIOUS])
 @both_paces
 def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, load_on, client, release):
     cluster = releases.found(make_cluster(start=False), release)

@@ -13,6 +13,7 @@ import redis
 
 from tests.differential.test_import import contents_of_redis, differences, fill, random_commands, running
 from tests.integration.conftest import wait_for_version
+from tests.repetition import in_soak
 
 pytestmark = [
     pytest.mark.integration,
@@ -43,7 +44,7 @@ def following(folder, port):
         yield copy
 
 
-@pytest.mark.parametrize("place", ["leader", "follower"])
+@pytest.mark.parametrize("place", [in_soak("leader"), "follower"])
 def test_redis_replica_syncs_and_streams_from_a_node(shared_cluster, tmp_path, wait_until, place):
     rng, now_ms = Random(7), time.time_ns() // 1_000_000
     number = shared_cluster.leader() if place == "leader" else shared_cluster.follower()

@@ -8,6 +8,7 @@ import shutil
 import pytest
 
 from chaos.cluster import wait_until
+from tests.repetition import in_soak
 
 
 @pytest.mark.parametrize("old", [0, 1], ids=["source", "target"])
@@ -50,7 +51,7 @@ def test_a_shard_that_has_forgotten_a_move_refuses_until_its_disk_is_back(make_s
         assert not json.loads(target.request("RAFT.SHARDS", "STATUS"))["errors"]
 
 
-@pytest.mark.parametrize("old", [0, 1])
+@pytest.mark.parametrize("old", [0, in_soak(1)])
 def test_half_a_transaction_degrades_the_cluster_until_the_disk_is_back(make_sharded, tmp_path, old):
     cluster = make_sharded(2, fsync="no")
     shard, data = cluster[old], cluster[old].members[0].data
