@@ -108,7 +108,6 @@ def test_retention_takes_over_the_backups_of_the_previous_release(store, make_cl
     assert restored(prefix, tmp_path / "new") == {"steps": b"3"}
 
 
-@pytest.mark.soak
 def test_a_sharded_prefix_holds_whole_transactions_at_every_stage(store, make_sharded, releases, tmp_path):
     prefix, moments, backups = store.url("upgrade-sharded"), [], []
     sharded = make_sharded(0, proxy=True, archive_dir=prefix, backup_to=prefix, **SETTINGS)

@@ -53,7 +53,6 @@ def test_requests_and_background_jobs_stay_within_the_memory(node):
     )
 
 
-@pytest.mark.soak
 def test_writes_that_keep_or_expand_cold_values_stay_within_the_memory(node):
     resources.run(
         node, ["transaction takes", "pipeline takes", "small elements", "script copies", "renames into an index"]
