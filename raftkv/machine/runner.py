@@ -329,21 +329,37 @@ class Runner:
                         misses += self._finish_row(context, request, results)
                 next_attempt, together = len(results) + together, together * _GROWTH
                 continue
+            end = max(row + 1, min(next_attempt, len(rows)))
+            if sum(sizes[row:end]) == end - row:  # rows of one command: this case only saves calls
+                if is_shared:
+                    raw = b"".join(rows[row:end])
+                    parsed = parse(raw, 0, end - row, len(raw), len(raw))[0]
+                if parsed:
+                    misses += self._run_single_commands(context, request, parsed, results, writes=writes)
+                    continue
             raw, count = rows[row], sizes[row]
             if is_shared:
                 parsed = parse_short(raw, count)
-            if count == 1 and parsed:  # this case only saves calls
-                reply = self.run_one(context, parsed[0])
-                if (encoded := encode_short(reply, proto, room)) is not None:
-                    results.append(encoded)
-                    misses += reply is None
-                    continue
-                result = self._encode(parsed[0], reply, proto, room, writes=writes)
-            else:
-                result = self.run_encoded(context, raw, count, proto, room, writes=writes, parsed=parsed)
+            result = self.run_encoded(context, raw, count, proto, room, writes=writes, parsed=parsed)
             results.append(result.as_row(room))
             misses += result.misses
         return results, misses
+
+    def _run_single_commands(
+        self, context: Context, request: Requester, commands: list[Argv], results: RowResults, *, writes: bool
+    ) -> int:
+        """Run rows of one command each, add their results, and return the number of nil replies."""
+        proto, room, misses = request.proto, request.max_reply_bytes, 0
+        for argv in commands:
+            reply = self.run_one(context, argv)
+            if (encoded := encode_short(reply, proto, room)) is not None:
+                results.append(encoded)
+                misses += reply is None
+            else:
+                result = self._encode(argv, reply, proto, room, writes=writes)
+                results.append(result.as_row(room))
+                misses += result.misses
+        return misses
 
     def _finish_row(self, context: Context, batch: Requester, results: RowResults) -> int:
         """Run the rest of the row in which the fast path stopped, and complete its entry, the last in ``results``.
