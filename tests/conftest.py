@@ -14,6 +14,7 @@ import typer.testing
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
+from raftkv import fast
 from raftkv.rules import rules_of
 from raftkv.versions import V1
 from tests import skips
@@ -108,6 +109,12 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.nodeid.startswith(QUICK_FOLDERS) and not item.get_closest_marker("extended"):
         item.add_marker(pytest.mark.quick)
+
+
+def pytest_runtest_setup() -> None:
+    fast.use_slabs(
+        False
+    )  # a node in an earlier test of this process may have turned them on, and tracemalloc misses them
 
 
 def pytest_xdist_make_scheduler(config: Any, log: Any) -> ByCost:

@@ -34,6 +34,7 @@ ARGUMENTS = {
     "ports": [],
     "seconds": 1,
     "table": "table",
+    "word": "word",
 }
 """A value for each parameter of the functions in ``tests/injected``."""
 NEEDS_PRELOADED_LIBRARY = {"activate_power_shim"}

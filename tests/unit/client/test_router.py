@@ -84,6 +84,8 @@ def test_the_client_finds_the_keys_of_every_data_command():
     words = [b"2", b"2", b"2", *(b"k%d" % at for at in range(6))]
     with_keywords = {"HISTORY.AT", "XREAD", "XREADGROUP"}
     for command in load_all():
+        if "internal" in command.flags:  # no client can send it
+            continue
         if command.scope == "data" and not command.subcommands and command.name not in with_keywords:
             argv = [command.name.encode(), *words]
             assert keys_of(argv) == command.keys_of(argv), command.name

@@ -34,6 +34,7 @@ WITH_KEYS = [
     for command in data_commands()
     if (command.keys[0] or command.key_finder)
     and command.group not in {"scripting", "history"}
+    and "internal" not in command.flags  # no client can send it, and the proxy sends it for one slot
     and (command.parent or command.name) not in NOT_COMPARABLE | REFUSED
 ]
 MULTI_KEY = [
