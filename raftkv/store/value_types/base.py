@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.store.rdb.primitives import ReadElements
+from raftkv.util.undo import UndoLog, take_attributes
 from raftkv.versions import V1
 
 T = TypeVar("T", bound=Sized)
@@ -91,6 +92,15 @@ class ValueType(ABC, Generic[T]):
     def clone(self, value: Any, /) -> Any:
         """Like :meth:`copy`, which serves COPY, but no command may be able to tell the result from ``value``."""
         return self.copy(value)
+
+    def save(self, value: Any, log: UndoLog, /) -> bool:
+        """Append to ``log`` the steps that return ``value``, in place, to its present state. It is about to be edited.
+
+        The default is a copy. A type whose values can be large logs the inverse of each later change instead, and
+        returns True. It does so until ``value.stop_logging()``. Nested savepoints call this again, with the same log.
+        """
+        log.append((take_attributes, value, self.clone(value)))
+        return False
 
     def linked_keys(self, _value: T, /) -> Iterable[bytes]:
         """Return the other keys that a command may read or change because it changes this value. A type that overrides
