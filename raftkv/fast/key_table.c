@@ -110,6 +110,16 @@ static inline KeyRow *bucket_row(const KeyTable *table, uint32_t number)
     return position ? &table->rows[position - 1] : NULL;
 }
 
+static inline void set_bucket(KeyTable *table, uint32_t number, uint32_t position)
+{
+    if (bucket_bytes(table->capacity) == 1)
+        *(uint8_t *)keys_bucket(table, number) = (uint8_t)(position + 1);
+    else if (bucket_bytes(table->capacity) == 2)
+        *(uint16_t *)keys_bucket(table, number) = (uint16_t)(position + 1);
+    else
+        *(uint32_t *)keys_bucket(table, number) = position + 1;
+}
+
 /* Append a row to a table with room for it. It reuses the bucket of a hole, so that a key which is set and deleted
  * again and again does not lengthen its probe. */
 static inline void append_row(KeyTable *table, KeyRow row)
@@ -117,20 +127,17 @@ static inline void append_row(KeyTable *table, KeyRow row)
     uint32_t number = row.hash;
     for (const KeyRow *other; (other = bucket_row(table, number)) && other->record;)
         number++;
-    table->rows[table->used++] = row;
-    if (bucket_bytes(table->capacity) == 1)
-        *(uint8_t *)keys_bucket(table, number) = (uint8_t)table->used;
-    else if (bucket_bytes(table->capacity) == 2)
-        *(uint16_t *)keys_bucket(table, number) = (uint16_t)table->used;
-    else
-        *(uint32_t *)keys_bucket(table, number) = table->used;
+    table->rows[table->used] = row;
+    set_bucket(table, number, table->used++);
 }
 
-/* Drop the holes, and leave room for a quarter more keys. Return false, changing nothing, if memory runs out. */
+/* Drop the holes unless positions are held, and leave room for a quarter more rows. Return false, changing nothing, if
+ * memory runs out. */
 static int keys_rebuild(KeyTable *table)
 {
-    KeyTable built = {.capacity = table->count + table->count / 4 + 2, .mask = 3};
-    if (table->count > KEY_ROWS_MAX)
+    uint32_t kept = table->holds ? table->used : table->count;
+    KeyTable built = {.capacity = kept + kept / 4 + 2, .mask = 3};
+    if (kept > KEY_ROWS_MAX)
         return 0;
     while (built.mask < built.capacity + built.capacity / 2)
         built.mask = 2 * built.mask + 1;
@@ -140,12 +147,27 @@ static int keys_rebuild(KeyTable *table)
     for (uint32_t at = 0; at < table->used; at++)
         if (table->rows[at].record)
             append_row(&built, table->rows[at]);
+        else if (table->holds)
+            built.rows[built.used++] = table->rows[at];
     data_free(table->rows);
     table->rows = built.rows;
     table->used = built.used;
     table->capacity = built.capacity;
     table->mask = built.mask;
+    table->kept_holes = table->holds != 0;
     return 1;
+}
+
+static inline void shrink_if_sparse(KeyTable *table)
+{
+    if (table->holds)
+        return;
+    if (!table->count) {
+        data_free(table->rows);
+        table->rows = NULL;
+        table->used = table->capacity = 0;
+    } else if (table->count < table->capacity / 4 || (table->kept_holes && table->count < table->used))
+        (void)keys_rebuild(table);
 }
 
 /* ---------------------------------------------------------------- keys */
@@ -170,19 +192,25 @@ static inline int is_changeable(const KeyTable *table)
     return !table->is_frozen;
 }
 
+/* Account for a record that is about to be stored. */
+static inline void admit_record(KeyTable *table, const Record *record)
+{
+    PyObject *value = record_object(record);
+    if (value && PyType_IS_GC(Py_TYPE(value)) && !PyObject_GC_IsTracked((PyObject *)table))
+        PyObject_GC_Track(table);
+    table->expiring += record->expires;
+}
+
 inline int keys_adopt(KeyTable *table, KeyRow *row, uint32_t hash, Record *record)
 {
     Record *old = row ? row->record : NULL;
-    PyObject *value;
     if (!old && (!is_changeable(table) || (table->used == table->capacity && !keys_rebuild(table)))) {
         record_release(record);
         if (!PyErr_Occurred())
             PyErr_NoMemory();
         return 0;
     }
-    if ((value = record_object(record)) && PyType_IS_GC(Py_TYPE(value)) && !PyObject_GC_IsTracked((PyObject *)table))
-        PyObject_GC_Track(table);
-    table->expiring += record->expires;
+    admit_record(table, record);
     if (old) {
         row->record = record;
         table->expiring -= old->expires;
@@ -205,12 +233,8 @@ inline void keys_remove(KeyTable *table, KeyRow *row)
     Record *record = row->record;
     row->record = NULL;
     table->expiring -= record->expires;
-    if (!--table->count) {
-        data_free(table->rows);
-        table->rows = NULL;
-        table->used = table->capacity = 0;
-    } else if (table->count < table->capacity / 4)
-        (void)keys_rebuild(table);
+    table->count--;
+    shrink_if_sparse(table);
     record_release(record);
 }
 
@@ -244,6 +268,32 @@ KeyTable *keys_copy(const KeyTable *table)
     if (PyObject_GC_IsTracked((PyObject *)table))
         PyObject_GC_Track(copy);
     return copy;
+}
+
+/* ---------------------------------------------------------------- positions */
+void keys_release(KeyTable *table)
+{
+    table->holds--;
+    shrink_if_sparse(table);
+}
+
+int keys_put_at(KeyTable *table, size_t position, const Key *key, Element value, long long at_ms)
+{
+    KeyRow *row = table->holds && position < table->used ? &table->rows[position] : NULL;
+    uint32_t number = key->hash;
+    if (!is_changeable(table))
+        return 0;
+    if (!row || row->record || row->hash != key->hash || keys_find(table, key))
+        return (PyErr_SetString(PyExc_ValueError, "the key was not removed from this position"), 0);
+    if (!(row->record = record_new(key->name, value, at_ms)))
+        return 0;
+    /* A bucket that still points to the row is on this probe. A second one could leave the index without a free bucket. */
+    for (const KeyRow *other; (other = bucket_row(table, number)) && other != row;)
+        number++;
+    set_bucket(table, number, (uint32_t)position);
+    admit_record(table, row->record);
+    table->count++;
+    return 1;
 }
 
 /* ---------------------------------------------------------------- editing strings */

@@ -33,7 +33,9 @@ typedef struct {
     uint32_t count, used, capacity; /* keys, rows including holes, rows allocated */
     uint32_t mask;                  /* the number of buckets in the index, minus 1 */
     uint32_t expiring;              /* the keys that have a deadline */
-    char is_frozen;                 /* the table is the empty one that all unused slots share */
+    uint32_t is_frozen : 1;         /* the table is the empty one that all unused slots share */
+    uint32_t kept_holes : 1;        /* the last rebuild did, because positions were held */
+    uint32_t holds : 30;            /* see keys_hold() */
 } KeyTable;
 
 /* A name to look up. */
@@ -144,6 +146,17 @@ int keys_put(KeyTable *table, KeyRow *row, const Key *key, Element value, long l
 void keys_remove(KeyTable *table, KeyRow *row);
 KeyTable *keys_new(void);
 KeyTable *keys_copy(const KeyTable *table);
+
+/* ---------------------------------------------------------------- positions */
+/* Keep every row at its position until the matching keys_release(). Unlike a release, this moves no KeyRow. */
+static inline void keys_hold(KeyTable *table) { table->holds++; }
+
+void keys_release(KeyTable *table);
+
+static inline uint32_t keys_position(const KeyTable *table, const KeyRow *row) { return (uint32_t)(row - table->rows); }
+
+/* Put an absent key back at the position from which it was removed. Return false on an exception. */
+int keys_put_at(KeyTable *table, size_t position, const Key *key, Element value, long long at_ms);
 
 /* ---------------------------------------------------------------- editing strings */
 /* Return a new reference to a string of at least `size` bytes that starts like the record's, and may be written to. It

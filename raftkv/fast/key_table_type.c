@@ -261,6 +261,39 @@ static PyObject *KeyTable_release(KeyTable *self, PyObject *given)
     return PyLong_FromSsize_t(released);
 }
 
+/* ---------------------------------------------------------------- positions */
+static PyObject *KeyTable_hold_positions(KeyTable *self, PyObject *Py_UNUSED(none))
+{
+    keys_hold(self);
+    Py_RETURN_NONE;
+}
+
+static PyObject *KeyTable_release_positions(KeyTable *self, PyObject *Py_UNUSED(none))
+{
+    if (!self->holds)
+        return PyErr_Format(PyExc_ValueError, "the positions are not held");
+    keys_release(self);
+    Py_RETURN_NONE;
+}
+
+static PyObject *KeyTable_position(KeyTable *self, PyObject *given)
+{
+    Key key;
+    const KeyRow *row = existing_row(self, given, &key);
+    return row ? PyLong_FromUnsignedLong(keys_position(self, row)) : NULL;
+}
+
+static PyObject *KeyTable_put_at(KeyTable *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    Key key;
+    Py_ssize_t position;
+    long long at_ms;
+    if (!has_arguments(nargs, 4, 4) || !read_key(args[1], &key) || ((position = PyLong_AsSsize_t(args[0])) == -1 && PyErr_Occurred()))
+        return NULL;
+    at_ms = args[3] == Py_None ? 0 : PyLong_AsLongLong(args[3]);
+    return !PyErr_Occurred() && keys_put_at(self, position, &key, value_of_object(args[2]), at_ms) ? Py_NewRef(Py_None) : NULL;
+}
+
 /* ---------------------------------------------------------------- strings */
 static int read_part(PyObject *part, Py_ssize_t size, Py_ssize_t *offset, Element *bytes)
 {
@@ -326,7 +359,7 @@ static PyObject *KeyTable_new(PyTypeObject *Py_UNUSED(type), PyObject *args, PyO
     int frozen = 0;
     KeyTable *self = PyArg_ParseTupleAndKeywords(args, named, "|$p", keywords, &frozen) ? keys_new() : NULL;
     if (self)
-        self->is_frozen = (char)frozen;
+        self->is_frozen = frozen;
     return (PyObject *)self;
 }
 
@@ -377,6 +410,10 @@ static PyMethodDef KEY_TABLE_METHODS[] = {
     KEY_TABLE_METHOD(patch, METH_VARARGS),
     KEY_TABLE_METHOD(pop, METH_O),
     KEY_TABLE_METHOD(release, METH_O),
+    KEY_TABLE_METHOD(hold_positions, METH_NOARGS),
+    KEY_TABLE_METHOD(release_positions, METH_NOARGS),
+    KEY_TABLE_METHOD(position, METH_O),
+    KEY_TABLE_METHOD(put_at, METH_FASTCALL),
     {"__sizeof__", (PyCFunction)KeyTable_sizeof, METH_NOARGS, NULL},
     {NULL, NULL, 0, NULL},
 };

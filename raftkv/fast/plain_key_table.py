@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from sys import getsizeof
 from typing import Any, Final
 
+from raftkv.fast.containers.positions import Positions
+
 _MARSHAL_VERSION: Final = 2
 _TAG_START: Final = ord("{")
 COPY_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -30,13 +32,15 @@ class KeyTable:
     The C type returns a new object for a short string each time, so compare strings with :meth:`shares`, not ``is``.
     """
 
-    __slots__ = ("_deadlines", "_is_frozen", "_values")
+    __slots__ = ("_deadlines", "_holds", "_is_frozen", "_positions", "_values")
 
     def __init__(self, *, frozen: bool = False) -> None:
         """A ``frozen`` table stays empty, so that all unused slots can share it."""
         self._values: dict[bytes, Any] = {}
         self._deadlines: dict[bytes, int] = {}
         self._is_frozen = frozen
+        self._holds = 0
+        self._positions: Positions | None = None
 
     def __len__(self) -> int:
         return len(self._values)
@@ -92,7 +96,8 @@ class KeyTable:
 
     # ------------------------------------------------------------ sharing
     def copy(self) -> KeyTable:
-        """Return an independent table that is not frozen. The two share the values."""
+        """Return an independent table that is neither frozen nor held. The two share the values."""
+        self._sort()
         copied = KeyTable()
         copied._values, copied._deadlines = self._values.copy(), self._deadlines.copy()
         return copied
@@ -115,6 +120,8 @@ class KeyTable:
             raise TypeError("the table of unused slots cannot be changed")
         is_new = key not in self._values
         self._values[key] = value
+        if is_new and self._positions is not None:
+            self._positions.append(key)
         return is_new
 
     def set_deadline(self, key: bytes, at_ms: int | None, /) -> int | None:
@@ -148,11 +155,46 @@ class KeyTable:
     def pop(self, key: bytes, /) -> Any:
         """Remove a key with its deadline, and return its value. Raises KeyError if the key is missing."""
         self._deadlines.pop(key, None)
+        if self._positions is not None:
+            del self._positions[key]
         return self._values.pop(key)
 
     def release(self, limit: int, /) -> int:
         """Remove the last ``limit`` keys of a discarded table, and return their number. Add no key afterwards."""
         count = max(min(limit, len(self._values)), 0)
         for _ in range(count):
-            self._deadlines.pop(self._values.popitem()[0], None)
+            key = self._values.popitem()[0]
+            self._deadlines.pop(key, None)
+            if self._positions is not None:
+                del self._positions[key]
         return count
+
+    # ------------------------------------------------------------ positions
+    def hold_positions(self) -> None:
+        """Keep every :meth:`position` valid until the matching :meth:`release_positions`. Holds nest."""
+        self._holds += 1
+
+    def release_positions(self) -> None:
+        """End one hold. The keys of :meth:`put_at` are in their old order from now on at the latest."""
+        if not self._holds:
+            raise ValueError("the positions are not held")
+        self._holds -= 1
+        self._sort()
+
+    def position(self, key: bytes, /) -> int:
+        """Return a key's place in the order, which is local to this table. Raises KeyError if the key is missing."""
+        if self._positions is None:
+            self._positions = Positions(self._values)
+        return self._positions[key]
+
+    def put_at(self, position: int, key: bytes, value: Any, at_ms: int | None, /) -> None:
+        """Put an absent key back at the position that it had while positions were held."""
+        if not self._holds or self._positions is None or key in self._values:
+            raise ValueError("the key was not removed from this position")
+        self.put(key, value)
+        self._positions.put_back(key, position)
+        self.set_deadline(key, at_ms)
+
+    def _sort(self) -> None:
+        if self._positions is not None:
+            self._positions.sort(self._values)

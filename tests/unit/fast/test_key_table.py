@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from raftkv.fast import plain_expiry_index, plain_key_table
 from raftkv.protocol import slots
+from raftkv.util.undo import undo
 from tests.repetition import scaled
 
 compiled = pytest.importorskip("raftkv.fast._fast", reason="no compiler was there when this was installed")
@@ -259,3 +260,59 @@ def test_the_expiry_index_holds_keys_of_any_length_even_if_allocations_fail(allo
 @given(st.lists(st.sampled_from([b"{", b"}", b"a", b"\xff"]), max_size=8).map(b"".join))
 def test_servers_and_clients_agree_on_slots(key):
     assert compiled.key_slot(key) == plain_key_table.key_slot(key) == slots.key_slot(key)
+
+
+def change_and_roll_back(table, rng, names, depth):
+    before, steps = contents(table), []
+    table.hold_positions()
+    for grows in rng.choices((True, False), k=3):
+        for key in map(name_of, rng.choices(range(names), k=rng.choice((1, 3 * names)))):
+            if grows and key not in table:
+                table.put(key, [key])
+                steps.append((table.pop, key))
+            elif not grows and key in table:
+                position, at_ms = table.position(key), table.deadline(key)
+                steps.append((table.put_at, position, key, table.pop(key), at_ms))
+        if depth:
+            change_and_roll_back(table, rng, names, depth - 1)
+    undo(steps, 0)
+    assert contents(table.copy()) == before
+    table.release_positions()
+    assert contents(table) == before
+    assert all(key in table for key, _ in before[2])
+
+
+@FORMS
+@pytest.mark.parametrize("names", [1, 5, 300])
+def test_removed_keys_return_to_their_held_positions(form, names):
+    rng, table = Random(names), form.KeyTable()
+    for _ in range(5):
+        for _ in range(names):
+            outcome(table, *draw_call(rng, names, grows=True))
+        change_and_roll_back(table, rng, names, 2)
+
+
+@FORMS
+def test_putting_a_key_back_again_and_again_does_not_fill_the_index(form):
+    table = table_of(form, [(b"a", b"1"), (b"b", b"2")])
+    table.hold_positions()
+    for _ in range(100):
+        table.put_at(table.position(b"a"), b"a", table.pop(b"a"), None)
+    assert b"missing" not in table
+    with pytest.raises(ValueError, match="not removed"):
+        table.put_at(table.position(b"a"), b"a", b"1", None)
+    with pytest.raises(ValueError, match="not held"):
+        table.copy().release_positions()
+
+
+@pytest.mark.parametrize("left", [0, 3])
+def test_a_table_shrinks_at_the_last_release(left):
+    table = table_of(compiled, [(b"%d" % number, b"") for number in range(1000)])
+    table.hold_positions()
+    table.hold_positions()
+    for number in range(left, 1000):
+        table.pop(b"%d" % number)
+    table.release_positions()
+    assert sys.getsizeof(table) > 10_000
+    table.release_positions()
+    assert sys.getsizeof(table) < 200
