@@ -11,6 +11,7 @@
 #include "commands.h"
 #include "containers/containers.h"
 #include "containers/iteration.h"
+#include "containers/journal.h"
 #include "module.h"
 #include "permits.h"
 
@@ -73,7 +74,7 @@ static int constants_init(void)
     hashing_init();
     crc32_init();
 #define INTERN(variable, text) &&(variable = PyUnicode_InternFromString(text))
-    return commands_init() && iteration_init() && (name_ping = PyBytes_FromString("PING")) INTERNED_NAMES(INTERN);
+    return commands_init() && iteration_init() && journal_init() && (name_ping = PyBytes_FromString("PING")) INTERNED_NAMES(INTERN);
 }
 
 PyMODINIT_FUNC PyInit__fast(void)

@@ -1,6 +1,7 @@
 /* ListValue, the Python type of chunks.h. lists.py documents it. */
 #include "containers.h"
 #include "iteration.h"
+#include "journal.h"
 
 /* ---------------------------------------------------------------- read */
 static Py_ssize_t List_length(List *self) { return self->count; }
@@ -146,6 +147,7 @@ static void List_dealloc(List *self)
 }
 
 static PyMethodDef LIST_METHODS[] = {
+    UNDO_METHODS,
     METHOD("__reversed__", List_reversed, METH_NOARGS),
     METHOD("append", List_append, METH_O),
     METHOD("appendleft", List_appendleft, METH_O),

@@ -7,6 +7,8 @@ from itertools import chain
 from typing import Final, TypeVar
 from zlib import crc32
 
+from raftkv.fast.containers.undoable import Undoable
+
 _Value = TypeVar("_Value")
 
 UNINDEXED_MAX: Final = 256
@@ -35,7 +37,7 @@ class _CrcIndex:
         return dict.fromkeys(chain.from_iterable(self._buckets[low >> self._shift : (high >> self._shift) + 1]))
 
 
-class Rows(dict[bytes, _Value]):
+class Rows(dict[bytes, _Value], Undoable):
     """A dict whose owner calls :meth:`index_names` before it adds names.
 
     The first query of a large dict builds an index. That is a cache: no reply depends on it, and it is dropped once the
@@ -51,6 +53,14 @@ class Rows(dict[bytes, _Value]):
             index.add([name for name in names if name not in self])
             if index.count > 2 * index.built_for:
                 del self._crc_index
+
+    def _snapshot(self) -> dict[bytes, _Value]:
+        return dict(self)
+
+    def _restore(self, snapshot: dict[bytes, _Value], /) -> None:
+        self.clear()
+        self.index_names(snapshot)
+        dict.update(self, snapshot)
 
     def names_by_crc(self, low: int, high: int) -> list[bytes]:
         """Return the names whose CRC-32 is at least ``low`` and below ``high``, in no particular order."""

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import count, islice
 from typing import Final
 
+from raftkv.fast.containers.undoable import Undoable
 from raftkv.fast.plain_accounting import NUMBER_BYTES, measure_objects, measure_strings
 from raftkv.util.chunking import CHUNK_SIZE, unique
 
@@ -22,7 +23,7 @@ _SHARED_NUMBERS: Final = 257
 """The number of small integers (0 to 256) that CPython preallocates."""
 
 
-class IndexedSet:
+class IndexedSet(Undoable):
     """A set of ``bytes`` with numbered members, iterated in list order. All single-member operations are O(1)."""
 
     __slots__ = ("_members", "_positions")
@@ -86,6 +87,13 @@ class IndexedSet:
         if hole < len(self._members):
             self._members[hole] = last
             self._positions[last] = hole
+
+    # ---------------------------------------------------------------- undo
+    def _snapshot(self) -> IndexedSet:
+        return IndexedSet.copy(self)
+
+    def _restore(self, snapshot: IndexedSet, /) -> None:
+        self._members, self._positions = snapshot._members, snapshot._positions
 
     # ---------------------------------------------------------------- look-up
     def at(self, position: int) -> bytes:

@@ -1,6 +1,7 @@
 /* HashValue, IndexedSet and ZSet, the Python types of table.h. hashes.py, sets.py and zsets.py document them. */
 #include "containers.h"
 #include "iteration.h"
+#include "journal.h"
 
 /* ZSet.scores, a read-only mapping in insertion order. */
 typedef struct {
@@ -241,7 +242,7 @@ static PyMappingMethods TABLE_MAPPING = {.mp_length = Table_length, .mp_subscrip
         METHOD("keys", Mapping_keys, METH_NOARGS), METHOD("names_by_crc", Mapping_names_by_crc, METH_VARARGS),         \
         METHOD("values", Mapping_values, METH_NOARGS)
 
-#define TABLE_METHODS METHOD("copy", Table_copy, METH_NOARGS), METHOD("memory", Table_memory, METH_O)
+#define TABLE_METHODS METHOD("copy", Table_copy, METH_NOARGS), METHOD("memory", Table_memory, METH_O), UNDO_METHODS
 
 #define TABLE_TYPE(name)                                                                                               \
     PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast." name, .tp_basicsize = sizeof(Table),                       \

@@ -30,6 +30,7 @@ from typing import Final
 from raftkv.fast.containers.rows import Rows
 from raftkv.fast.plain_accounting import NUMBER_BYTES, measure_objects, measure_strings
 from raftkv.util.chunking import sorted_in_chunks
+from raftkv.util.undo import UndoLog
 
 CHUNK: Final = 512
 """The number of members in a chunk after a build or a split. A chunk is split when it exceeds twice this size."""
@@ -276,6 +277,14 @@ class ZSet:
         result = ZSet()
         result._scores = Scores(self._scores)
         return result
+
+    def save(self, log: UndoLog, /) -> bool:
+        """Save the scores (:meth:`Rows.save`). A rollback drops the index, which is built again when it is needed."""
+        log.append((setattr, self, "_index", None))
+        return self._scores.save(log)
+
+    def stop_logging(self) -> None:
+        self._scores.stop_logging()
 
     def __len__(self) -> int:
         return len(self._scores)

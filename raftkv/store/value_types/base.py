@@ -273,6 +273,10 @@ class ContainerType(ValueType[T]):
     def objects(self, value: T, count: int, /) -> Iterable[bytes | float]:
         """Return the strings and scores of the first ``count`` elements, for :meth:`estimate_memory`."""
 
+    def save(self, value: Any, log: UndoLog, /) -> bool:
+        is_logging: bool = value.save(log)
+        return is_logging
+
     def measure_memory(self, value: Any, samples: int, /) -> int:
         size: int = value.memory(samples)
         return size
