@@ -61,6 +61,18 @@ class OutOfMemoryError(CommandError):
         super().__init__("command not allowed when used memory > 'maxmemory'.")
 
 
+class RefusedError(CommandError):
+    """raftkv refuses a command that Redis would run, as a hook does.
+
+    The transaction or script around the command is rolled back (:mod:`raftkv.commands.atomicity`), unless the script
+    catches the error.
+    """
+
+
+class LimitError(RefusedError):
+    """A command has met a limit of raftkv's own, or a key on another shard. A script cannot catch this and go on."""
+
+
 class AbortedError(CommandError):
     """The cluster skipped a command, because that command or a similar earlier one raised an unexpected exception while
     being applied.

@@ -73,8 +73,9 @@ class Base:
                 self.add(key, base)
         elif is_deleted and _is_absent(self._keyspace, rows[key]):  # so that short-lived keys leave nothing behind
             self.remove(key)
-            if self._view.stored(key) is not None:
+            if self._view.stored(key) is not None and key not in self._not_in_base:
                 self._not_in_base.add(key)
+                self._keyspace.on_rollback(self._not_in_base.remove, key)
 
     def _from_view(self, key: bytes) -> KeptFingerprint | None:
         return KeptFingerprint.of(self._keyspace, self._view.stored(key), self._view.expiries.get(key))
@@ -86,10 +87,12 @@ class Base:
             raise ValueError("a key is twice in the base of a branch")
         rows[key] = base
         self._account(key, base, 1)
+        self._keyspace.on_rollback(self.remove, key)
 
     def remove(self, key: bytes) -> None:
         """Remove the row of a key."""
         slot = key_slot(key)
+        self._keyspace.on_rollback(self.add, key, self._slots[slot][key])
         self._account(key, self._slots[slot].pop(key), -1)
         if not self._slots[slot]:
             del self._slots[slot]

@@ -71,6 +71,7 @@ class Branches(Extension):
         """Remove a branch with its keys, indexes and rules. Raises CommandError if it has branches of its own."""
         if (child := self._first_child(header.database)) is not None:
             raise CommandError(f"{header} is the parent of {child}; drop that first")
+        self.keyspace.commit_savepoints()
         self.by_name.pop(header.name).base.release()
         for extension in extensions_of(self.keyspace):
             extension.drop_database(header.database)

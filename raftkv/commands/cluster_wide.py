@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final, Protocol, TypeAlias
 
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 from raftkv.protocol.replies import Reply
 
 Handler: TypeAlias = Callable[[Any, list[bytes]], Reply]
@@ -35,6 +35,7 @@ def guarded_handler(command: _Declared, version: int) -> Handler:
     def guarded(ctx: Any, argv: list[bytes]) -> Reply:
         if ctx.keyspace.slot_states is not None and ctx.version >= version:
             raise not_alone_error(command)
+        ctx.keyspace.save_catalog(ctx.db_index)
         return handler(ctx, argv)
 
     _UNGUARDED[guarded] = handler
@@ -46,8 +47,8 @@ def cluster_wide_handler(command: _Declared) -> Handler | None:
     return _UNGUARDED.get(command.function)
 
 
-def not_alone_error(command: _Declared) -> CommandError:
+def not_alone_error(command: _Declared) -> LimitError:
     """Return the error for a cluster-wide command in a transaction or script."""
-    return CommandError(
+    return LimitError(
         f"{command.full_name} changes every shard, so it cannot be part of a transaction or script; send it on its own"
     )

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from raftkv.commands.registry import Context
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 from raftkv.store.cold import KEY_BYTES_MAX, SPILL_BYTES_MIN, can_spill
 from raftkv.store.database.loads import too_much_cold_data
 from raftkv.store.keyspace import Database
@@ -40,7 +40,7 @@ def held_bytes_max(ctx: Context) -> int:
 
 
 def check_held_values(ctx: Context, keys: Iterable[bytes]) -> None:
-    """Raise CommandError if the values at ``keys`` exceed the limit. A single value is always allowed."""
+    """Raise LimitError if the values at ``keys`` exceed the limit. A single value is always allowed."""
     sizes = [
         charged_length(value) * (_ELEMENT_BYTES if is_container(value) else 1)
         for value in map(ctx.db.stored, set(keys))
@@ -51,7 +51,7 @@ def check_held_values(ctx: Context, keys: Iterable[bytes]) -> None:
 
 
 def charge_pinning(ctx: Context, key: bytes, value: Any, refusal: str, factor: int = 1) -> None:
-    """Count a value of which ``factor`` times its size is about to stay in memory for good. Raise CommandError with
+    """Count a value of which ``factor`` times its size is about to stay in memory for good. Raise LimitError with
     ``refusal`` if memory is full, or if this entry has already pinned half of the free memory that the leader has
     logged. The other half is for the next entry, which the leader may have proposed with the same figure.
     """
@@ -67,13 +67,13 @@ def charge_pinning(ctx: Context, key: bytes, value: Any, refusal: str, factor: i
         or limits.is_paused
         or ctx.pinned_bytes > max(limits.pending_bytes_max // 2, _PINNED_BYTES_MIN)
     ):
-        raise CommandError(refusal, code="OOM")
+        raise LimitError(refusal, code="OOM")
     ctx.pinned_bytes += factor * size
     ctx.pinned_keys.add((ctx.db_index, key))
 
 
 def charge_move(ctx: Context, key: bytes, value: Any, target: Database, new_key: bytes) -> None:
-    """Call this before a value moves to another key, where it may be pinned or indexed. Raises CommandError."""
+    """Call this before a value moves to another key, where it may be pinned or indexed. Raises LimitError."""
     if not held_bytes_max(ctx):
         return
     if len(new_key) > KEY_BYTES_MAX:

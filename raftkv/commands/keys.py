@@ -366,6 +366,7 @@ def dbsize(ctx: Context, _argv: Argv) -> Reply:
 
 def _flush(ctx: Context, database: Database) -> None:
     # As in Redis, search indexes go with the keys. A shard keeps them, because all shards share the definitions.
+    database.save_indexes()
     database.clear()
     if ctx.keyspace.slot_states is None and not database.eventual:
         drop_search_indexes(database)

@@ -7,8 +7,8 @@ costs, memory accounting, behaviour in eventual databases, completion, the fuzze
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Sized
-from copy import copy
+from collections.abc import Callable, Iterator, Sequence, Sized
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypedDict, Unpack
@@ -64,11 +64,19 @@ class GrowthMeter(Protocol):
     charges: dict[tuple[Database, bytes], int]
 
 
+Reactions: TypeAlias = Callable[[], CommandError | None]
+"""Runs the further writes that a command sets off, and returns their refusal if the command must be rolled back."""
+
+
 class FollowUps(Protocol):
     """Runs the further writes that a command sets off (:mod:`raftkv.commands.write_gate`)."""
 
-    def follow_up(self, context: Context, argv: Argv, script: Callable[[], object]) -> None:
+    def follow_up(self, context: Context, argv: Argv, script: Reactions) -> CommandError | None:
         """End the command ``argv``, and call ``script``, whose commands are observed and counted as any script's are."""
+        ...
+
+    def discard_events(self) -> None:
+        """Tell the observers that the running command has been rolled back."""
         ...
 
     def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
@@ -197,10 +205,18 @@ class Context:
     """Receives the code of each command error that a script catches, for this node's statistics."""
     meter: GrowthMeter | None = None
     """Set while a script runs whose writes count against ``maxmemory``."""
+    growth: GrowthMeter | None = None
+    """The same counters at any time during apply, for a rollback."""
+    make_room: Callable[[], None] | None = None
+    """Lets the disk tier spill values, if there is one. No command may be running."""
+    is_decided: bool = False
+    """Whether the commands belong to a transaction that other shards commit too, so that nothing may refuse them."""
     refused_slots: set[int] = field(default_factory=set)
     """The slots in which a lock has refused a command."""
     in_transaction: bool = False
     """Whether the command is one of a transaction's, and so cannot be refused and run again by itself."""
+    seed: int | None = None
+    """Replaces the log index as the seed of :attr:`rng`."""
 
     @property
     def db(self) -> Database:
@@ -216,7 +232,7 @@ class Context:
     def rng(self) -> Random:
         """A random generator seeded with the log index, so that every replica draws the same values."""
         if self._rng is None:
-            self._rng = Random(self.index)  # noqa: S311 -- must be reproducible, protects no secret
+            self._rng = Random(self.index if self.seed is None else self.seed)  # noqa: S311 -- must be reproducible, protects no secret
         return self._rng
 
     @property
@@ -226,10 +242,14 @@ class Context:
             self._pinned_keys = set()
         return self._pinned_keys
 
-    def fork(self, keyspace: Keyspace) -> Context:
-        """Return a context in which a command does to ``keyspace`` what it would do here, with the same random draws."""
-        rng = None if self._rng is None else copy(self._rng)
-        return Context(keyspace, self.db_index, self.index, rng, version=self.version, in_script=self.in_script)
+    @contextmanager
+    def seeded(self, seed: int) -> Iterator[None]:
+        """Let the commands of a block draw the same random values in any log entry."""
+        rng, self._rng, self.seed = self._rng, None, seed
+        try:
+            yield
+        finally:
+            self._rng, self.seed = rng, None
 
 
 KeyFinder: TypeAlias = Callable[[Argv], list[bytes]]

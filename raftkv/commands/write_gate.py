@@ -7,11 +7,11 @@ commands for other keys exactly as their handlers do.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
-from raftkv.commands.registry import Argv, Context
+from raftkv.commands.registry import Argv, Context, Reactions
 from raftkv.commands.write_sets import KeyWrite
 from raftkv.protocol.replies import Reply
 
@@ -31,13 +31,6 @@ class WriteGate(Protocol):
         """Return the steps to reserve for checking ``write`` and reacting to it."""
         ...
 
-    def check_transaction(self, ctx: Context, commands: Sequence[Argv], *, all_or_nothing: bool) -> None:
-        """Raise CommandError if a command of a transaction would be refused, so that none of them should run.
-
-        With ``all_or_nothing``, the commands are all writes, and it is enough that one might be refused.
-        """
-        ...
-
-    def postponing(self, ctx: Context) -> AbstractContextManager[Callable[[], None]]:
+    def postponing(self, ctx: Context) -> AbstractContextManager[Reactions]:
         """Hold back the reactions to the writes in a block, and provide the function that runs them afterwards."""
         ...

@@ -69,7 +69,7 @@ class EventualRunner(Runner):
         self._operations: list[EncodedOperation] = []
         self._running = False
         self._simple_commands = {name for name in self._direct if _is_simple(TABLE[name])}
-        self._reads = {name for name in self._simple_commands if "readonly" in TABLE[name].flags}
+        self._simple_reads = self._simple_commands & self._reads
         self._increments = {name for name in self._direct if TABLE[name].increments is always}
 
     def finish(self, database: int) -> None:
@@ -90,7 +90,7 @@ class EventualRunner(Runner):
             self.finish(database)
         return gone
 
-    def run_one(self, context: Context, argv: Argv) -> Reply:
+    def run_one(self, context: Context, argv: Argv, _reply_bytes_max: int = 0, /) -> Reply:
         captured, self._running = len(self._operations), True
         try:
             return self.call(context, argv)
@@ -103,7 +103,7 @@ class EventualRunner(Runner):
         """Run a command. An exception propagates, so that it aborts a calling script as a whole."""
         if self._store.views[context.db_index].quarantined:
             return self._run_with_quarantine(context, argv)
-        if argv[0] in self._reads:
+        if argv[0] in self._simple_reads:
             context.keyspace.reads_only = True  # so that packed keys stay packed
             try:
                 return super().run_one(context, argv)

@@ -1,4 +1,5 @@
 #include "database.h"
+#include "savepoints.h"
 
 /* ---------------------------------------------------------------- change */
 inline void note_container_changed(const Run *run, const Call *call)
@@ -50,7 +51,7 @@ inline Outcome drop(Run *run, const Key *key)
     KeyTable *table = own_table(run->slots, run->base, key->slot);
     KeyRow *row = table ? keys_find(table, key) : NULL;
     long long before = row ? record_deadline(row->record) : 0;
-    if (!row)
+    if (!row || (run->savepoint && !save_position(run, key, table, row)))
         return FAILED;
     keys_remove(table, row);
     run->size_change--;

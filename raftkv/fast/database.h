@@ -29,6 +29,7 @@ typedef struct {
     PyObject *awaited;   /* dict of keys with blocked clients, whose writes fall back; NULL if none */
     PyObject *expiring_hashes; /* dict of keys with field TTLs, whose commands all fall back; NULL if none */
     PyObject *filtered;  /* tuple of the key filter's prefixes, whose writes fall back; NULL if none */
+    PyObject *savepoint; /* tuple of the open savepoint's parts (savepoints.h); NULL if none */
     int screens;         /* whether any of `base`, `awaited`, `expiring_hashes` and `filtered` is set */
     int needs_objects;   /* whether any of `changed_keys`, `awaited`, `expiring_hashes` and `ledger` is set */
     Ledger *ledger;      /* NULL: memory is not limited */

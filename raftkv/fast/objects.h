@@ -27,8 +27,13 @@
     F(name_decrypt, "decrypt")              \
     F(name_encrypt, "encrypt")              \
     F(name_grown, "grown")                  \
+    F(name_held, "held")                    \
     F(name_items, "items")                  \
+    F(name_logging, "logging")              \
+    F(name_positions, "positions")          \
     F(name_replies, "replies")              \
+    F(name_save, "save")                    \
+    F(name_save_value, "save_value")        \
     F(name_sealed, "sealed")                \
     F(name_sequence, "sequence")            \
     F(name_session, "session")              \

@@ -2,6 +2,7 @@
 #include "groups.h"
 #include "module.h"
 #include "prefixes.h"
+#include "savepoints.h"
 #include "sessions.h"
 
 int read_parts(Run *run, int proto, PyObject *const *parts)
@@ -9,8 +10,10 @@ int read_parts(Run *run, int proto, PyObject *const *parts)
     PyObject *changed = parts[PART_CHANGED], *states = parts[PART_SLOT_STATES], *hashes = parts[PART_EXPIRING_HASHES];
     int beyond = 0;
     run->base = parts[PART_BASE] == Py_None ? NULL : parts[PART_BASE];
+    run->savepoint = parts[PART_SAVEPOINT] == Py_None ? NULL : parts[PART_SAVEPOINT];
     if (!PyList_CheckExact(parts[PART_SLOTS]) || !Py_IS_TYPE(parts[PART_ORDER], &ExpiryIndexType) ||
-        (run->base && !is_slot_list(run->base))) {
+        (run->base && !is_slot_list(run->base)) ||
+        (run->savepoint && (!PyTuple_CheckExact(run->savepoint) || PyTuple_GET_SIZE(run->savepoint) != SAVED_ITEMS))) {
         PyErr_SetString(PyExc_TypeError, "the arguments are not the parts of a database");
         return 0;
     }
@@ -108,6 +111,8 @@ inline Outcome run_command(Run *run, const Command *command, Call *call)
     if (!key_open(run, &call->key))
         return FAILED;
     outcome = run->screens ? screen_keys(run, command, call) : DONE;
+    if (outcome == DONE && run->savepoint && command->writes)
+        outcome = save_keys(run, command, call);
     /* Reserve space first: a command that has changed something must be able to write its short reply. */
     if (outcome == DONE)
         outcome = replies_reserve(&run->replies, LINE_MAX_BYTES) ? command->run(run, call) : FALLBACK;

@@ -18,6 +18,7 @@ enum {
     PART_EXPIRING_HASHES,
     PART_FILTERED,
     PART_BASE,
+    PART_SAVEPOINT,
     PARTS,
 };
 

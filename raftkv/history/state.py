@@ -85,9 +85,13 @@ class History(Extension):
         history = cls.attach(keyspace)
         rule = history.rule_for(database, prefix)
         if rule is not None and rule.prefix == prefix:
+            if rule.state == "overflow":
+                keyspace.commit_savepoints()  # it starts anew
+            keyspace.on_rollback(rule.set_limits, rule.age_ms, rule.max_bytes)
             rule.set_limits(age_ms, max_bytes)
         else:
             history._add(database, Rule(RuleHeader(prefix, age_ms, max_bytes)))
+            keyspace.on_rollback(history.drop, database, prefix)
 
     def _add(self, database: int, rule: Rule) -> None:
         for other in self.rules(database):
@@ -112,6 +116,7 @@ class History(Extension):
         return True
 
     def _remove(self, database: int, rule: Rule) -> None:
+        self.keyspace.commit_savepoints()  # its versions are gone
         self._rules[database].remove(rule)
         rule.release()
         self._rules_changed()
@@ -129,6 +134,11 @@ class History(Extension):
     def _key_changed(self, database: int, key: bytes) -> None:
         if (rule := self.rule_for(database, key)) is not None:
             cause = b"hexpired" if self.keyspace.removes_fields else self.keyspace.cause.lower()
+            before = rule.changed.get(key)
+            if before is None:
+                self.keyspace.on_rollback(rule.changed.pop, key)
+            elif before != cause:
+                self.keyspace.on_rollback(rule.changed.__setitem__, key, before)
             rule.changed[key] = self._causes.setdefault(cause, cause)
 
     def end_entry(self, index: int, /) -> None:

@@ -57,8 +57,14 @@ class FailureLog:
         hook_id = database, hook.kind, hook.name
         words = [_shortened(word) for word in command[:_WORDS_MAX]] + [b"..."] * (len(command) > _WORDS_MAX)
         text = _shortened(str(error).encode(errors="replace"), _ERROR_BYTES_MAX)
+        ctx.keyspace.on_rollback(self._remove_latest, self.latest[0] if len(self.latest) == FAILURES_MAX else None)
         self.latest.append(Failure(hook_id, ctx.index, ctx.now_ms, _shortened(key), words, text))
         self.counts[hook_id] += 1
+
+    def _remove_latest(self, displaced: Failure | None) -> None:
+        self.counts -= Counter([self.latest.pop().hook])
+        if displaced is not None:
+            self.latest.appendleft(displaced)
 
     def keep_only(self, hooks: Container[HookId]) -> None:
         """Forget the failures of all other hooks."""

@@ -2,13 +2,12 @@
 
 1. BEFORE hooks see the arguments, for each key that the command names and may change. They can replace or refuse them.
    For a key that it reaches otherwise, as a merge or MOVE does, they can only refuse.
-2. If the command can change a key with CHECK hooks, it first runs on copies (:mod:`.dry_run`), and the hooks see the
-   result. A command that declares ``checks_writes`` submits its results itself.
-3. The command runs, and the key filter reports which keys it really changed.
+2. The command runs inside a savepoint, and the key filter reports which keys it really changed.
+3. CHECK hooks see the new values of those keys. A command that declares ``checks_writes`` submits them beforehand.
 4. AFTER hooks run for those keys. Their writes pass through all four steps, but the AFTER hooks that they set off wait
    in a queue until the running one has ended. A hook ON XADD also gets entries that arrive otherwise (:mod:`.streams`).
 
-A transaction first passes through steps 1 and 2 as a whole (:mod:`.transactions`).
+If a CHECK hook refuses, or raftkv refuses an AFTER hook, the command is rolled back (:mod:`raftkv.commands.atomicity`).
 
 All of this is one atomic step of one log entry, so an AFTER hook runs exactly once for each write, on every replica.
 Only CHECK hooks uphold an invariant: the arguments that a BEFORE hook sees do not reveal what RENAME or a merge stores.
@@ -17,25 +16,25 @@ Only CHECK hooks uphold an invariant: the arguments that a BEFORE hook sees do n
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftkv.commands.glob import literal_prefix
-from raftkv.commands.registry import Argv, Command, Context, lookup
+from raftkv.commands import atomicity
+from raftkv.commands.args import printable_arg
+from raftkv.commands.registry import Argv, Command, Context, Reactions, lookup
 from raftkv.commands.traits import KeyRef
 from raftkv.commands.write_sets import KeyWrite
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.hooks.arguments import as_executed, destination, key_modes, key_spans
 from raftkv.hooks.checks import violation, why_unchecked
-from raftkv.hooks.dry_run import KEYSPACE_STEPS, Copies, Outcome, dry_run, footprint, outcome_of
 from raftkv.hooks.failures import FailureLog
 from raftkv.hooks.hook import AFTER, BEFORE, CHECK, LUA, Hook, HookIndex, RejectedError
 from raftkv.hooks.limits import CALL_STEPS_MAX, CHAIN_STEPS_MAX, DEPTH_MAX, Budget
 from raftkv.hooks.lua import LuaCalls, ReadCallback
+from raftkv.hooks.outcomes import KEYSPACE_STEPS, Outcome, outcome_of
 from raftkv.hooks.streams import Arrivals, stream_at
-from raftkv.hooks.transactions import Trial
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.library import Library
@@ -43,10 +42,6 @@ from raftkv.store.stream import Stream
 
 _BUILT_IN_STEPS: Final = 200
 _QUEUE_STEPS: Final = 500
-_UNDECIDED: Final = (
-    "its verdict cannot be known before the first write, because of HISTORY.REVERT or a BEFORE hook that lists keys or "
-    "reads history; make that write in a call of its own"
-)
 
 
 class _Reaction(NamedTuple):
@@ -82,6 +77,11 @@ def _expired_keys(ctx: Context, command: Command, argv: Argv) -> list[bytes]:
     return [key for key in command.keys_of(argv) if db.stored(key) is not None and key not in db]
 
 
+def _truncate(reactions: deque[_Reaction] | list[_Reaction], length: int) -> None:
+    while len(reactions) > length:
+        reactions.pop()
+
+
 class HookGate:
     """Implements :class:`raftkv.commands.write_gate.WriteGate`. Between commands, it holds only caches."""
 
@@ -89,8 +89,6 @@ class HookGate:
         self._lua = LuaCalls(library)
         self._failures = failures
         self._before = self._checks = self._after = HookIndex()
-        self._refusable: tuple[bytes, ...] = ()
-        """The prefixes of the keys with BEFORE or CHECK hooks, in any database."""
         self._has_stream_hooks = False
         self._budget = Budget()
         """That of the client's command, which the commands of its AFTER hooks share."""
@@ -110,7 +108,6 @@ class HookGate:
         self._before, self._checks, self._after = (
             HookIndex(row for row in hooks if row[1].phase == phase) for phase in (BEFORE, CHECK, AFTER)
         )
-        self._refusable = tuple({literal_prefix(hook.pattern): None for _, hook in hooks if hook.phase != AFTER})
         self._has_stream_hooks = any(hook.phase == AFTER and "XADD" in hook.commands for _, hook in hooks)
         self._lua.forget_programs()
 
@@ -133,14 +130,23 @@ class HookGate:
 
     def _write(self, ctx: Context, command: Command, sent: Argv) -> Reply:
         argv = sent
-        is_undo = ctx.is_undo and not self._running
-        if self._before.prefixes and not is_undo:  # or it would transform twice
-            argv = self._transform(ctx, command, sent)
-        if self._checks.prefixes and not command.checks_writes and command.removes is None:
-            if is_undo:
-                self._report_violation(ctx, command, argv)
-            else:
-                self._check_command(ctx, command, argv)
+        if self._before.prefixes and not (ctx.is_undo and not self._running):  # or it would transform twice
+            try:
+                argv = self._transform(ctx, command, sent)
+            except RefusedError as error:
+                self._refuse(ctx, sent, error)
+        savepoint = atomicity.begin(ctx) if self._checks.prefixes or self._after.prefixes else None
+        try:
+            reply = self._execute(ctx, command, argv, is_rewritten=argv is not sent)
+        except CommandError as error:
+            if atomicity.end(savepoint, is_refused=isinstance(error, RefusedError)) and ctx.follow_ups is not None:
+                ctx.follow_ups.discard_events()
+            raise
+        atomicity.end(savepoint, is_refused=False)
+        return reply
+
+    @versioned
+    def _execute(self, ctx: Context, command: Command, argv: Argv, *, is_rewritten: bool) -> Reply:
         expired = _expired_keys(ctx, command, argv) if ctx.db_index in self._after.prefixes else ()
         changed: dict[KeyRef, None] = {}
         write = _Write(command, argv, changed, {})
@@ -152,6 +158,8 @@ class HookGate:
             reply = command.function(ctx, argv)
         finally:
             self._current = None
+        if changed and self._needs_check(command):
+            self._check_result(ctx, write)
         for key in expired:
             if key not in ctx.db:  # removing it changed nothing that a client could see
                 changed.pop((ctx.db_index, key), None)
@@ -161,58 +169,32 @@ class HookGate:
         if self._running:
             self._budget.spent += _QUEUE_STEPS * len(reactions)  # which bounds the queue
             self._has_loop |= any(reaction.hook in self._running for reaction in reactions)
+            ctx.keyspace.on_rollback(_truncate, self._queue, len(self._queue))
             self._queue += reactions
             reactions = []
         elif self._postponed is not None:
+            ctx.keyspace.on_rollback(_truncate, self._postponed, len(self._postponed))
             self._postponed += reactions
             reactions = []
-        if reactions or argv is not sent:  # observers must be told of the command that really ran
+        if reactions or is_rewritten:  # observers must be told of the command that really ran
             assert ctx.follow_ups is not None
-            ctx.follow_ups.follow_up(ctx, argv, partial(self._react, ctx, reactions))
+            if (refusal := ctx.follow_ups.follow_up(ctx, argv, partial(self._react, ctx, reactions))) is not None:
+                raise refusal
         return reply
 
+    def _refuse(self, ctx: Context, argv: Argv, error: RefusedError) -> None:
+        """Raise the refusal of a BEFORE or CHECK hook, or only record it if the write must not be lost."""
+        is_undo = ctx.is_undo and not self._running
+        if not (is_undo or ctx.is_decided):
+            raise error
+        if isinstance(error, RejectedError):  # otherwise the check is over its budget
+            what = "an undelivered element was put back" if is_undo else "a transaction across shards has committed"
+            kept = CommandError(f"{what} although {error.message}")
+            self._failures.add(ctx, ctx.db_index, error.hook, error.key, argv, kept)
+
     # ------------------------------------------------------------ transactions
-    def check_transaction(self, ctx: Context, commands: Sequence[Argv], *, all_or_nothing: bool) -> None:
-        if not any(self._may_refuse(ctx, argv) for argv in commands):
-            return
-        self._budget.spent = 0
-        for is_full in (False, True):
-            with closing(Copies(ctx, self._checks, self._budget)) as copies:
-                trial = Trial(ctx, commands, self._checks, copies, is_full=is_full)
-                passed = self._run_trial(trial)
-            if not trial.must_repeat(ctx):
-                break
-        for argv in commands[passed:] if all_or_nothing else ():
-            command = lookup(argv)
-            for key_ref, mode in footprint(ctx, command, argv):
-                for hook in (*self._before.find(*key_ref), *self._checks.find(*key_ref)):
-                    if mode != "RO" and hook.runs_on(command):
-                        raise RejectedError(hook, key_ref[1], _UNDECIDED)
-
-    @versioned
-    def _may_refuse(self, _ctx: Context, argv: Argv) -> bool:
-        """Return False if no hook can refuse the command. A time series also writes to its compactions."""
-        if any(word.startswith(self._refusable) for word in argv[1:]):
-            return True
-        return bool(self._checks.prefixes) and argv[0][:3].upper() == b"TS."
-
-    def _run_trial(self, trial: Trial) -> int:
-        """Return the number of steps that are known not to be refused. Raises CommandError if one is."""
-        inner = trial.copies.ctx
-        for at, (inner.db_index, command, sent, _) in enumerate(trial.steps):
-            try:
-                argv = self._transform(inner, command, sent, trial.before_read)
-                if not trial.is_undecided and trial.run(at, argv):
-                    self._check(inner, trial.copies.outcome)
-            except CommandError as error:
-                if error.code == RejectedError.code and not trial.is_undecided:
-                    raise
-            if trial.is_undecided:
-                return at
-        return len(trial.steps)
-
     @contextmanager
-    def postponing(self, ctx: Context) -> Iterator[Callable[[], None]]:
+    def postponing(self, ctx: Context) -> Iterator[Reactions]:
         reactions: list[_Reaction] = []
         self._postponed = reactions
         try:
@@ -260,6 +242,12 @@ class HookGate:
 
     # ------------------------------------------------------------ CHECK
     def check_writes(self, ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
+        try:
+            self._check_writes(ctx, db_index, writes)
+        except RefusedError as error:
+            self._refuse(ctx, [] if self._current is None else self._current.argv, error)
+
+    def _check_writes(self, ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
         if (write := self._current) is not None:
             if not write.command.keys_of(write.argv):
                 for key, _, _ in writes:
@@ -283,23 +271,17 @@ class HookGate:
                 self._budget = budget
         return steps
 
-    def _check_command(self, ctx: Context, command: Command, argv: Argv) -> None:
-        with dry_run(ctx, command, argv, self._checks, self._budget) as outcome:
-            self._check(ctx, outcome)
+    def _needs_check(self, command: Command) -> bool:
+        return bool(self._checks.prefixes) and not command.checks_writes and command.removes is None
 
-    def _report_violation(self, ctx: Context, command: Command, argv: Argv) -> None:
-        """Check a command that puts an undelivered element back. Refusing it would lose the element."""
+    @versioned
+    def _check_result(self, ctx: Context, write: _Write) -> None:
         try:
-            self._check_command(ctx, command, argv)
-        except RejectedError as error:
-            kept = CommandError(f"an undelivered element was put back although {error.message}")
-            self._failures.add(ctx, ctx.db_index, error.hook, error.key, argv, kept)
-        except CommandError:
-            pass  # the check is over its budget, or the command will fail by itself
+            self._check(ctx, Outcome(ctx.keyspace, [ref for ref in write.changed if self._checks.find(*ref)]))
+        except RefusedError as error:
+            self._refuse(ctx, write.argv, error)
 
-    def _check(self, ctx: Context, outcome: Outcome | None) -> None:
-        if outcome is None:
-            return
+    def _check(self, ctx: Context, outcome: Outcome) -> None:
         for database, key in outcome.changed:
             db = outcome.keyspace.databases[database]
             if (value := db.peek(key)) is None:
@@ -347,9 +329,10 @@ class HookGate:
                     for args in arrivals.as_commands(key, old, stream_at(ctx.keyspace.databases[database], key)):
                         yield _Reaction(hook, database, key, args, self._running)
                 except CommandError as error:
-                    self._failures.add(ctx, database, hook, key, write.argv, error)
+                    if (refusal := self._fail(ctx, database, hook, key, write.argv, error)) is not None:
+                        raise refusal from None
 
-    def _react(self, ctx: Context, reactions: Sequence[_Reaction]) -> None:
+    def _react(self, ctx: Context, reactions: Sequence[_Reaction]) -> CommandError | None:
         for first in reactions:
             limit = self._budget.spent + CHAIN_STEPS_MAX
             self._has_loop = False
@@ -361,18 +344,37 @@ class HookGate:
                     self._admit(limit)
                     self._lua.after(ctx, hook, database, key, args, self._budget)
                 except CommandError as error:
-                    self._failures.add(ctx, database, hook, key, args, error)
+                    if (refusal := self._fail(ctx, database, hook, key, args, error)) is not None:
+                        self._queue.clear()
+                        return refusal
                 finally:
                     self._running = ()
+        return None
+
+    def _fail(
+        self, ctx: Context, database: int, hook: Hook, key: bytes, args: Argv, error: CommandError
+    ) -> CommandError | None:
+        """Return the refusal of the client's command if an AFTER hook was refused. Record any other error."""
+        if (
+            isinstance(error, RefusedError)
+            and ctx.keyspace.savepoint is not None
+            and not (ctx.is_undo or ctx.is_decided)
+        ):
+            kind = LimitError if isinstance(error, LimitError) else RefusedError
+            reason = str(error).removeprefix("ERR ").removeprefix(f"{RejectedError.code} ")
+            what = f"{hook} could not finish for key '{printable_arg(key)}', so nothing was written"
+            return kind(f"{what}: {reason}", code=RejectedError.code)
+        self._failures.add(ctx, database, hook, key, args, error)
+        return None
 
     def _admit(self, chain_limit: int) -> None:
         if len(self._running) > DEPTH_MAX:
-            raise CommandError(
+            raise LimitError(
                 f"the hook did not run, because {DEPTH_MAX} hooks in a row have set each other off; check whether one "
                 "writes to keys that match its own pattern"
             )
         if self._has_loop and self._budget.spent > chain_limit:
-            raise CommandError(
+            raise LimitError(
                 "the hook did not run, because hooks that set each other off in a loop have used up their "
                 f"{CHAIN_STEPS_MAX} steps"
             )

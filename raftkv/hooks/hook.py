@@ -11,7 +11,7 @@ from msgspec import Struct
 from raftkv.commands.args import printable_arg
 from raftkv.commands.glob import Matcher, compile_glob, literal_prefix
 from raftkv.commands.registry import Command
-from raftkv.errors import CommandError
+from raftkv.errors import RefusedError
 from raftkv.store.key_filter import shortest_prefixes
 
 Phase: TypeAlias = Literal["BEFORE", "CHECK", "AFTER"]
@@ -74,7 +74,7 @@ class HookIndex:
         return [hook for hook in self._hooks[database] if hook.matches(key)]
 
 
-class RejectedError(CommandError):
+class RejectedError(RefusedError):
     """A hook has refused a write."""
 
     code = "REJECTED"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 from raftkv.hooks.hook import RejectedError
 
 CALL_STEPS_MAX: Final = 1_000_000
@@ -21,7 +21,7 @@ COMMAND_STEPS_MAX: Final = 100_000_000
 VALUE_BYTES_MAX: Final = 1024 * 1024
 """The largest string or JSON text that a checked key can hold."""
 ELEMENTS_MAX: Final = 10_000
-"""The largest collection that a checked key can hold, because every write copies it."""
+"""The largest collection that a checked key can hold, because every write checks all of it."""
 
 
 class Budget:
@@ -33,9 +33,9 @@ class Budget:
         self.spent = 0
 
     def admit(self, steps: int) -> None:
-        """Count work that is about to be done. Raises CommandError if it does not fit."""
+        """Count work that is about to be done. Raises LimitError if it does not fit."""
         if self.spent + steps > COMMAND_STEPS_MAX:
-            raise CommandError(
+            raise LimitError(
                 f"the hooks of this command need more than {COMMAND_STEPS_MAX} steps; write fewer or smaller keys at "
                 "once, or make the hooks cheaper",
                 code=RejectedError.code,

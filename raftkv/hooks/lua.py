@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 from raftkv.access.scripts import RestrictedCaller
 from raftkv.commands.registry import Argv, Caller, Command, Context, lookup
 from raftkv.commands.scripts.runtime import ScriptRuntime
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.hooks.arguments import rewritten, visible_to
 from raftkv.hooks.hook import Hook, RejectedError
 from raftkv.hooks.limits import CALL_STEPS_MAX, Budget
@@ -174,7 +174,7 @@ class LuaCalls:
         steps = runtime.engine.steps_spent
         budget.spent += steps
         if steps > CALL_STEPS_MAX and isinstance(result, CommandError):
-            return CommandError(f"the function was stopped after {CALL_STEPS_MAX} steps, the most for a hook")
+            return LimitError(f"the function was stopped after {CALL_STEPS_MAX} steps, the most for a hook")
         return result
 
     def _program(self, hook: Hook) -> Program:
@@ -195,5 +195,5 @@ def _version_for(ctx: Context) -> int:
 
 
 def _reading_context(ctx: Context, keyspace: Keyspace, database: int, caller: Caller | None) -> Context:
-    """Return a context with its own random generator, so that the command still draws what it drew in its dry run."""
+    """Return a context with its own random generator, so that a hook does not change what the command draws."""
     return Context(keyspace, database, ctx.index, version=_version_for(ctx), caller=caller)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftkv.commands.registry import Argv
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.hooks.limits import Budget
 from raftkv.store.keyspace import Database
 from raftkv.store.stream import Stream, id_text
@@ -49,7 +49,7 @@ class Arrivals:
                 if (known := old.get(entry_id)) == pairs:
                     continue
                 if not self._left:
-                    raise CommandError(
+                    raise LimitError(
                         f"the hook did not run for the entries from {id_text(entry_id).decode()} on, because one "
                         f"command passes at most {ENTRIES_MAX} to hooks; read them with XRANGE"
                     )

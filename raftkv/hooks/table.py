@@ -62,6 +62,7 @@ class HookTable(Extension):
             if not self.hooks:
                 self.detach()
             raise CommandError(f"all hooks and schemas together can have at most {TABLE_BYTES_MAX} bytes")
+        self.keyspace.on_rollback(self._restore, self.hooks, self.failures.pack())
         self.hooks, self._packed, self._packed_checksum = ordered, packed, xxh3_64_intdigest(packed)
         self.failures.keep_only(ordered)
         self._gate.set_hooks(rows)
@@ -72,6 +73,11 @@ class HookTable(Extension):
         self.keyspace.write_gate = self._gate if rows else None
         if not rows:
             self.detach()
+
+    def _restore(self, hooks: dict[HookId, Hook], failures: bytes) -> None:
+        self.keyspace.extensions[self.name] = self
+        self.failures.load(failures)
+        self.set_hooks(hooks)
 
     def drop_database(self, database: int, /) -> None:
         self.set_hooks({hook_id: hook for hook_id, hook in self.hooks.items() if hook_id[0] != database})

@@ -163,6 +163,24 @@ class Collections:
         self.search_indexes = {name: index.emptied() for name, index in self.search_indexes.items()}
         self._relist()
 
+    def saved(self) -> Callable[[], None]:
+        """Return a function that restores the present definitions. The keys that change meanwhile must then be updated."""
+        by_name = [(collection, collection.indexes.copy()) for collection in self.by_name.values()]
+        search = [(name, index, index.definition, index.schema) for name, index in self.search_indexes.items()]
+
+        def restore() -> None:
+            self.by_name, self.search_indexes = {}, {}
+            for collection, indexes in by_name:
+                self.by_name[collection.name] = collection
+                if indexes != collection.indexes:  # an index that was dropped has missed changes
+                    rebuilt = JsonCollection(collection.name, collection.prefix, [index.path for index in indexes])
+                    self.by_name[collection.name], rebuilt.build = rebuilt, Build()
+            for name, index, definition, schema in search:
+                self.search_indexes[name], index.definition, index.schema = index, definition, schema
+            self._relist()
+
+        return restore
+
     def add(self, definition: AnyDefinition) -> bool:
         """Add an index that has yet to be built. Return False if it already exists. Raises CommandError."""
         collection = self._add_path(definition) if isinstance(definition, Definition) else self._add_search(definition)

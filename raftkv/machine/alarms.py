@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftkv.commands.registry import Argv, Command, lookup
-from raftkv.errors import CommandError, InvariantError
+from raftkv.errors import CommandError, InvariantError, LimitError
 
 NOSPACE: Final = "NOSPACE"
 KINDS: Final = (NOSPACE,)
@@ -38,7 +38,7 @@ class Alarm(NamedTuple):
     """The timestamp of the log entry that raised the alarm."""
 
 
-class NoSpaceError(CommandError):
+class NoSpaceError(LimitError):
     """The command was refused because a member's disk is full."""
 
     code = "NOSPACE"

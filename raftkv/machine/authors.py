@@ -19,18 +19,20 @@ NO_AUTHOR: Final = 0
 class Authors:
     """The author of the running command."""
 
-    __slots__ = ("current", "of_blocked", "of_request")
+    __slots__ = ("current", "of_blocked", "of_request", "reported")
 
     def __init__(self) -> None:
         self.current = NO_AUTHOR
         """The ID of the client whose command is running."""
+        self.reported = NO_AUTHOR
+        """The author of the change that listeners are being told of."""
         self.of_request: Callable[[Any], int] | None = None
         """Returns the author of a request. None while no listener needs authors, and apply then does nothing for them."""
         self.of_blocked: Callable[[bytes, int], int] = lambda _origin, _client: NO_AUTHOR
         """Returns the author of a blocking command, given how the log identifies its client."""
 
     def of_change(self, keyspace: Keyspace) -> int:
-        """Return the author of the change that listeners are being told of."""
+        """Return the author of the change that is being made."""
         if keyspace.removes_keys or keyspace.removes_fields or keyspace.changes_all or keyspace.cause == b"evicted":
             return NO_AUTHOR
         return self.current

@@ -699,6 +699,7 @@ class BlockedClients:
         ways = (_blocking(command.argv) for command in self._queues[db_key].values())
         if any(blocking.value_type == kind or blocking.unblock_error is not None for blocking in ways):
             self._ready[db_key] = None
+            self._keyspace.on_rollback(self._ready.pop, db_key)
 
     # ------------------------------------------------------------ snapshots
     def packed(self) -> list[PackedCommand]:

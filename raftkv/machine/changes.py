@@ -185,7 +185,9 @@ class ChangeCollector(Generic[T]):
         stored = database.stored(key)
         kind = b"none" if stored is None else type_name(stored).encode()
         value = database.raw(key) if kind == b"string" else None
-        self._append(Change(number, key, cause, kind, value, database.expiries.get(key)))
+        self._machine.keyspace.after_commit(
+            self._append, Change(number, key, cause, kind, value, database.expiries.get(key))
+        )
 
     def _append(self, item: Change | Marker) -> None:
         if not self._buffer:

@@ -88,7 +88,7 @@ class KeyspaceNotifier:
                 Write(argv, context.db_index, changed, self._exists, default_class, default_name, context.now_ms)
             )
         for event_class, event, (database, key) in self._with_new_keys([*events]) if self.reports_new_keys else events:
-            self.notify(event_class, event, database, key)
+            context.keyspace.after_commit(self.notify, event_class, event, database, key)
 
     def _with_new_keys(self, events: list[Event]) -> Iterator[Event]:
         """Insert ``new`` before the first event of each created key, or before both events of a renamed or moved key."""

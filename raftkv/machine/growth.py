@@ -22,7 +22,7 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
 from raftkv.commands.traits import Growth, never
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.machine.alarms import takes_space
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
@@ -249,7 +249,11 @@ class GrowthLimit:
                 self._charge(context, (context.db, argv[1]), size)
             else:
                 self.grown += size
-                for key_ref in _written_keys(context, argv) if context.keyspace.loads.total_bytes else ():
+                for key_ref in (
+                    _written_keys(context, argv)
+                    if held_bytes_max(context) or context.keyspace.loads.total_bytes
+                    else ()
+                ):
                     self._let_spill(context, key_ref, size)
 
     def run_amplifying(self, context: Context, argv: Argv) -> Reply:
@@ -312,7 +316,7 @@ class GrowthLimit:
         self._let_spill(context, key_ref, size)
 
     def _let_spill(self, context: Context, key_ref: _KeyRef, size: int) -> None:
-        """The tier makes no room during a script, which may copy every cold value."""
+        """Tell the tier of a script's write, because one script may copy every cold value."""
         if context.meter is not None and not context.keyspace.local:
             context.keyspace.loads.added(*key_ref, size)
 
@@ -332,8 +336,8 @@ def _index_limit(context: Context, argv: Argv) -> int:
     return limit if _written_keys(context, argv) and lookup(argv).write else 0
 
 
-def _too_much_indexed(limit: int) -> CommandError:
-    return CommandError(
+def _too_much_indexed(limit: int) -> LimitError:
+    return LimitError(
         f"this script or transaction has added more than {limit} bytes to indexes. Write fewer documents at once",
         code="OOM",
     )

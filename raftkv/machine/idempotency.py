@@ -105,8 +105,8 @@ def idempotent_group(
 class IdempotencyCache:
     """The results of transactions by idempotency key, oldest first. Implements :class:`raftkv.machine.components.Component`."""
 
-    def __init__(self, transact: Callable[[Context, Group, Sequence[Argv]], Reply]) -> None:
-        """``transact`` runs a transaction."""
+    def __init__(self, transact: Callable[[Context, Group, Sequence[Argv], int], Reply]) -> None:
+        """``transact`` runs a transaction, and refuses it if its replies exceed a size."""
         self._transact = transact
         self.by_name: OrderedDict[bytes, bytes] = OrderedDict()
         self.size = 0
@@ -135,7 +135,9 @@ class IdempotencyCache:
             return None
         now_ms = context.keyspace.now_ms
         self.make_space(parse_int(args[4], low=1), now_ms)
-        replies = self._transact(context, Group(TXN, context.db_index, len(commands), args[5]), commands)
+        replies = self._transact(
+            context, Group(TXN, context.db_index, len(commands), args[5]), commands, REPLY_BYTES_MAX
+        )
         if isinstance(replies, CommandError):
             return replies  # refused as a whole: the next attempt may run
         encoded, size = _encoded(replies, proto)

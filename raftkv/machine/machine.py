@@ -131,7 +131,8 @@ class StateMachine:
         self.keyspace = Keyspace()
         self.keyspace.on_all_changed, self.keyspace.on_grown = self._all_changed, self._grown
         self.sessions = Sessions()
-        self.watches = Watches(self.keyspace)
+        self.runner = Runner()
+        self.watches = Watches(self.keyspace, authors=self.runner.authors)
         self.index = 0
         """The index of the last entry applied. The Raft engine's internal entries do not count."""
         self.applied_index: Callable[[], int] = int
@@ -149,7 +150,6 @@ class StateMachine:
         self.verifier = DigestVerifier(self._digest, digest_interval)
         self.expired_keys = 0
         self.alarms = Alarms()
-        self.runner = Runner()
         self._expiry = Expiry(self.runner.report_removed)
         self.blocked = BlockedClients(self.keyspace, self.runner, self.sessions)
         self.on_alarms: Callable[[], None] = _noop
@@ -278,7 +278,7 @@ class StateMachine:
         except ColdReadError:
             raise  # not the entry's fault, so it must not be aborted
         except Exception as error:
-            self.index, runner.authors.current = before, NO_AUTHOR
+            self.index, runner.authors.current, keyspace.savepoint = before, NO_AUTHOR, None
             raise ApplyFailedError(index, self._locate() if stepper is None else stepper.position, error) from error
         finally:
             runner.stepper = runner.after_command = self._group = None
@@ -291,6 +291,16 @@ class StateMachine:
         if self.tier is not None and self.keyspace.loads.total_bytes > self.tier_turn_bytes:
             self.keyspace.loads.reset()
             self.tier.after_entry(self)
+
+    def _limit_writes(self) -> None:
+        """Keep a script from filling the memory with values that could be on disk."""
+        if self.tier is not None and self.keyspace.loads.written_bytes > self.tier_turn_bytes:
+            self.keyspace.loads.written_bytes = 0
+            self.tier.after_entry(self)
+
+    def _publish(self, name: bytes, channel: bytes, message: bytes) -> None:
+        if self.publish is not None:
+            self.keyspace.after_commit(self.publish, name, channel, message)
 
     @property
     def is_applying(self) -> bool:
@@ -352,7 +362,8 @@ class StateMachine:
             if prepared is not None and prepared[0] is entry:
                 known = prepared[1]
         gate = None if runner.refusal is None and not runner.observers else runner
-        context = Context(keyspace, 0, self.index, None, gate, version, self.publish, self.refused)
+        context = Context(keyspace, 0, self.index, None, gate, version, self._publish, self.refused)
+        context.growth, context.make_room = runner.growth, runner.after_command and self._limit_writes
         context.out_of_memory, context.monitor, context.follow_ups = runner.full, self.monitor, runner
         if known is not None:
             context.on_caught_error = self.on_caught_error
@@ -541,10 +552,10 @@ class StateMachine:
         if group.kind == ORDER:
             reply = self._apply_order(context, commands)
         elif group.kind != TXN:
-            reply = self.runner.run(context, commands)[0]
+            reply = self.runner.run_one(context, commands[0], SESSION_REPLY_BYTES_MAX)
         elif not commands or commands[-1][0] != RESULT or context.version not in EXTENSIONS:
-            reply = run_transaction(self, context, group, commands)
-        elif (reply := run_transaction(self, context, group, commands[:-1])) is NIL_ARRAY:
+            reply = run_transaction(self, context, group, commands, SESSION_REPLY_BYTES_MAX)
+        elif (reply := run_transaction(self, context, group, commands[:-1], SESSION_REPLY_BYTES_MAX)) is NIL_ARRAY:
             return encode(reply, 2), encode(reply, 3)  # not stored: the node computes the transaction again
         elif not isinstance(reply, CommandError):
             reply += commands[-1][1:]
@@ -605,7 +616,7 @@ class StateMachine:
         self._alarms_changed()
         self.quarantine.restore(b"", self.keyspace)
         self.sessions = Sessions()
-        self.watches = Watches(self.keyspace)
+        self.watches = Watches(self.keyspace, authors=self.runner.authors)
         self.watches.update_hooks()
         for database in self.keyspace.databases:
             database.awaited = None
@@ -676,7 +687,7 @@ class StateMachine:
 
     def author(self) -> int:
         """Return the client of this node that made the change that listeners are being told of, or NO_AUTHOR."""
-        return self.runner.authors.of_change(self.keyspace)
+        return self.runner.authors.reported
 
     def observe(self, observer: Observer, *, wanted: bool, removals_only: bool = False) -> None:
         """Add or remove an observer: a listener for some keys that is also notified of the commands that change them.
@@ -767,7 +778,7 @@ class StateMachine:
         staging.keyspace, self.keyspace = self.keyspace, keyspace
         self.sessions = Sessions()
         self.sessions.restore(state.sessions)
-        self.watches = Watches(keyspace, self.watches.listeners)
+        self.watches = Watches(keyspace, self.watches.listeners, self.runner.authors)
         self.watches.restore(state.watches)
         keyspace.library.restore(state.scripts, state.functions)
         self.blocked = BlockedClients(keyspace, self.runner, self.sessions, self.blocked.listener)

@@ -14,9 +14,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
+from raftkv.commands import atomicity
 from raftkv.commands.blocking import can_undo
-from raftkv.commands.registry import TABLE, Argv, Context, lookup, unknown_command_message
-from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, UnknownOutcomeError
+from raftkv.commands.registry import TABLE, Argv, Context, Reactions, lookup, unknown_command_message
+from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.authors import NO_AUTHOR, Authors
@@ -28,6 +29,7 @@ from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.encoder import encode_short
 from raftkv.protocol.replies import Reply
+from raftkv.protocol.sizes import SMALL, exceeds
 from raftkv.protocol.string_pool import StringPool
 from raftkv.store.slots import key_slot
 from raftkv.versions import GROWTH_CEILING, LATEST, PUT_BACK_ON_FULL_DISK
@@ -82,6 +84,14 @@ def _check_known(argv: Argv, version: int) -> None:
         raise CommandError(unknown_command_message(argv))
 
 
+def reply_too_large(limit: int) -> LimitError:
+    """Return the error for a request that was rolled back, because every replica would have to keep its reply."""
+    return LimitError(
+        f"the reply would exceed {limit} bytes, the most that can be kept for a retry, so nothing was changed. Request "
+        "less data at once, or use no session or idempotency key and stay on one shard"
+    )
+
+
 def parse_short(raw: bytes, count: int) -> list[Argv] | None:
     """Parse a row that the fast path has declined, unless it is long enough to be worth another attempt."""
     return parse(raw, 0, count, len(raw), len(raw))[0] if count <= GENERAL_PATH_MAX else None
@@ -95,6 +105,9 @@ class Runner:
         """The error for commands that may use space while a NOSPACE alarm is active, otherwise None."""
         self.full = False
         """Whether memory is full. Commands that may use space are then refused, unless their context overrides it."""
+        self._reads = frozenset(
+            name for name, command in TABLE.items() if "readonly" in command.flags and not command.subcommands
+        )
         self.set_refusal(None)
         self.growth = GrowthLimit(self, self._run, lambda: self.set_full(full=True))
         self.observers: Sequence[Observer] = ()
@@ -159,12 +172,22 @@ class Runner:
         share = StringPool().share
         return [share(self.run_one(context, argv)) for argv in commands]
 
-    def run_one(self, context: Context, argv: Argv) -> Reply:
-        """Run an independent command, and whatever is due before the next: evictions, blocked clients and spilling."""
+    def run_one(self, context: Context, argv: Argv, reply_bytes_max: int = 0, /) -> Reply:
+        """Run an independent command, and whatever is due before the next: evictions, blocked clients and spilling.
+
+        If ``reply_bytes_max`` is given, a command with a longer reply is rolled back.
+        """
         if self.stepper is not None and (skipped := self.stepper.admit((argv,))) is not None:
             return skipped
         growth = self.growth
-        if (ceiling := growth.ceiling) is None or (argv[0] in growth.untracked and context.meter is None):
+        if reply_bytes_max:
+            growth.admit(context, (argv,))
+            savepoint = atomicity.begin(context)
+            reply = self._call(context, argv)
+            if atomicity.end(savepoint, is_refused=type(reply) not in SMALL and exceeds((reply,), reply_bytes_max)):
+                reply = reply_too_large(reply_bytes_max)
+            growth.settle(context, (argv,))
+        elif (ceiling := growth.ceiling) is None or (argv[0] in growth.untracked and context.meter is None):
             reply = self._call(context, argv) if self.observers else self._run(context, argv)
         else:
             if growth.grown > ceiling:
@@ -204,26 +227,33 @@ class Runner:
 
     call = _call  # a subclass can override it without affecting run_one
 
-    def follow_up(self, context: Context, argv: Argv, script: Callable[[], object]) -> None:
+    def follow_up(self, context: Context, argv: Argv, script: Reactions) -> CommandError | None:
         """Implement :class:`raftkv.commands.registry.FollowUps`. The script is atomic with the running command."""
         for observer in self.observers:
             observer.end(context, argv)
         author, self.authors.current = self.authors.current, NO_AUTHOR
         if self.growth.ceiling is None:
-            script()
+            refusal = script()
         else:
-            self.growth.measure_script(context, lambda *_: script(), argv)
+            refusal = self.growth.measure_script(context, lambda *_: script(), argv)
         self.authors.current = author
         for observer in self.observers:
             observer.begin()  # so that the command's own end reports nothing twice
+        return refusal
 
-    def run_postponed(self, context: Context, argv: Argv, script: Callable[[], object]) -> None:
+    def discard_events(self) -> None:
+        """Implement :class:`raftkv.commands.registry.FollowUps`."""
+        for observer in self.observers:
+            observer.begin()
+
+    def run_postponed(self, context: Context, argv: Argv, script: Reactions) -> CommandError | None:
         """Like :meth:`follow_up`, but after ``argv``, the last command of a transaction, has ended."""
         for observer in self.observers:
             observer.begin()
-        self.follow_up(context, argv, script)
+        refusal = self.follow_up(context, argv, script)
         for observer in self.observers:
             observer.end(context, argv)
+        return refusal
 
     def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
         """Run the commands that undo one pop, and return whether all had an effect."""
@@ -251,7 +281,7 @@ class Runner:
 
     def _run(self, context: Context, argv: Argv) -> Reply:
         keyspace = context.keyspace
-        may_unshare = keyspace.sharing_databases and not keyspace.local
+        may_unshare = (keyspace.savepoint is not None or keyspace.sharing_databases) and not keyspace.local
         if not context.in_script:  # whether a script's commands pass through here differs between replicas
             keyspace.cause = argv[0]
         try:
@@ -260,7 +290,9 @@ class Runner:
             if self.guard is not None:
                 self.guard.check(context, argv)
             if may_unshare:
-                keyspace.reads_only = "readonly" in lookup(argv).flags
+                keyspace.reads_only = argv[0] in self._reads or (
+                    argv[0] not in self._direct and "readonly" in lookup(argv).flags
+                )
             if (found := self._direct.get(argv[0])) is None:
                 return self._run_any(context, argv)
             function, arity = found

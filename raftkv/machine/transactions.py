@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
+from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.machine.batch import Group, WatchedKey
-from raftkv.machine.runner import Runner
+from raftkv.machine.runner import Runner, reply_too_large
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
+from raftkv.protocol.sizes import exceeds
 from raftkv.protocol.string_pool import StringPool
+from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.versions import ALL_OR_NOTHING_TRANSACTIONS, LOGGED_PUBLISH
 
@@ -22,7 +25,7 @@ if TYPE_CHECKING:
 DISCARDED: Final = "Transaction discarded because of: "
 """The start of the message of EXECABORT. The error that caused it follows."""
 ALL_OR_NOTHING: Final = b"RAFT.ALLORNOTHING"
-"""Follows the writes of a transaction of which none may run if a hook refuses one, such as a plugin call. It has no
+"""Follows the writes of a transaction whose AFTER hooks wait for its last write, such as a plugin call. It has no
 reply, and clients cannot send it.
 """
 
@@ -40,9 +43,12 @@ def as_all_or_nothing(writes: Sequence[Argv], version: int) -> list[Argv]:
     return [*writes, [ALL_OR_NOTHING]] if len(writes) > 1 and version in ALL_OR_NOTHING_TRANSACTIONS else [*writes]
 
 
-def run_transaction(host: Host, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+def run_transaction(
+    host: Host, context: Context, group: Group, commands: Sequence[Argv], reply_bytes_max: int = 0
+) -> Reply:
     """Run ``commands`` atomically, and return their replies. Return a nil array if a key that ``group`` watches has
-    changed, or an error if the transaction is refused; no command has run in either case.
+    changed, or an error if the transaction is refused; nothing has changed in either case. It is also refused if its
+    replies exceed ``reply_bytes_max``, if that is given.
     """
     all_or_nothing = (
         len(commands) > 1 and commands[-1][0] == ALL_OR_NOTHING and context.version in ALL_OR_NOTHING_TRANSACTIONS
@@ -59,54 +65,70 @@ def run_transaction(host: Host, context: Context, group: Group, commands: Sequen
         except CommandError as error:
             return error
     runner.growth.admit(context, commands)
-    if (
-        refusal := admit_transaction(host, context, commands, group.watches, all_or_nothing=all_or_nothing)
-    ) is not None:
+    if (refusal := admit_transaction(host, context, commands, group.watches, all_or_nothing)) is not None:
         return refusal
-    replies = run_admitted(host, context, commands, group.data, all_or_nothing=all_or_nothing)
+    replies = run_admitted(
+        host, context, commands, group.data, all_or_nothing=all_or_nothing, reply_bytes_max=reply_bytes_max
+    )
     runner.growth.settle(context, commands)
     if runner.serve_blocked is not None:
         runner.serve_blocked(context)
     return replies
 
 
+@versioned
 def admit_transaction(
-    host: Host, context: Context, commands: Sequence[Argv], watches: Sequence[WatchedKey], *, all_or_nothing: bool
+    host: Host, _context: Context, commands: Sequence[Argv], watches: Sequence[WatchedKey], _all_or_nothing: bool
 ) -> Reply:
-    """Return None if memory, watches and hooks let a transaction run, and otherwise its reply."""
+    """Return None if memory and watches let a transaction run, and otherwise its reply."""
     aborted = host.runner.transaction_refusal(commands)
     if aborted is not None:
         return aborted
     if watches and not all(map(host.watches.unchanged, watches)):
         return NIL_ARRAY
-    if (gate := host.keyspace.write_gate) is not None:
-        try:
-            gate.check_transaction(context, commands, all_or_nothing=all_or_nothing)
-        except CommandError as error:
-            return CommandError(f"{DISCARDED}{error}", code="EXECABORT")
     return None
 
 
 def run_admitted(
-    host: Host, context: Context, commands: Sequence[Argv], raw: Buffer, *, all_or_nothing: bool
-) -> list[Reply]:
-    """Run the commands of a transaction, whose RESP form is ``raw``, and return their replies."""
+    host: Host,
+    context: Context,
+    commands: Sequence[Argv],
+    raw: Buffer,
+    *,
+    all_or_nothing: bool,
+    reply_bytes_max: int = 0,
+) -> list[Reply] | CommandError:
+    """Run the commands of a transaction, whose RESP form is ``raw``, and return their replies. If one is refused, roll
+    all of them back and return EXECABORT.
+    """
     runner, gate = host.runner, host.keyspace.write_gate
+    savepoint = None if context.is_decided else atomicity.begin(context)
     runner.growth.begin_transaction()
     context.in_transaction = True
     try:
         if gate is None or not (all_or_nothing and commands):
-            return _run_commands(runner, context, raw, commands)
-        with gate.postponing(context) as react:  # or a reaction could overturn a verdict of the check
-            replies = _run_commands(runner, context, raw, commands)
-        runner.run_postponed(context, commands[-1], react)
-        return replies
+            replies, refusal = _run_commands(runner, context, raw, commands)
+        else:
+            with gate.postponing(context) as react:  # the caller's writes come before those of hooks
+                replies, refusal = _run_commands(runner, context, raw, commands)
+            refusal = refusal or runner.run_postponed(context, commands[-1], react)
     finally:
         context.in_transaction = False
         runner.growth.end_transaction()
+    if refusal is None and reply_bytes_max and exceeds(replies, reply_bytes_max):
+        refusal = reply_too_large(reply_bytes_max)
+    return discarded(refusal) if atomicity.end(savepoint, is_refused=refusal is not None) else replies
 
 
-def _run_commands(runner: Runner, context: Context, raw: Buffer, commands: Sequence[Argv]) -> list[Reply]:
+def discarded(error: CommandError | None) -> CommandError:
+    """Return the reply to a transaction that has changed nothing because of ``error``."""
+    return CommandError(f"{DISCARDED}{error}", code="EXECABORT")
+
+
+def _run_commands(
+    runner: Runner, context: Context, raw: Buffer, commands: Sequence[Argv]
+) -> tuple[list[Reply], CommandError | None]:
+    """Return the replies, and the refusal at which the commands have stopped because they can be rolled back."""
     stepper, share = runner.stepper, StringPool().share
     replies = runner.run_scalars(context, raw, commands)
     for argv in commands[len(replies) :]:
@@ -119,10 +141,17 @@ def _run_commands(runner: Runner, context: Context, raw: Buffer, commands: Seque
                 context.publish(argv[0].upper(), argv[1], argv[2])
             replies.append(context.index)  # the client's node replaces it by the number of subscribers
         else:
-            replies.append(share(runner.call(context, argv)))
+            replies.append(reply := share(runner.call(context, argv)))
+            if isinstance(reply, CommandError) and context.keyspace.savepoint is not None and _is_refusal(reply):
+                return replies, reply
             if runner.after_command is not None:
                 runner.after_command()
-    return replies
+    return replies, None
+
+
+def _is_refusal(error: CommandError) -> bool:
+    """Full memory refuses a transaction as a whole, even if only a script in it finds out."""
+    return isinstance(error, RefusedError) or error.code == OutOfMemoryError.code
 
 
 def _select(context: Context, number: bytes) -> Reply:

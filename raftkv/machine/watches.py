@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias
 
+from raftkv.machine.authors import Authors
 from raftkv.machine.batch import WatchedKey
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
@@ -54,9 +55,12 @@ class ChangeListener(Protocol):
 class Watches:
     """The watched keys by (database, key), oldest registration first."""
 
-    def __init__(self, keyspace: Keyspace, listeners: Sequence[ChangeListener] = ()) -> None:
+    def __init__(
+        self, keyspace: Keyspace, listeners: Sequence[ChangeListener] = (), authors: Authors | None = None
+    ) -> None:
         self._keyspace = keyspace
         self.listeners = listeners
+        self._authors = authors or Authors()
         self.by_key: dict[tuple[int, bytes], Watch] = {}
         self.index = 0
         """The index of the entry being applied, set by the state machine."""
@@ -116,9 +120,15 @@ class Watches:
 
     def changed(self, database: int, key: bytes) -> None:
         """Record that the entry being applied has changed ``key``, and notify the listeners."""
-        watch = self.by_key.get((database, key))
-        if watch is not None:
+        watch, keyspace = self.by_key.get((database, key)), self._keyspace
+        if watch is not None and watch.changed_index != self.index:
+            keyspace.on_rollback(setattr, watch, "changed_index", watch.changed_index)
             watch.changed_index = self.index
+        if self.listeners:
+            keyspace.after_commit(self._notify, database, key, self._authors.of_change(keyspace))
+
+    def _notify(self, database: int, key: bytes, author: int) -> None:
+        self._authors.reported = author
         for listener in self.listeners:
             listener.changed(database, key)
 

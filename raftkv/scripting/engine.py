@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from lupa.lua51 import LuaRuntime
 
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import OK as OK_REPLY
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
@@ -90,6 +90,21 @@ _ITEM_BYTES: Final = 16
 
 _RESTART: Final = (ENDED, b"restart")
 _OK_VALUE: Final = (b"OK", OK)
+
+
+class ScriptStoppedError(LimitError):
+    """A script has used up its steps or its memory."""
+
+    def __init__(self, limit: str, digest: str) -> None:
+        super().__init__(f"the script was stopped {limit}; what it wrote before stays script: {digest}")
+        self._limit, self._digest = limit, digest
+
+    @versioned
+    def without_writes(self, _version: int) -> LimitError:
+        """Return the error for a script that has been rolled back, or that could only read."""
+        return LimitError(
+            f"the script was stopped {self._limit}, and has written nothing. Do less in one call. script: {self._digest}"
+        )
 
 
 class Charge(int):
@@ -349,9 +364,7 @@ class Engine:
             raise MemoryError("Lua could not allocate memory")
         steps, _, memory_kib = self._limits
         limit = f"after {steps} steps" if result[1] == b"steps" else f"at {memory_kib // 1024} MiB of memory"
-        return CommandError(
-            f"the script was stopped {limit}; what it wrote before stays script: {program.digest.decode()}"
-        )
+        return ScriptStoppedError(limit, program.digest.decode())
 
     # ------------------------------------------------------------ called by Lua
     # No exception may escape from these methods, since the script could catch it. It is re-raised after Lua returns.

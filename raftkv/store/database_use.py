@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from raftkv.store.database import Database
@@ -10,8 +11,8 @@ from raftkv.store.database import Database
 class DatabaseUse:
     """Remembers the use of all databases but 0. :mod:`raftkv.machine.database_use` replicates it."""
 
-    def __init__(self, databases: list[Database]) -> None:
-        self._databases = databases
+    def __init__(self, databases: list[Database], on_rollback: Callable[..., None]) -> None:
+        self._databases, self._on_rollback = databases, on_rollback
         self.written: set[int] = set()
         """The databases that have held keys since they were last a branch."""
         self.claims: dict[bytes, list[int]] = {}
@@ -22,6 +23,9 @@ class DatabaseUse:
 
     def track(self) -> None:
         """Note the databases that hold keys, and wait for the first write to the others. Later writes cost nothing."""
+        self._on_rollback(
+            self._restore, {*self.written}, [item.on_change for item in self._databases], [*self._databases]
+        )
         for number, database in enumerate(self._databases):
             if database.is_copy:
                 continue
@@ -37,5 +41,14 @@ class DatabaseUse:
         self.claims = {node: claimed for node, claimed in remaining.items() if claimed}
 
     def _first_write(self, number: int, _key: bytes) -> None:
+        database = self._databases[number]
+        self._on_rollback(self._restore, {*self.written}, [database.on_change], [database])
         self.written.add(number)
-        self._databases[number].on_change = None
+        database.on_change = None
+
+    def _restore(
+        self, written: set[int], callbacks: list[Callable[[bytes], None] | None], databases: list[Database]
+    ) -> None:
+        self.written = written
+        for database, callback in zip(databases, callbacks, strict=True):
+            database.on_change = callback

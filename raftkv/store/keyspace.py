@@ -55,7 +55,7 @@ class Keyspace(KeyspaceContext):
         self.databases = [Database(self) for _ in range(database_count)]
         self.cluster_version = V1
         """That of the state machine, for callbacks and reads, which have no log entry to take it from."""
-        self.use = DatabaseUse(self.databases)
+        self.use = DatabaseUse(self.databases, self.on_rollback)
         self.library = Library()
         self.extensions: dict[bytes, Any] = {}
         """The extensions in use, by name (:mod:`raftkv.store.extensions`)."""
@@ -110,6 +110,12 @@ class Keyspace(KeyspaceContext):
         """Update :attr:`use`, after databases have changed their numbers or stopped being branches."""
         if self.cluster_version in DATABASE_CLAIMS:
             self.use.track()
+
+    def save_catalog(self, database: int) -> None:
+        """Call this before the scripts, the functions or the indexes of a database are redefined."""
+        if self.savepoint is not None:
+            self.on_rollback(self.library.restore, *self.library.state())
+            self.databases[database].save_indexes()
 
     def filter_keys(
         self, owner: object, prefixes: Mapping[int, Iterable[bytes]], changed: KeyCallback | None = None
@@ -168,11 +174,8 @@ class Keyspace(KeyspaceContext):
             database.get_or_stub(b"")  # raises for an eventual database's placeholder, before anything changes
         if one is two:
             return
-        self.databases[a], self.databases[b] = two, one
-        self.allocated = None
-        one.watched, two.watched = two.watched, one.watched
-        one.awaited, two.awaited = two.awaited, one.awaited
-        one.key_filter, two.key_filter = two.key_filter, one.key_filter
+        self.on_rollback(self._exchange, a, b)
+        self._exchange(a, b)
         self.track_use()
         changed = [] if one.watched is None and two.watched is None else one.keys_to_report() + two.keys_to_report()
         for database, other in ((one, two), (two, one)):
@@ -182,6 +185,14 @@ class Keyspace(KeyspaceContext):
             if database.watched is not None:
                 for key in changed:
                     database.watched(key)
+
+    def _exchange(self, a: int, b: int) -> None:
+        one, two = self.databases[a], self.databases[b]
+        self.databases[a], self.databases[b] = two, one
+        self.allocated = None
+        one.watched, two.watched = two.watched, one.watched
+        one.awaited, two.awaited = two.awaited, one.awaited
+        one.key_filter, two.key_filter = two.key_filter, one.key_filter
 
     def release(self, units: int) -> bool:
         """Free about ``units`` times 64 keys of a discarded keyspace. Return False once everything has been freed."""

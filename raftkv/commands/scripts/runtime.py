@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from hashlib import sha1
 from typing import Any, Final
 
+from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
 from raftkv.commands.held_values import check_held_values
@@ -18,11 +19,13 @@ from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.commands.write_gate import WriteGate
 from raftkv.documents.budget import metered
-from raftkv.errors import CommandError, OutOfMemoryError
+from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.scripting import SEED, Engine, EngineV6, Program, parse_script_shebang
+from raftkv.scripting.engine import ScriptStoppedError
 from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, FastCosts, OpenedDatabase
+from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
 from raftkv.util.bounded_cache import BoundedCache
@@ -78,6 +81,9 @@ class ScriptRuntime:
         self._read_only = False
         self._error_counts: Counter[str] = Counter()
         """The errors of the commands that the running script has called, by code."""
+        self._refusal: RefusedError | None = None
+        """The first limit that the running script has met, or else the last refusal that it could catch."""
+        self._is_hook = steps_max is not None
         self._slot = ScriptSlot()
         self._time_us = 0
         """The time that TIME returns to the running script, or 0 until the script first calls TIME."""
@@ -114,30 +120,48 @@ class ScriptRuntime:
             if not reads and b"allow-oom" not in flags:
                 raise OutOfMemoryError
             ctx.out_of_memory = False
-        self._ctx, self._read_only, self._time_us = ctx, reads, 0
+        self._ctx, self._read_only, self._time_us, self._refusal = ctx, reads, 0, None
         ctx.in_script = True
         reply: Reply = None
         try:
-            if ctx.keyspace.slot_states is not None:
+            if is_sharded := ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
                     raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
                 self._slot.begin(argv[3 : 3 + count], via_proxy=ctx.via_proxy, may_refuse=not ctx.in_transaction)
                 ctx.via_proxy = False  # the hooks that it sets off behave alike on every port
-            elif not ctx.keyspace.databases[database].eventual:  # those have no slots, but may be on a shard
-                reply = self.engine.run(program, argv[3:], count)
-                return reply
+            savepoint = None if reads else atomicity.begin(ctx)
             try:
                 reply = self.engine.run(program, argv[3:], count)
             except CommandError as error:
                 reply = error.with_traceback(None)
-            if ctx.keyspace.slot_states is not None and (slot := self._slot.refused) is not None:
+            if self._refusal is None and not isinstance(reply, CommandError):
+                if savepoint is not None:
+                    savepoint.commit()
+            else:
+                reply = self._end_after_error(reply, savepoint, reads=reads)
+            if is_sharded and (slot := self._slot.refused) is not None:
                 ctx.refused_slots.add(slot)
                 return CommandError(str(slot), code="WRONGSHARD")
-            return without_redirect(reply) if isinstance(reply, CommandError) else reply
+            if isinstance(reply, CommandError) and (is_sharded or ctx.keyspace.databases[database].eventual):
+                return without_redirect(reply)  # an eventual database has no slots, but may be on a shard
+            return reply
         finally:
             ctx.db_index, ctx.out_of_memory, ctx.in_script = database, full, False
             if self._error_counts:
                 self._report_errors(reply)
+
+    def _end_after_error(self, reply: Reply, savepoint: Savepoint | None, *, reads: bool) -> Reply:
+        """End a script that has failed or has met a refusal. If a refusal counts, the reply is a RefusedError."""
+        refusal = self._refusal
+        if isinstance(reply, CommandError) and refusal is not None and refusal.message in reply.message:
+            refusal = type(refusal)(reply.message, code=reply.code)  # with the place in the script
+        elif reads or not isinstance(refusal, LimitError):
+            refusal = reply if isinstance(reply, ScriptStoppedError) else None
+        if not atomicity.end(savepoint, is_refused=refusal is not None) and not reads:
+            return CommandError(reply.message, code=reply.code) if isinstance(reply, RefusedError) else reply
+        if isinstance(refusal, ScriptStoppedError):
+            return refusal.without_writes(self._ctx.version)
+        return refusal or reply
 
     def _report_errors(self, reply: Reply) -> None:
         """Report the errors of the commands that the script called, except one that is counted as its reply."""
@@ -173,13 +197,19 @@ class ScriptRuntime:
         try:
             reply = self._dispatch(argv)
         except CommandError as error:
-            self._error_counts[error.code] += 1
+            self._note_error(error)
             raise
         finally:
             self._ctx.keyspace.reads_only = False
         if isinstance(reply, CommandError):
-            self._error_counts[reply.code] += 1
+            self._note_error(reply)
         return reply
+
+    def _note_error(self, error: CommandError) -> None:
+        self._error_counts[error.code] += 1
+        if isinstance(error, RefusedError) and not isinstance(self._refusal, LimitError):
+            kind = LimitError if isinstance(error, LimitError) else RefusedError
+            self._refusal = kind(error.message, code=error.code)  # without the frames that its traceback holds
 
     def _dispatch(self, argv: Argv) -> Reply:
         ctx = self._ctx
@@ -219,7 +249,7 @@ class ScriptRuntime:
             if "denyoom" in _find(argv, ctx.version).flags:
                 raise OutOfMemoryError
             ctx.out_of_memory = False  # as in Redis: a script that has begun to write is not stopped halfway
-        if ctx.keyspace.sharing_databases:
+        if ctx.keyspace.savepoint is not None or ctx.keyspace.sharing_databases:
             ctx.keyspace.reads_only = not writes
         if writes and has_search_indexes(ctx.db):
             return self._execute_indexed(function, argv, cost)
@@ -241,6 +271,8 @@ class ScriptRuntime:
     ) -> Reply:
         ctx = self._ctx
         if (limits := ctx.keyspace.job_limits) is not None and limits.command_bytes_max and not ctx.keyspace.local:
+            if ctx.make_room is not None and not self._is_hook:  # the command that set off a hook may hold values
+                ctx.make_room()
             # Outside the log, the loads themselves are refused.
             command = _find(argv, ctx.version)
             if command.keys != (1, 1, 1):
@@ -378,6 +410,8 @@ _REFUSED: Final = frozenset(
 """Node and connection commands, which scripts may not call. They are listed here rather than looked up because offline
 log replay does not register them and must still produce the same errors.
 """
+_ALLOWED_IN_REDIS: Final = frozenset(b"CLUSTER COMMAND INFO LASTSAVE LOLWUT PUBSUB SLOWLOG".split())
+"""Those of them that a script may call in Redis. Their replies would differ between replicas."""
 _NODE_SUBCOMMANDS: Final = {b"MEMORY": (b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS")}
 """Node-level subcommands that scripts may not call. They are listed here because offline log replay does not register
 them and must still produce the same errors.
@@ -411,6 +445,8 @@ def _find(argv: Argv, version: int) -> Command:
     name = argv[0].upper()
     if not _known(name, version):
         raise CommandError("Unknown Redis command called from script")
+    if name in _ALLOWED_IN_REDIS:
+        raise RefusedError("This Redis command is not allowed from script")
     command = None if name in _REFUSED else TABLE.get(name)
     if command is not None and command.subcommands:
         if len(argv) < 2:

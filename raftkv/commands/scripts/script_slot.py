@@ -2,8 +2,8 @@
 
 The guard lets a script declare keys of several slots only in a transaction across slots.
 
-A script may already have written when it touches another slot. So it gets an ordinary error, and never one that makes
-a node or client run the script again. Only a script that finds its first slot locked, and has done nothing yet, is refused.
+A script that touches another slot is rolled back. Its error is never one that makes a node or client run it again, since
+that would not help. Only a script that finds its first slot locked is repeated.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv.commands.slots import (
     single_key_commands,
     slot_keys,
 )
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.encoder import encode
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, LOCKED, OWNED, SLOTS, key_slot
@@ -72,18 +72,18 @@ class ScriptSlot:
                 self.refused = slot if self._may_refuse else None
                 raise _locked_error()
             if not is_served(keyspace, slot):
-                raise CommandError(
+                raise LimitError(
                     "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
                     "the script is sent to its shard"
                 )
             self._slots, self.states[slot] = [slot], OWNED
         if any(self.states[slot] != OWNED for slot in slots):
             remedy = f"declare every key in KEYS, or {HASH_TAG_ADVICE}" if self._via_proxy else HASH_TAG_ADVICE
-            raise CommandError(f"Script attempted to access keys that do not hash to the same slot; {remedy}")
+            raise LimitError(f"Script attempted to access keys that do not hash to the same slot; {remedy}")
 
 
-def _locked_error() -> CommandError:
-    return CommandError(
+def _locked_error() -> LimitError:
+    return LimitError(
         "Script attempted to access a slot that a transaction across shards has locked; declare the key in KEYS, so that "
         "the script waits for it"
     )

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from raftkv.access import scripts
 from raftkv.commands.registry import Argv, Command, Context
-from raftkv.hooks import commands, gate, transactions
+from raftkv.hooks import commands, gate
 from raftkv.hooks.gate import HookGate
 from raftkv.hooks.hook import CHECK, Hook
 from raftkv.hooks.limits import Budget
 from raftkv.hooks.lua import LuaCalls
 from raftkv.hooks.table import check_limits, put_hook
 from raftkv.legacy import amends, replaces
+from raftkv.legacy.version10 import hook_trials, hooks
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import Rule
 from raftkv.schemas.commands import KIND, schema_set
@@ -53,17 +54,17 @@ def _skip(*_args: object) -> None:
     """BEFORE hooks saw only the keys that a command named, and hooks ON XADD saw only that command."""
 
 
-@replaces(HookGate._may_refuse)
-def _may_refuse(hooks: HookGate, _ctx: Context, argv: Argv) -> bool:
-    return any(word.startswith(hooks._refusable) for word in argv[1:])
+@replaces(hooks._may_refuse)
+def _may_refuse(_gate: HookGate, _ctx: Context, argv: Argv, refusable: tuple[bytes, ...]) -> bool:
+    return any(word.startswith(refusable) for word in argv[1:])
 
 
-@amends(transactions._ends_trial)
+@amends(hook_trials._ends_trial)
 def _ends_trial(newer: Rule, ctx: Context, command: Command, argv: Argv) -> bool:
     return bool(newer(ctx, command, argv)) or command.checks_writes
 
 
-@replaces(transactions.Trial.must_repeat)
+@replaces(hook_trials.Trial.must_repeat)
 def _must_repeat(*_args: object) -> bool:
     return False
 

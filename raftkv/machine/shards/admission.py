@@ -16,7 +16,7 @@ from raftkv.commands.slots import data_command, writes_prefix
 from raftkv.errors import CommandError, MissingDatabaseError
 from raftkv.machine.modes import EventualPlaceholder, RemoteDatabase
 from raftkv.machine.shards.transaction_orders import Part
-from raftkv.machine.transactions import DISCARDED
+from raftkv.machine.transactions import discarded
 from raftkv.store.keyspace import DATABASES_MAX, Keyspace
 
 
@@ -24,7 +24,7 @@ def check_databases(keyspace: Keyspace, part: Part, *, has_keys: bool) -> None:
     """Check the databases that a part uses. After a failed SELECT, it would go on in the wrong one."""
     selected = [number for (number,) in _databases_named(keyspace, part, b"SELECT", 1)]
     if any(isinstance(keyspace[number], EventualPlaceholder) for number in selected):
-        raise _discarded(CommandError("an eventual database cannot be used together with a linearizable one"))
+        raise discarded(CommandError("an eventual database cannot be used together with a linearizable one"))
     for number in (part.database, *(watched.database for watched in part.watches)):
         if not 0 <= number < len(keyspace.databases):
             raise MissingDatabaseError(number)
@@ -38,7 +38,7 @@ def check_whole_databases(context: Context, part: Part) -> None:
         try:
             check_swap(context, *numbers)
         except CommandError as error:
-            raise _discarded(error) from None
+            raise discarded(error) from None
     for argv in part.commands:
         if (command := data_command(argv, context.version)) is not None and writes_prefix(command, argv):
             command.function(context, argv if len(argv) > -command.arity else [*argv, b"DRYRUN"])
@@ -48,7 +48,7 @@ def check_scripts(part: Part, alarm: CommandError) -> None:
     """Refuse a script that may write during a disk alarm, which would not stop it once its part is prepared."""
     for argv in map(unwrap_script, part.commands):
         if argv[0].upper() in SCRIPTS and lookup(argv).write:
-            raise _discarded(alarm)
+            raise discarded(alarm)
 
 
 def _databases_named(keyspace: Keyspace, part: Part, name: bytes, count: int) -> Iterator[list[int]]:
@@ -59,7 +59,3 @@ def _databases_named(keyspace: Keyspace, part: Part, name: bytes, count: int) ->
             if max(numbers) >= len(keyspace.databases):
                 raise MissingDatabaseError(max(numbers))
             yield numbers
-
-
-def _discarded(error: CommandError) -> CommandError:
-    return CommandError(f"{DISCARDED}{error}", code="EXECABORT")

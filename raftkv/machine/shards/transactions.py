@@ -1,7 +1,8 @@
 """A shard's part in transactions across slots: two-phase commit, with the decision in one participant's log.
 
-``Prepare`` settles everything that could refuse a part, and locks its keys. ``Commit`` then runs the part as of the time
-of ``Prepare``. Nothing has changed or seen the keys in between, so that equals running it at the moment of the decision.
+``Prepare`` locks the keys of a part, runs it to see whether it is refused, and rolls it back. ``Commit`` then runs it as
+of the time of ``Prepare``, and cannot be refused. Nothing has changed or seen the keys in between, so that equals running
+it at the moment of the decision.
 The decider keeps a decision until every participant has committed. So if it has none, the transaction was never decided,
 and ``Resolve`` ensures that it never will be.
 """
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from itertools import chain
 from typing import Final, Protocol
 
@@ -17,6 +19,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.access.scripts import unwrap_script
+from raftkv.commands import atomicity
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.slots import data_command
 from raftkv.errors import CommandError, InvariantError
@@ -48,6 +51,10 @@ from raftkv.versions import LATEST
 
 REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most that the replies of one part may take, as every replica encodes and keeps them."""
+_PLAIN_WRITES: Final = frozenset(
+    b"MSET SETEX DEL UNLINK INCR DECR INCRBY DECRBY EXPIRE PEXPIRE HSET HDEL HINCRBY LPUSH RPUSH SADD SREM ZADD ZREM".split()
+)
+"""Common commands that have a short reply, and that only a hook can refuse once they are admitted."""
 _SKIPPED: Final[Argv] = [b"(ABORTED)"]
 """An unknown command, which keeps the place of an aborted one."""
 
@@ -197,6 +204,7 @@ class TransactionState:
         put_backs = [] if known is None else known.put_backs
         prepared = Prepared(order, time_ms, context.out_of_memory, slots, keys, claim.writes, put_backs, reserved)
         self._lock(prepared, claim)
+        self._try_part(context, order, time_ms)
         return Outcome("prepared", time_ms=time_ms)
 
     def _decide(self, context: Context, order: orders.Decide) -> Outcome:
@@ -320,7 +328,7 @@ class TransactionState:
         try:
             if is_keyless:
                 admission.check_whole_databases(context, part)
-            refusal = admit_transaction(host, context, part.commands, part.watches, all_or_nothing=part.all_or_nothing)
+            refusal = admit_transaction(host, context, part.commands, part.watches, part.all_or_nothing)
         finally:
             keyspace.now_ms = now_ms
         if isinstance(refusal, CommandError):
@@ -356,22 +364,18 @@ class TransactionState:
 
         ``aborted`` has the errors of the commands that have failed on every replica and are skipped, by position.
         """
-        keyspace, runner, part = context.keyspace, self._host.runner, order.part
-        before = keyspace.now_ms, context.out_of_memory, runner.guard, runner.refusal
-        keyspace.now_ms, context.out_of_memory, runner.guard = time_ms, out_of_memory, None
-        context.db_index = part.database
-        if lifts_refusal := runner.refusal is not None and order.id in self.prepared:
-            runner.set_refusal(None)
-        try:
-            commands = with_causes(part.commands, part.causes)
-            if aborted:
-                commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
-            raw = encode_commands(commands)
-            found = run_admitted(self._host, context, commands, raw, all_or_nothing=part.all_or_nothing)
-        finally:
-            keyspace.now_ms, context.out_of_memory, runner.guard, refusal = before
-            if lifts_refusal:
-                runner.set_refusal(refusal)
+        runner, part = self._host.runner, order.part
+        commands = with_causes(part.commands, part.causes)
+        if aborted:
+            commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
+        found = self._execute(context, order, commands, time_ms, out_of_memory=out_of_memory)
+        if isinstance(found, CommandError) and isinstance(
+            order, orders.Prepare
+        ):  # something has changed since the trial
+            with _limits_lifted(context):
+                found = self._execute(context, order, commands, time_ms, out_of_memory=False)
+        if isinstance(found, CommandError):
+            raise found
         if runner.stepper is not None and isinstance(order, orders.Prepare):
             runner.stepper.enter(len(found))
             found = [aborted.get(at, reply) for at, reply in enumerate(found)]
@@ -384,6 +388,52 @@ class TransactionState:
         if runner.serve_blocked is not None:
             runner.serve_blocked(context)
         return replies
+
+    def _execute(
+        self,
+        context: Context,
+        order: orders.Prepare | orders.Decide,
+        commands: Sequence[Argv],
+        time_ms: int,
+        *,
+        out_of_memory: bool,
+        lifts_alarm: bool = True,
+    ) -> list[Reply] | CommandError:
+        keyspace, runner, part = context.keyspace, self._host.runner, order.part
+        before = keyspace.now_ms, context.out_of_memory, runner.guard, runner.refusal
+        keyspace.now_ms, context.out_of_memory, runner.guard = time_ms, out_of_memory, None
+        context.db_index = part.database
+        if lifts_alarm := lifts_alarm and runner.refusal is not None and order.id in self.prepared:
+            runner.set_refusal(None)
+        try:
+            with _random_values(context, order.id):
+                return run_admitted(
+                    self._host,
+                    context,
+                    commands,
+                    encode_commands(commands),
+                    all_or_nothing=part.all_or_nothing,
+                    reply_bytes_max=REPLY_BYTES_MAX,
+                )
+        finally:
+            keyspace.now_ms, context.out_of_memory, runner.guard, refusal = before
+            if lifts_alarm:
+                runner.set_refusal(refusal)
+
+    def _try_part(self, context: Context, order: orders.Prepare, time_ms: int) -> None:
+        """Run a part that has its locks, and roll it back. If it is refused, abort it and raise the error."""
+        if not _needs_trial(context, order.part) or (savepoint := atomicity.begin(context)) is None:
+            return
+        reporters = context.monitor, context.on_denied, context.on_caught_error
+        context.monitor = context.on_denied = context.on_caught_error = None
+        found = self._execute(
+            context, order, order.part.commands, time_ms, out_of_memory=context.out_of_memory, lifts_alarm=False
+        )
+        context.monitor, context.on_denied, context.on_caught_error = reporters
+        savepoint.roll_back()
+        if isinstance(found, CommandError):
+            self._abort(context, order.id)
+            raise found
 
     def _end(self, context: Context, transaction: TransactionId, replies: list[bytes] | None) -> None:
         self.outcomes.record(transaction, replies, context.now_ms)
@@ -464,6 +514,34 @@ class TransactionState:
         for decision in state.decisions:
             self._keep(decision)
         self._notify()
+
+
+def _needs_trial(context: Context, part: Part) -> bool:
+    """Return whether a part writes, and might be refused."""
+    if context.keyspace.write_gate is None and all(map(_is_plain_write, part.commands)):
+        return False
+    commands = (data_command(unwrap_script(argv), context.version) for argv in part.commands)
+    return any(command is not None and command.write for command in commands)
+
+
+def _is_plain_write(argv: Argv) -> bool:
+    return argv[0].upper() in _PLAIN_WRITES or (len(argv) == 3 and argv[0].upper() == b"SET")
+
+
+@versioned
+def _random_values(context: Context, transaction: TransactionId) -> AbstractContextManager[None]:
+    """Let a part draw the same values in its trial and when it commits."""
+    return context.seeded(xxh3_64_intdigest(encode_msgpack(transaction)))
+
+
+@contextmanager
+def _limits_lifted(context: Context) -> Iterator[None]:
+    keyspace = context.keyspace
+    limits, keyspace.job_limits, context.is_decided = keyspace.job_limits, None, True
+    try:
+        yield
+    finally:
+        keyspace.job_limits, context.is_decided = limits, False
 
 
 @versioned

@@ -6,6 +6,7 @@ uses only those before it:
 * :mod:`.tables` holds the key tables and the indexes derived from them;
 * :mod:`.sharing` lets databases have data in common, and copies it before a write;
 * :mod:`.tiering` moves values to disk and back;
+* :mod:`.undoing` saves keys in the open savepoint, and restores them;
 * :mod:`.reads` looks keys up, and hides those that have expired;
 * :mod:`.writes` changes keys, and reports each change;
 * :mod:`.fast_path` lends the tables to :mod:`raftkv.fast`.

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from raftkv.store.database.loads import ColdLoads
+from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.value_types.base import ValueType
 
 
@@ -26,6 +27,7 @@ class KeyspaceContext:
         "reads_only",
         "removes_fields",
         "removes_keys",
+        "savepoint",
         "sharing_databases",
         "slot_states",
         "snapshot_version",
@@ -56,9 +58,11 @@ class KeyspaceContext:
         self.sharing_databases = 0
         """The number of databases that share data (:mod:`.sharing`)."""
         self.reads_only = False
-        """Whether the running command is known to edit no value, so that it may see shared containers. It is set only
-        while there are sharing databases, and in eventual databases.
+        """Whether the running command is known to edit no value, so that containers need not be cloned or saved. It is
+        set only while there are sharing databases or a savepoint, and in eventual databases.
         """
+        self.savepoint: Savepoint | None = None
+        """The innermost open savepoint."""
         self.snapshot_version = 1
         """The lowest snapshot version that can hold every value type that was ever used. It never goes down."""
         self.slot_states: bytearray | None = None
@@ -69,6 +73,25 @@ class KeyspaceContext:
         """The slots in which prepared transactions hold locks."""
         self.is_locked: Callable[[bytes], bool] = frozenset[bytes]().__contains__
         """Returns whether one of those locks covers a key, which must then neither expire nor be evicted."""
+
+    def on_rollback(self, *step: Any) -> None:
+        """Call a function with some arguments if the open savepoint is rolled back. Whoever changes replicated state other
+        than keys during a command must say how to undo that, or else call :meth:`commit_savepoints`.
+        """
+        if self.savepoint is not None:
+            self.savepoint.log.append(step)
+
+    def after_commit(self, function: Callable[..., object], *args: Any) -> None:
+        """Call a function once the changes so far can no longer be rolled back, which may be now."""
+        if self.savepoint is None:
+            function(*args)
+        else:
+            self.savepoint.effects.append((function, *args))
+
+    def commit_savepoints(self) -> None:
+        """End all savepoints early, because a change that cannot be undone follows."""
+        while self.savepoint is not None:
+            self.savepoint.commit()
 
     def mark_used(self, value_type: ValueType[Any]) -> None:
         """Record that a value of ``value_type`` was created, by raising the keyspace's snapshot version to the one that

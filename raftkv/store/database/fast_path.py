@@ -106,6 +106,7 @@ class Database(WritableDatabase):
         """
         if writes and not self._buckets:
             self._allocate()
+        savepoint = self._keyspace.savepoint
         reports = reports or self.watched is not None or self.on_change is not None or self.collections is not None
         return (
             self._buckets or _NO_SLOTS,
@@ -121,6 +122,7 @@ class Database(WritableDatabase):
             self._expiring_hashes,
             None if self.key_filter is None else self.key_filter.prefixes,
             self._base,
+            savepoint and (self, savepoint, savepoint.images, savepoint.unsaved, savepoint.log),
         )
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:

@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any, Final, Protocol
 
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 from raftkv.fast import ColdValue, HashValue, ListValue
 from raftkv.store.cold import ColdStore
 from raftkv.store.cold_memory import loaded_bytes
@@ -43,9 +43,9 @@ class Holder(Protocol):
     def spill(self, store: ColdStore, keys: Iterable[bytes]) -> int: ...
 
 
-def too_much_cold_data(limit: int) -> CommandError:
+def too_much_cold_data(limit: int) -> LimitError:
     """Return the error for a command that cannot run without loading more than ``limit`` bytes."""
-    return CommandError(
+    return LimitError(
         f"this command needs more than {limit} bytes of values from the disk tier at once, so it was not executed. "
         "Use fewer keys in one command, or give the node more memory",
         code="OOM",
@@ -55,11 +55,22 @@ def too_much_cold_data(limit: int) -> CommandError:
 class ColdLoads:
     """The values that lookups have loaded since the last :meth:`reset`."""
 
-    __slots__ = ("_counts", "_fresh_bytes", "_pinned_bytes", "_sizes", "_store", "allowance", "total_bytes")
+    __slots__ = (
+        "_counts",
+        "_fresh_bytes",
+        "_pinned_bytes",
+        "_sizes",
+        "_store",
+        "allowance",
+        "total_bytes",
+        "written_bytes",
+    )
 
     def __init__(self) -> None:
         self.allowance = ALLOWANCE_BYTES
         self.total_bytes = 0
+        self.written_bytes = 0
+        """What scripts have written since the tier last made room for them."""
         self._fresh_bytes = 0
         """The part of ``total_bytes`` since values last returned to disk."""
         self._pinned_bytes = 0
@@ -107,6 +118,7 @@ class ColdLoads:
 
     def added(self, database: Holder, key: bytes, size: int) -> None:
         """Let a value that a script has written leave with the loaded ones, since it may be a copy of them."""
+        self.written_bytes += size
         if self.total_bytes and size >= ADDED_BYTES_MIN and self._counts.get(key, 0) < LOADS_PER_KEY_MAX:
             self._sizes.setdefault((database, key), size)
 

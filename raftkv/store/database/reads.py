@@ -8,14 +8,14 @@ from typing import Any
 
 from raftkv.errors import WrongTypeError
 from raftkv.fast import ColdValue, HashValue, KeyTable
-from raftkv.store.database.tiering import TieredTables
+from raftkv.store.database.undoing import UndoableTables
 from raftkv.store.expiring_hash import ExpiringHash, LiveFields
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.base import ValueType
 from raftkv.store.value_types.registry import value_type_of
 
 
-class ReadableDatabase(TieredTables):
+class ReadableDatabase(UndoableTables):
     """A database as read-only commands see it."""
 
     __slots__ = ()
@@ -33,15 +33,18 @@ class ReadableDatabase(TieredTables):
         if (at_ms := bucket.deadline(key)) is not None and at_ms <= self._keyspace.now_ms:
             self._keyspace.observe_expiry(at_ms)
             return None
+        keyspace = self._keyspace
         if type(value) is ColdValue:
+            if keyspace.savepoint is not None and value.kind and not keyspace.reads_only:
+                self._save_key(keyspace.savepoint, key)  # the stub, so that the loaded container needs no undo
             return self._load(key, value)
         if type(value) is ExpiringHash and not self._has_live_fields(value):
             return None
         if self.ledger is not None:
-            self.ledger.use(key, self._keyspace.local)
-        if self._base is None or value is None or type(value) is bytes:
+            self.ledger.use(key, keyspace.local)
+        if (self._base is None and keyspace.savepoint is None) or value is None or type(value) is bytes:
             return value
-        return value if self._keyspace.local or self._keyspace.reads_only else self._own_value(key, value)
+        return value if keyspace.local or keyspace.reads_only else self._editable(key, value)
 
     def get_or_stub(self, key: bytes) -> Any:
         """Like :meth:`get`, but return the stub of a cold value instead of reading it."""
@@ -54,14 +57,14 @@ class ReadableDatabase(TieredTables):
 
     def peek(self, key: bytes) -> Any:
         """Like :meth:`get`, but do not count as an access for LRU and LFU eviction."""
-        if self.ledger is None and self._base is None:
+        if self.ledger is None and self._base is None and self._keyspace.savepoint is None:
             return self.get(key)
         return self.raw(key) if self._alive(key) else None
 
     def unshared(self, key: bytes) -> Any:
         """Like :meth:`raw`, but return the object that :meth:`get` would give to a write command."""
         value = self.raw(key)
-        return value if value is None or type(value) is bytes else self._own_value(key, value)
+        return value if value is None or type(value) is bytes else self._editable(key, value)
 
     def typed(self, key: bytes, kind: type[Any]) -> Any:
         """Return the value at ``key``, which must be of type ``kind``, or None if the key is missing.

@@ -88,6 +88,7 @@ class SharingTables(Tables):
 
     def _rebase(self) -> None:
         """Treat all current slots and values as shared."""
+        self._keyspace.commit_savepoints()  # their tables and containers would become shared
         if not self._buckets:
             self._allocate()
         if not self.family:

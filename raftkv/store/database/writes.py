@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from typing import Any, Final
 
-from raftkv.fast import ColdValue, MemoryAccounting
+from raftkv.fast import ColdValue, KeyTable, MemoryAccounting
 from raftkv.indexes.definitions import UNCHANGED
 from raftkv.store.database.reads import ReadableDatabase
 from raftkv.store.expiring_hash import ExpiringHash
 from raftkv.store.lazy_free import PROCESS_QUEUE
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import INDEXED_CLASSES
+
+_FLUSHED: Final = [
+    "_by_deadline",
+    "_by_field_deadline",
+    "_expiring_hashes",
+    "field_expires_count",
+    "labels",
+    "ledger",
+    "size",
+]
+"""What a flush replaces, besides the tables and the indexes."""
 
 
 def _empty_like(ledger: MemoryAccounting) -> MemoryAccounting:
@@ -49,6 +60,8 @@ class WritableDatabase(ReadableDatabase):
 
     def set(self, key: bytes, value: Any) -> None:
         """Store ``value`` and clear any TTL."""
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_key(savepoint, key)
         bucket = self._own_slot(slot := key_slot(key))
         if bucket.put(key, value):
             self.size += 1
@@ -87,6 +100,8 @@ class WritableDatabase(ReadableDatabase):
         """
         if self.get(key) is None:
             self.set(key, bytes(size))
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_parts(savepoint, key, parts)
         length = self._own_slot(key_slot(key)).patch(key, size, parts)
         self.touch(key)
         return length
@@ -98,6 +113,8 @@ class WritableDatabase(ReadableDatabase):
         """
         if not self.size or key not in self._buckets[key_slot(key)]:
             return False
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_position(savepoint, key)
         (value, at_ms), keyspace = self._remove(key), self._keyspace
         existed = (at_ms is None or at_ms > keyspace.now_ms) and (
             type(value) is not ExpiringHash or not value.deadlines or value.has_live_fields(keyspace.now_ms)
@@ -139,6 +156,8 @@ class WritableDatabase(ReadableDatabase):
         if at_ms <= self._keyspace.now_ms:
             self.delete(key)
             return
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_parts(savepoint, key)
         self._set_deadline(key, at_ms)
         self.touch(key)
 
@@ -146,6 +165,8 @@ class WritableDatabase(ReadableDatabase):
         """Remove the TTL of ``key``. Return True if it had one."""
         if self.expire_at(key) is None:
             return False
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_parts(savepoint, key)
         self._set_deadline(key, None)
         self.touch(key)
         return True
@@ -158,6 +179,8 @@ class WritableDatabase(ReadableDatabase):
         if not value.fields:
             self.delete(key)
             return
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_key(savepoint, key)
         self._own_slot(key_slot(key)).put(key, value.simplified())
         if key not in self._expiring_hashes:  # otherwise touch() does it
             self.index_fields(key, self.stored(key))
@@ -224,11 +247,27 @@ class WritableDatabase(ReadableDatabase):
         self._remove_all()
 
     def _remove_all(self) -> None:
+        if self.family:
+            self._keyspace.commit_savepoints()
         ledger = None if self.ledger is None else _empty_like(self.ledger)
         relatives = [member for member in self.family if member is not self]
-        PROCESS_QUEUE.add(self._take_keys(self._leave() if self.family else ()))
+        if (savepoint := self._keyspace.savepoint) is not None:
+            savepoint.before_flush()
+            savepoint.log.append((self._restore_tables, self._buckets.copy(), [*map(self.__getattribute__, _FLUSHED)]))
+        self._keyspace.after_commit(PROCESS_QUEUE.add, self._take_keys(self._leave() if self.family else ()))
         for member in relatives:
             member._stop_sharing_if_alone()
         if self.collections is not None:
             self.collections.clear_entries()
         self.ledger = ledger
+
+    def _restore_tables(self, buckets: list[KeyTable], others: list[Any]) -> None:
+        self._use_buckets(buckets)
+        for name, value in zip(_FLUSHED, others, strict=True):
+            setattr(self, name, value)
+
+    def save_indexes(self) -> None:
+        """Call this before the JSON and search indexes are redefined or emptied."""
+        self._keyspace.on_rollback(setattr, self, "collections", self.collections)
+        if self.collections is not None and self._keyspace.savepoint is not None:
+            self._keyspace.on_rollback(self.collections.saved())

@@ -21,7 +21,7 @@ from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.scripts.script_slot import without_redirect
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef, Write
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.machine.effects import Cause
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
@@ -52,13 +52,13 @@ class _CountingContext(Context):
     """Counts the uses of the random generator, whose draws a shard would not repeat."""
 
     draws = 0
-    seed: Callable[[], int]
+    make_seed: Callable[[], int]
 
     @property
     def rng(self) -> Random:
         self.draws += 1
         if self._rng is None:
-            self._rng = Random(self.seed())  # noqa: S311 -- protects no secret
+            self._rng = Random(self.make_seed())  # noqa: S311 -- protects no secret
         return self._rng
 
 
@@ -99,7 +99,7 @@ class Evaluation:
         ctx = self._ctx
         load_values(ctx, answers)
         inputs = ctx.now_ms, ctx.index, answers, commands
-        ctx.seed = lambda: xxh3_64_intdigest(encode_msgpack(inputs))
+        ctx.make_seed = lambda: xxh3_64_intdigest(encode_msgpack(inputs))
         for number in databases:
             self._scratch[number].on_change = partial(self._note_change, number)
 
@@ -136,6 +136,8 @@ class Evaluation:
         reply = self._reply_to(call.argv)
         if self._failure is not None:
             raise self._failure
+        if isinstance(reply, RefusedError):  # the effects of its calls have been collected already
+            raise UnsupportedError(reply.message, code=reply.code)
         return without_redirect(reply) if isinstance(reply, CommandError) else reply
 
     def call(self, context: Context, argv: Argv) -> Reply:
@@ -199,6 +201,8 @@ class Evaluation:
         self._changed.clear()
         draws = self._ctx.draws
         reply = self._reply_to(call.argv)
+        if isinstance(reply, LimitError) and not self._ctx.in_script:
+            raise UnsupportedError(reply.message, code=reply.code)
         if not call.command.write:
             return reply, None
         if call.split is not None and self._ctx.draws == draws:

@@ -5,35 +5,32 @@ So a check sees the result of APPEND, RENAME or RESTORE without knowing these co
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import Final, NamedTuple
+from copy import copy
+from typing import Final
 
 from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.commands.traits import KeyRef
-from raftkv.commands.write_sets import KeyWrite
 from raftkv.hooks.arguments import key_modes
 from raftkv.hooks.hook import HookIndex
 from raftkv.hooks.limits import Budget
+from raftkv.hooks.outcomes import KEYSPACE_STEPS, Outcome, empty_like
 from raftkv.store.cold import is_cold
 from raftkv.store.key_filter import Claim, KeyCallback, KeyFilter
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.scratch import ScratchKeyspace
 from raftkv.store.sizes import freeing_work
 from raftkv.store.value_types.registry import known_type_of, value_type_of
 
-KEYSPACE_STEPS: Final = 8000
 _KEY_STEPS: Final = 300
 _COPY_STEPS: Final = 1600
 """The steps to copy and then change a value, for each unit of :func:`freeing_work` (32 elements)."""
 
 
-class Outcome(NamedTuple):
-    """The state that some writes would produce."""
-
-    keyspace: Keyspace
-    changed: Iterable[KeyRef]
-    """The keys with checks that have changed, in a deterministic order. Some may have been deleted."""
+def fork(ctx: Context, keyspace: Keyspace) -> Context:
+    """Return a context in which a command does to ``keyspace`` what it would do in ``ctx``, with the same random draws."""
+    rng = None if ctx._rng is None else copy(ctx._rng)
+    return Context(keyspace, ctx.db_index, ctx.index, rng, version=ctx.version, in_script=ctx.in_script)
 
 
 def footprint(ctx: Context, command: Command, argv: Argv) -> list[tuple[KeyRef, str]]:
@@ -58,8 +55,8 @@ class Copies:
         budget.admit(KEYSPACE_STEPS)
         self._source, self._budget = ctx.keyspace, budget
         self._added: set[KeyRef] = set()
-        self._scratch = _empty_like(ctx.keyspace)
-        self.ctx = ctx.fork(self._scratch)
+        self._scratch = empty_like(ctx.keyspace)
+        self.ctx = fork(ctx, self._scratch)
         changed: dict[KeyRef, None] = {}
         self.outcome = Outcome(self.ctx.keyspace, changed)
         """That of the last command."""
@@ -111,23 +108,3 @@ def dry_run(ctx: Context, command: Command, argv: Argv, checks: HookIndex, budge
         copies.add(keys)
         copies.run(argv)
         yield copies.outcome
-
-
-def outcome_of(ctx: Context, database: int, writes: Sequence[KeyWrite], checks: HookIndex) -> Outcome:
-    """Return the outcome of a write set. Its values are not copied, because checks only read."""
-    scratch = _empty_like(ctx.keyspace)
-    db, changed = scratch.databases[database], []
-    for key, value, expire_at_ms in writes:
-        if value is not None and checks.find(database, key):
-            db.set(key, value)
-            if expire_at_ms is not None:
-                db.set_expiry(key, expire_at_ms)
-            changed.append((database, key))
-    return Outcome(scratch, changed)
-
-
-def _empty_like(keyspace: Keyspace) -> ScratchKeyspace:
-    scratch = ScratchKeyspace(len(keyspace.databases), keyspace.now_ms)
-    scratch.snapshot_version, scratch.slot_states = keyspace.snapshot_version, keyspace.slot_states
-    scratch.loads.allowance = keyspace.loads.allowance
-    return scratch

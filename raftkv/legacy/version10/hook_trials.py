@@ -18,8 +18,8 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
-from raftkv.hooks.dry_run import Copies, footprint
 from raftkv.hooks.hook import HookIndex
+from raftkv.legacy.version10.dry_run import Copies, footprint, fork
 from raftkv.rules import versioned
 
 
@@ -52,7 +52,7 @@ def _ends_trial(_ctx: Context, command: Command, argv: Argv) -> bool:
 
 def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
     """Yield the writes up to the first that ends the trial."""
-    view = ctx.fork(ctx.keyspace)
+    view = fork(ctx, ctx.keyspace)
     for argv in commands:
         ctx.keyspace.loads.between_commands()  # finding the keys that a time series links to loads it
         with suppress(CommandError):  # the command will fail by itself

@@ -1,0 +1,111 @@
+"""Saves the keys of a database in the open savepoint (:mod:`.savepoint`), and restores them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from raftkv.fast import ColdValue
+from raftkv.store.cold import matches
+from raftkv.store.database.savepoint import Savepoint, StringEdits
+from raftkv.store.database.tiering import TieredTables
+from raftkv.store.slots import key_slot
+from raftkv.store.value_types.registry import INDEXED_CLASSES
+
+LONG_STRING_BYTES: Final = 16 * 1024
+"""A longer string gets no before-image while it is edited, because that reference would force a copy."""
+_EDIT_BYTES: Final = 128
+
+
+class UndoableTables(TieredTables):
+    """Tables whose changes can be rolled back."""
+
+    __slots__ = ()
+
+    # ---------------------------------------------------------------- saving
+    def _save_key(self, savepoint: Savepoint, key: bytes) -> None:
+        """Call this before a key changes."""
+        if (ref := (self, key)) in savepoint.images:
+            return
+        bucket = self._buckets[key_slot(key)] if self._buckets else None
+        if bucket is None or (value := bucket.get(key)) is None:
+            savepoint.images[ref] = None, None
+            return
+        if self._keyspace.loads.total_bytes and self.ledger is not None and (stub := self.ledger.stub_of(key)):
+            # One request may change more cold values than fit into memory.
+            value = stub if type(value) is bytes or (not savepoint.must_save(value) and matches(stub, value)) else value
+        savepoint.images[ref] = value, bucket.deadline(key)
+        if type(value) is not bytes and type(value) is not ColdValue:
+            savepoint.unsaved[id(value)] = value
+
+    def _save_position(self, savepoint: Savepoint, key: bytes) -> None:
+        """Call this before a key that exists is removed."""
+        self._save_key(savepoint, key)
+        if savepoint.images[self, key][0] is not None and (self, key) not in savepoint.positions:
+            table = self._own_slot(key_slot(key))
+            table.hold_positions()
+            savepoint.held.append(table)
+            savepoint.positions[self, key] = table.position(key)
+
+    def _save_parts(self, savepoint: Savepoint, key: bytes, parts: Iterable[tuple[int, bytes]] = ()) -> None:
+        """Call this before the deadline of a key changes, or ``parts`` are written into its string."""
+        value, ref = self.stored(key), (self, key)
+        if type(value) is bytes and len(value) > LONG_STRING_BYTES and ref not in savepoint.images:
+            if (edits := savepoint.edits.get(ref)) is None:
+                edits = savepoint.edits[ref] = StringEdits(len(value), self.expiries.get(key))
+            if edits.size < len(value):  # beyond that, a copy is smaller
+                for at, part in parts:
+                    edits.append((at, value[at : at + len(part)]))
+                    edits.size += _EDIT_BYTES + len(part)
+                return
+        self._save_key(savepoint, key)
+
+    def _editable(self, key: bytes, value: Any) -> Any:
+        """Return the container ``value``, which is stored at ``key``, as a command may edit it."""
+        if (savepoint := self._keyspace.savepoint) is None:
+            return self._own_value(key, value)
+        self._save_key(savepoint, key)
+        value = self._own_value(key, value)
+        savepoint.save_value(value)
+        return value
+
+    # ---------------------------------------------------------------- restoring
+    def restore_key(self, key: bytes, value: Any, deadline: int | None, position: int | None) -> None:
+        """Return a key to its before-image. ``position`` is given if it has been removed since."""
+        if (value is None or position is not None) and self.stored(key) is not None:
+            self._remove(key)
+        if value is None:
+            return
+        table = self._own_slot(key_slot(key))
+        if position is None:
+            table.put(key, value)
+        else:
+            table.put_at(position, key, value, None)
+            self.size += 1
+        self._set_deadline(key, deadline)
+
+    def restore_string(self, key: bytes, edits: StringEdits) -> None:
+        """Undo the edits of a long string."""
+        table, length = self._own_slot(key_slot(key)), len(self.raw(key))
+        table.patch(key, length, [(at, part) for at, part in reversed(edits) if part])
+        if length > edits.length:
+            table.put(key, table.get(key)[: edits.length])
+        self._set_deadline(key, edits.deadline)
+
+    def reindex_key(self, key: bytes) -> None:
+        """Update all that is derived from a restored key, without reporting a change."""
+        if not self._buckets:
+            return
+        value = self.stored(key)
+        self._dirty[key_slot(key)] = 1
+        if self.ledger is not None:
+            self.ledger.forget(key)
+            if value is not None and type(value) is not ColdValue:
+                self.ledger.stored(key, value)
+        self.index_fields(key, value)
+        if self.collections is not None:
+            self.collections.update_keys((key,), self.raw)
+        if self.labels is not None:
+            value = self.raw(key)
+        if type(value) in INDEXED_CLASSES:
+            INDEXED_CLASSES[type(value)].index(self, key, value)
