@@ -19,7 +19,7 @@ from raftkv.commands.events import no_events
 from raftkv.commands.registry import TABLE, Argv, Command, Context, command
 from raftkv.commands.routing import Route, Routing
 from raftkv.commands.traits import Growth
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.fast.plain import Permit
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.protocol.parser import parse_commands
@@ -83,7 +83,7 @@ def unwrap_script(argv: Argv) -> Argv:
 
 def no_rights_error() -> CommandError:
     """Return the error for a command that should have been wrapped in RAFT.AS."""
-    return CommandError(
+    return LimitError(
         "the command did not run, because it does not carry its user's permissions. That can happen while the user or "
         "the cluster version changes; send it again",
         code="NOPERM",

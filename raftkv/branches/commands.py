@@ -24,7 +24,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, UNSHARDED
 from raftkv.commands.scan_args import page_access, parse_page_options
 from raftkv.commands.traits import Growth, KeyPrefix, NewOptions, always
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.versions import V9, V10
@@ -36,9 +36,9 @@ _branch_command = partial(command, group="branches", since="raftkv 0.1.0", versi
 def _find_table(ctx: Context) -> Branches | None:
     """Return the table, or None if there is no branch. Raises CommandError where branches are not supported."""
     if ctx.keyspace.slot_states is not None:
-        raise CommandError("a sharded cluster has no branches, because a merge could not be atomic across shards")
+        raise LimitError("a sharded cluster has no branches, because a merge could not be atomic across shards")
     if ctx.db.eventual:
-        raise CommandError(
+        raise LimitError(
             f"database {ctx.db_index} is eventual and has no branches, because its changes have no total order. "
             "Use a linearizable database"
         )

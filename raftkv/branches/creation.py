@@ -6,7 +6,7 @@ from typing import Final
 
 from raftkv.branches.table import Branches, BranchHeader
 from raftkv.commands.registry import Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.definitions import definitions_of
 from raftkv.rules import versioned
 from raftkv.store.extensions import extensions_of
@@ -50,7 +50,7 @@ def _highest_unused(ctx: Context) -> int:
     for number in reversed(range(1, len(ctx.keyspace.databases))):
         if number not in ctx.keyspace.use and _use_of(ctx, number) is None:
             return number
-    raise CommandError(
+    raise LimitError(
         "no database is free for another branch: each is in use, has a name or has held keys. Remove a branch with "
         "BRANCH.DROP, or give the number of an empty database that no application uses with DB"
     )

@@ -17,7 +17,7 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Context
 from raftkv.commands.write_sets import KeyWrite, write_all, write_steps
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import total_bytes
@@ -59,7 +59,7 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
     header, base = branch
     plan = Plan() if base.count > WORK_MAX and not partial else _plan(ctx, branch, strategy, partial=partial)
     if len(plan.keys) < base.count and not partial:
-        raise CommandError(
+        raise LimitError(
             f"{header} has too many changes for one atomic merge: it wrote {base.count} keys, and the limit is "
             f"{WORK_MAX} small keys or {_bytes_max(ctx) >> 20} MiB. Repeat BRANCH.MERGE with PARTIAL until nothing remains"
         )

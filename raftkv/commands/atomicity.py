@@ -7,7 +7,12 @@ After an error that Redis gives too, such as WRONGTYPE or an error in Lua, the e
 
 from __future__ import annotations
 
-from raftkv.commands.registry import Context
+from collections.abc import Callable
+from functools import wraps
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import CommandError, RefusedError
+from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.database.savepoint import Savepoint
 
@@ -42,3 +47,20 @@ def end(savepoint: Savepoint | None, *, is_refused: bool) -> bool:
     else:
         savepoint.commit()
     return is_refused
+
+
+def all_or_nothing(handler: Callable[[Context, Argv], Reply]) -> Callable[[Context, Argv], Reply]:
+    """Run a handler in a savepoint, because it may meet a limit after its first change."""
+
+    @wraps(handler)
+    def run(ctx: Context, argv: Argv) -> Reply:
+        savepoint = begin(ctx)
+        try:
+            reply = handler(ctx, argv)
+        except CommandError as error:
+            end(savepoint, is_refused=isinstance(error, RefusedError))
+            raise
+        end(savepoint, is_refused=False)
+        return reply
+
+    return run

@@ -20,7 +20,7 @@ from raftkv.commands.key_finders import counted_keys_after_timeout
 from raftkv.commands.lists import is_left, move, pop_first
 from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.zsets.members import pop_first_scored, pop_from, zset_at
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.rules import versioned
 from raftkv.store.keyspace import type_name
@@ -329,5 +329,5 @@ def put_back(ctx: Context, argv: Argv) -> Reply:
     if undo[-1][0].upper() not in _ADDITIONS:
         raise syntax_error()
     if ctx.follow_ups is None:
-        raise CommandError("RAFT.PUTBACK needs keys of one shard in a linearizable database")
+        raise LimitError("RAFT.PUTBACK needs keys of one shard in a linearizable database")
     return int(ctx.follow_ups.put_back(ctx, ctx.db_index, undo))

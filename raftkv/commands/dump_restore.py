@@ -9,7 +9,7 @@ from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_er
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command, lookup
 from raftkv.commands.traits import ExecutedCommand, Growth
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
@@ -74,7 +74,7 @@ def _build(ctx: Context, replay: Replay) -> Any:
         for argv in replay.commands(key, ctx.version):
             lookup(argv).function(Context(scratch, 0, ctx.index, version=ctx.version), argv)
     except CommandError as error:
-        raise CommandError("Bad data format") from error
+        raise (LimitError if isinstance(error, LimitError) else CommandError)("Bad data format") from error
     found = scratch.databases[0].raw(key)
     if found is None:
         raise CommandError("Bad data format")
@@ -93,7 +93,7 @@ def _decode(ctx: Context, payload: bytes) -> Any:
     try:
         value = _read_payload(ctx, payload)
     except UnsupportedError as error:
-        raise CommandError(f"Bad data format: RESTORE does not support a {error.kind}") from error
+        raise RefusedError(f"Bad data format: RESTORE does not support a {error.kind}") from error
     except PayloadError as error:
         raise CommandError("Bad data format") from error
     return _build(ctx, value) if isinstance(value, Replay) else value

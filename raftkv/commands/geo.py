@@ -14,7 +14,7 @@ from raftkv.commands.events import emits, emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys, NewOptions
 from raftkv.commands.zsets.members import zadd, zset_at
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.fast import ZSet, decode_score, within_bounds
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES, STEPS
 from raftkv.geo import geohash
@@ -75,7 +75,7 @@ def _parse_polygon(_ctx: Context, args: Iterator[bytes]) -> Polygon:
         raise syntax_error()
     count = parse_int(raw, "invalid number of vertices")
     if count > VERTICES_MAX:
-        raise CommandError(f"BYPOLYGON takes at most {VERTICES_MAX} vertices: simplify the polygon")
+        raise LimitError(f"BYPOLYGON takes at most {VERTICES_MAX} vertices: simplify the polygon")
     words = list(islice(args, 2 * max(count, 0)))
     if count < 3 or len(words) < 2 * count:
         raise CommandError("GEOSEARCH BYPOLYGON must have at least 3 vertices")

@@ -26,7 +26,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final, TypeAlias
 
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 
 Matcher: TypeAlias = Callable[[bytes], bool]
 
@@ -45,7 +45,7 @@ def compile_glob(pattern: bytes, *, ignore_case: bool = False) -> Matcher:
     Raises CommandError if the pattern is longer than PATTERN_BYTES_MAX.
     """
     if len(pattern) > PATTERN_BYTES_MAX:
-        raise CommandError(f"pattern is longer than {PATTERN_BYTES_MAX} bytes")
+        raise LimitError(f"pattern is longer than {PATTERN_BYTES_MAX} bytes")
     pieces = _parse(pattern)
     flags = re.IGNORECASE if ignore_case else 0
     if len(pieces) == 1:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.collection import Collection
 from raftkv.indexes.definitions import JsonCollection
 from raftkv.rules import versioned
@@ -18,12 +18,12 @@ def require_complete(ctx: Context, collection: Collection) -> None:
     """
     if ctx.can_await_index:
         if collection.is_paused:
-            raise CommandError(pause_reason(collection), code="OOM")
+            raise LimitError(pause_reason(collection), code="OOM")
         if collection.build is not None:
             ctx.awaited_index = collection
             raise CommandError("the index is still being built")
     elif is_pending(ctx.keyspace, ctx.db_index, collection) and not finish_pending(ctx.keyspace):
-        raise CommandError(pause_reason(collection), code="OOM")
+        raise LimitError(pause_reason(collection), code="OOM")
     advance_build(ctx.db, collection)
 
 

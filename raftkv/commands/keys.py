@@ -15,7 +15,7 @@ from raftkv.commands.held_values import charge_move
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Merge, all_shards, multi_shard
 from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_option
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.definitions import definitions_of
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
@@ -342,7 +342,7 @@ def check_swap(ctx: Context, first: int, second: int) -> None:
     if ctx.keyspace.slot_states is not None:
         one, other = (set(definitions_of(ctx.keyspace[number].collections)) for number in (first, second))
         if one != other:  # they would swap with the keys, on this shard alone
-            raise CommandError(
+            raise LimitError(
                 "a sharded cluster can swap only databases that have the same JSON indexes and search indexes"
             )
     for number in (first, second):

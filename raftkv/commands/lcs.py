@@ -19,7 +19,7 @@ from raftkv.commands import costs
 from raftkv.commands.args import NOT_AN_INTEGER, STRING_BYTES_MAX, parse_int, syntax_error
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import Reply
 
 _CELL_BYTES: Final = 4
@@ -207,7 +207,7 @@ def lcs(ctx: Context, argv: Argv) -> Reply:
         return _length_before(_rows(short, long)[-1], len(long))
     if len(a) + len(b) > _STEPS_MAX:
         msg = "String too long for LCS"
-        raise CommandError(msg)
+        raise LimitError(msg)
     matches = _matches(a, b)
     if not options.index:
         return bytes(a[i] for i, _ in reversed(matches))

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv.commands.args import INT64_MAX, STRING_BYTES_MAX, parse_int, syntax_error
 from raftkv.commands.registry import Argv
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 
 REPEATS_MAX: Final = 1 << 17
 """The most draws with replacement in one command; a larger count fails with "value is out of range". Redis has no
@@ -57,7 +57,7 @@ def positions(rng: Random, size: int, count: int) -> Sequence[int]:
     if count >= 0:
         return _distinct(rng, size, count)
     if -count > REPEATS_MAX:
-        raise CommandError("value is out of range")
+        raise LimitError("value is out of range")
     return [draw(rng, size) for _ in range(-count)]
 
 
@@ -80,4 +80,4 @@ def check_repeated(count: int, parts: Iterable[bytes]) -> None:
     Raise CommandError if the drawn byte strings, ``parts``, total more than REPEATED_BYTES_MAX bytes.
     """
     if count < 0 and sum(map(len, parts)) > REPEATED_BYTES_MAX:
-        raise CommandError("value is out of range")
+        raise LimitError("value is out of range")

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.commands.routing import ANY_SHARD, Route
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, OWNED, key_slot
@@ -78,7 +78,7 @@ def writes_prefix(command: Command | None, argv: Argv) -> bool:
 def check_prefix(command: Command | None, argv: Argv, _version: int) -> None:
     """Refuse a write to a key prefix that would run on this shard alone."""
     if writes_prefix(command, argv):
-        raise CommandError(
+        raise LimitError(
             f"{argv[0].upper().decode()} with a prefix needs every shard, so send it to the proxy port, outside "
             "transactions and scripts"
         )
@@ -87,11 +87,9 @@ def check_prefix(command: Command | None, argv: Argv, _version: int) -> None:
 def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:
     """Refuse, with the error ``code``, a command that would miss or be undone by keys on their way between shards."""
     if keyspace.locked_slots and command is not None and writes_all_shards(command):
-        raise CommandError(f"{command.name} cannot run in a script while transactions across shards hold locks")
+        raise LimitError(f"{command.name} cannot run in a script while transactions across shards hold locks")
     if keyspace.rebalancing and command is not None and writes_all_shards(command):
-        raise CommandError(
-            f"{command.name} cannot run while slots are moving; wait for the rebalance to end", code=code
-        )
+        raise LimitError(f"{command.name} cannot run while slots are moving; wait for the rebalance to end", code=code)
 
 
 def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: int | None) -> None:
@@ -101,7 +99,7 @@ def check_sees_all_keys(keyspace: Keyspace, command: Command, argv: Argv, slot: 
         return  # the last two fail by themselves
     if FOREIGN not in keyspace.slot_states or _is_confined(_matched_prefix(command, argv), slot):
         return
-    raise CommandError(
+    raise LimitError(
         f"{command.full_name} in a script would miss the keys of other shards; send it outside transactions and "
         "scripts. KEYS and SCAN may use a pattern that begins with the hash tag of a declared key, as in {user:1}:*"
     )
@@ -114,7 +112,7 @@ def check_sees_all_documents(keyspace: Keyspace, name: bytes) -> None:
     """
     states = keyspace.slot_states
     if states is not None and (FOREIGN in states or not keyspace.local):
-        raise CommandError(
+        raise LimitError(
             f"{name.upper().decode()} needs every shard, so send it to the proxy port, outside transactions and scripts"
         )
 

@@ -20,7 +20,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.slots import check_pattern
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
 from raftkv.commands.write_sets import KeyWrite, check_writes
-from raftkv.errors import CommandError, WrongTypeError
+from raftkv.errors import CommandError, LimitError, WrongTypeError
 from raftkv.fast import ListValue
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
@@ -213,13 +213,13 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
 @versioned
 def _check_lookups(_ctx: Context, elements: int, patterns: int) -> None:
     if patterns > 1 and elements * patterns > LOOKUPS_MAX:
-        raise CommandError(f"SORT would return more than {LOOKUPS_MAX} values and was not run; use LIMIT or fewer GETs")
+        raise LimitError(f"SORT would return more than {LOOKUPS_MAX} values and was not run; use LIMIT or fewer GETs")
 
 
 @versioned
 def _check_stored_bytes(_ctx: Context, found: Sequence[bytes | None]) -> None:
     if sum(map(len, filter(None, found))) > STRING_BYTES_MAX:
-        raise CommandError(f"SORT with GET would store more than {STRING_BYTES_MAX} bytes and was not run; use LIMIT")
+        raise LimitError(f"SORT with GET would store more than {STRING_BYTES_MAX} bytes and was not run; use LIMIT")
 
 
 def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:

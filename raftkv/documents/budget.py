@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 
 STEPS_MAX: Final = 2_000_000
 """The budget of one command. A step is one visited value, or about a microsecond."""
@@ -42,7 +42,7 @@ class WorkBudget:
         """Deduct ``steps`` from the budget. Raises CommandError if the budget is exceeded."""
         self.left -= steps
         if self.left < 0:
-            raise CommandError(
+            raise LimitError(
                 f"this takes more than {STEPS_MAX} steps, the most for one JSON command; nothing was changed. "
                 "Use a narrower path or, in JSON.FIND, an index or a LIMIT"
             )

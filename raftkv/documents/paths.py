@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.documents.budget import WorkBudget
 from raftkv.documents.evaluator import Expression, Location, Operation, PathEvaluator, Query, Segment, Segments
 from raftkv.documents.patterns import COMPILE_STEPS
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.versions import STRICT_JSON_PATHS, V3
 
 PATH_BYTES_MAX: Final = 4096
@@ -45,7 +45,7 @@ class Path(NamedTuple):
 
 def _decoded(raw: bytes) -> str:
     if len(raw) > PATH_BYTES_MAX:
-        raise CommandError(f"a path or query of {len(raw)} bytes; {PATH_BYTES_MAX} are the most")
+        raise LimitError(f"a path or query of {len(raw)} bytes; {PATH_BYTES_MAX} are the most")
     try:
         return raw.decode()
     except UnicodeDecodeError:

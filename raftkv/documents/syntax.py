@@ -21,7 +21,7 @@ from jsonpath.unescape import unescape_string
 
 from raftkv.documents import patterns, text
 from raftkv.documents.evaluator import COMPARISONS, Expression, Literals, Operation, Query, Segment, Segments, Selector
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 
 FILTERS_MAX: Final = 8
 OPERATORS_MAX: Final = 100
@@ -45,6 +45,10 @@ NEWER_LETTERS: Final = (
     "\U00031350-\U000323af"
 )
 """Ranges that hold the letters and digits of Unicode 15 and 16, and none of Unicode 14, which Python 3.11 uses."""
+
+
+class _TooComplexError(Exception):
+    """The path exceeds a limit that RedisJSON does not have."""
 
 
 class _UnsupportedSyntaxError(Exception):
@@ -114,6 +118,8 @@ def parse(path: str, given: str, *, strict: bool = False) -> Segments:
             _check_strictly([item for item in tokens if item.kind != token.TOKEN_WHITESPACE])
             bracketed = _with_zero_fractions(bracketed, tokens)
         return _segments(_LIBRARY.compile(bracketed))
+    except _TooComplexError as error:
+        raise LimitError(f"invalid JSONPath '{given[:128]}': {error}") from None
     except _UnsupportedSyntaxError as error:
         reason = str(error)
     except JSONPathSyntaxError as error:
@@ -131,9 +137,7 @@ def _check(tokens: list[token.Token]) -> None:
             )
     counts = Counter(token.kind for token in tokens)
     if counts[token.TOKEN_FILTER] > FILTERS_MAX or sum(counts[kind] for kind in _OPERATORS) > OPERATORS_MAX:
-        raise _UnsupportedSyntaxError(
-            f"{FILTERS_MAX} filters and {OPERATORS_MAX} operators and parentheses are the most"
-        )
+        raise _TooComplexError(f"{FILTERS_MAX} filters and {OPERATORS_MAX} operators and parentheses are the most")
 
 
 def _check_dots_and_blanks(path: str) -> None:

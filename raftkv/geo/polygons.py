@@ -8,7 +8,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 from raftkv.fast.plain_numbers import STEPS
 from raftkv.geo.geohash import EXACT, FAST, Sphere, cell_at, scores_of_cell
 
@@ -72,7 +72,7 @@ class Polygon:
         edges = self._bands[self._band(y)]
         self.edge_tests += len(edges)
         if self.edge_tests > EDGE_TESTS_MAX:
-            raise CommandError(
+            raise LimitError(
                 f"BYPOLYGON needs more than {EDGE_TESTS_MAX} tests of a member against an edge, so nothing was done: "
                 "simplify or split the polygon"
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands.registry import Context
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 
 KEYS_MAX: Final = 10_000
 MIB_MAX: Final = 16
@@ -26,7 +26,7 @@ class WorkLimit:
         self._keys += 1
         self._bytes += size
         if self._keys > KEYS_MAX or (self._keys > 1 and self._bytes > MIB_MAX << 20):
-            raise CommandError(
+            raise LimitError(
                 f"this involves more than {KEYS_MAX} keys or {MIB_MAX} MiB, the most for one command; nothing was "
                 f"changed. {self._remedy}"
             )

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.history.rule import Rule
 from raftkv.history.state import History
 from raftkv.history.versions import INDEXES_PER_MS, SHARD_INDEX_MIN, Point
@@ -20,7 +20,7 @@ _CLOCK_SKEW_MS: Final = 1000
 def find_history(ctx: Context) -> History | None:
     """Return the history, or None if there is no rule. Raises CommandError where history is not supported."""
     if ctx.db.eventual:
-        raise CommandError(
+        raise LimitError(
             f"database {ctx.db_index} is eventual and keeps no history, because its changes have no total order. "
             "Use a linearizable database"
         )
@@ -62,7 +62,7 @@ def parse_point(ctx: Context, kind: bytes, number: bytes) -> Point:
 def refuse_log_index(ctx: Context, index: int) -> None:
     """Raise CommandError if a shard is given a log index in place of the index of a version."""
     if ctx.keyspace.slot_states is not None and index < SHARD_INDEX_MIN:
-        raise CommandError(
+        raise LimitError(
             f"{index} is a log index, and each shard has its own log; use a time, or an index from HISTORY.LIST"
         )
 

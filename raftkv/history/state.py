@@ -19,7 +19,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.args import printable_arg
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.history.moves import MovedVersions, check_versions, decode_moved, pack_versions
 from raftkv.history.rule import Rule, RuleHeader
 from raftkv.history.versions import Natural, Recorder, Version, in_batches, shard_index
@@ -81,7 +81,7 @@ class History(Extension):
         """Add a rule, or change the limits of the rule with this prefix. Raises CommandError."""
         keyspace[database].get_or_stub(b"")  # raises for an eventual database's placeholder
         if len(prefix) > PREFIX_BYTES_MAX:
-            raise CommandError(f"a history prefix can have at most {PREFIX_BYTES_MAX} bytes")
+            raise LimitError(f"a history prefix can have at most {PREFIX_BYTES_MAX} bytes")
         history = cls.attach(keyspace)
         rule = history.rule_for(database, prefix)
         if rule is not None and rule.prefix == prefix:
@@ -101,7 +101,7 @@ class History(Extension):
                     "remove that rule with HISTORY.DROP first"
                 )
         if len(self._all) >= RULES_MAX:
-            raise CommandError(f"there can be at most {RULES_MAX} history rules; use shorter prefixes that cover more")
+            raise LimitError(f"there can be at most {RULES_MAX} history rules; use shorter prefixes that cover more")
         insort(self._rules.setdefault(database, []), rule, key=_PREFIX)
         self._rules_changed()
 

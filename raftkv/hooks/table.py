@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.glob import literal_prefix
 from raftkv.commands.registry import Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.hooks.checks import is_built_in, validator_of
 from raftkv.hooks.failures import FailureLog, HookId
 from raftkv.hooks.gate import HookGate
@@ -61,7 +61,7 @@ class HookTable(Extension):
         if len(packed) > TABLE_BYTES_MAX:
             if not self.hooks:
                 self.detach()
-            raise CommandError(f"all hooks and schemas together can have at most {TABLE_BYTES_MAX} bytes")
+            raise LimitError(f"all hooks and schemas together can have at most {TABLE_BYTES_MAX} bytes")
         self.keyspace.on_rollback(self._restore, self.hooks, self.failures.pack())
         self.hooks, self._packed, self._packed_checksum = ordered, packed, xxh3_64_intdigest(packed)
         self.failures.keep_only(ordered)
@@ -144,7 +144,7 @@ class HookTable(Extension):
 def find_table(ctx: Context) -> HookTable | None:
     """Return the table, or None if there is no hook. Raises CommandError if the selected database is eventual."""
     if ctx.db.eventual:
-        raise CommandError(
+        raise LimitError(
             f"database {ctx.db_index} is eventual and has no hooks or schemas, because concurrent writes merge "
             "unchecked. Use a linearizable database"
         )
@@ -170,9 +170,9 @@ def check_limits(ctx: Context, hook: Hook) -> None:
     if not 0 < len(hook.name) <= NAME_BYTES_MAX:
         raise CommandError(f"the name of a {hook.kind} must have 1 to {NAME_BYTES_MAX} bytes")
     if len(hook.pattern) > PATTERN_BYTES_MAX:
-        raise CommandError(f"the pattern of a {hook.kind} can have at most {PATTERN_BYTES_MAX} bytes")
+        raise LimitError(f"the pattern of a {hook.kind} can have at most {PATTERN_BYTES_MAX} bytes")
     if len(others) >= HOOKS_MAX:
-        raise CommandError(f"a database can have at most {HOOKS_MAX} {hook.kind}s; use patterns that cover more keys")
+        raise LimitError(f"a database can have at most {HOOKS_MAX} {hook.kind}s; use patterns that cover more keys")
 
 
 def put_hook(ctx: Context, hook: Hook) -> None:

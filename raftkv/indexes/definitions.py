@@ -19,7 +19,7 @@ from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.evaluator import Segments, is_definite
 from raftkv.documents.paths import Path, parse_path
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.collection import NAME_BYTES_MAX, RANKS, Build, Collection, SortedIndex, is_indexable
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.indexes.search_index import SearchIndex
@@ -195,7 +195,7 @@ class Collections:
         if not is_indexable(path.segments):
             raise CommandError("the path of an index has only names, positions and *, as in $.orders[*].total")
         if max(len(definition.collection), len(definition.prefix)) > NAME_BYTES_MAX:
-            raise CommandError(f"the name and the prefix of a collection have at most {NAME_BYTES_MAX} bytes")
+            raise LimitError(f"the name and the prefix of a collection have at most {NAME_BYTES_MAX} bytes")
         collection = self.by_name.get(definition.collection) or JsonCollection(definition.collection, definition.prefix)
         if collection.prefix != definition.prefix:
             raise CommandError(
@@ -205,7 +205,7 @@ class Collections:
         if collection.index_on(path.segments) is not None:
             return None
         if sum([len(other.indexes) for other in self.by_name.values()]) >= INDEXES_MAX:
-            raise CommandError(f"a database has at most {INDEXES_MAX} indexes; remove one with JSON.INDEX DEL")
+            raise LimitError(f"a database has at most {INDEXES_MAX} indexes; remove one with JSON.INDEX DEL")
         collection.indexes.append(Index(path))
         self.by_name[definition.collection] = collection
         return collection
@@ -215,7 +215,7 @@ class Collections:
         if definition.name in self.search_indexes:
             return None
         if len(self.search_indexes) >= INDEXES_MAX:
-            raise CommandError(f"a database has at most {INDEXES_MAX} search indexes; remove one with FT.DROPINDEX")
+            raise LimitError(f"a database has at most {INDEXES_MAX} search indexes; remove one with FT.DROPINDEX")
         self.search_indexes[definition.name] = index
         return index
 

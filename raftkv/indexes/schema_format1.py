@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv.documents.evaluator import is_definite
 from raftkv.documents.paths import Path, parse_path
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.indexes.collection import NAME_BYTES_MAX, is_indexable
 from raftkv.indexes.schema import (
     DEFINITION_BYTES_MAX,
@@ -68,7 +68,7 @@ class _Arguments:
     def choice(self, what: str, choices: Sequence[str]) -> str:
         word = self.keyword(f"the {what}")
         if word not in choices:
-            raise CommandError(f"{what} {word} is not supported; use one of {', '.join(choices)}")
+            raise RefusedError(f"{what} {word} is not supported; use one of {', '.join(choices)}")
         return word
 
     def integer(self, option: str, low: int, high: int) -> int:
@@ -91,7 +91,7 @@ class _Arguments:
 def parse_format1(name: bytes, args: Sequence[bytes]) -> Schema:
     """Parse the arguments of FT.CREATE that follow the index ``name``. Raises CommandError."""
     if sum(map(len, args)) > DEFINITION_BYTES_MAX:
-        raise CommandError(f"the definition of a search index has at most {DEFINITION_BYTES_MAX} bytes")
+        raise LimitError(f"the definition of a search index has at most {DEFINITION_BYTES_MAX} bytes")
     words = _Arguments(args)
     on_json, prefixes, stopwords, score = False, [], DEFAULT_STOPWORDS, 1.0
     while (option := words.keyword("SCHEMA")) != "SCHEMA":
@@ -104,13 +104,13 @@ def parse_format1(name: bytes, args: Sequence[bytes]) -> Schema:
         elif option == "SCORE":
             score = words.number(option, 1)
         else:
-            raise CommandError(f"FT.CREATE does not support {option}; its options are ON, PREFIX, SCORE and STOPWORDS")
+            raise RefusedError(f"FT.CREATE does not support {option}; its options are ON, PREFIX, SCORE and STOPWORDS")
     if max(map(len, [name, *prefixes])) > NAME_BYTES_MAX:
-        raise CommandError(f"the name and the prefixes of a search index have at most {NAME_BYTES_MAX} bytes each")
+        raise LimitError(f"the name and the prefixes of a search index have at most {NAME_BYTES_MAX} bytes each")
     fields: dict[bytes, Field] = {}
     while words.rest or not fields:
         if len(fields) == FIELDS_MAX:
-            raise CommandError(f"a search index has at most {FIELDS_MAX} fields")
+            raise LimitError(f"a search index has at most {FIELDS_MAX} fields")
         field = _field(words, on_json=on_json)
         if fields.setdefault(field.name, field) is not field:
             raise CommandError(f"Duplicate field in schema - {_shown(field.name)}")
@@ -124,7 +124,7 @@ def _field(words: _Arguments, *, on_json: bool) -> Field:
         name = words.take("the name after AS")
     kind = words.keyword(f"the type of field '{_shown(name)}'")
     if kind not in _FIELD_OPTIONS:
-        raise CommandError(
+        raise RefusedError(
             f"type {kind} of field '{_shown(name)}' is not supported; use one of {', '.join(_FIELD_OPTIONS)}"
         )
     path = _path(identifier, kind) if on_json else None
@@ -140,7 +140,7 @@ def _field(words: _Arguments, *, on_json: bool) -> Field:
         elif option == "WEIGHT":
             field = field._replace(weight=words.number(option, 1e9))
         elif option == "PHONETIC":
-            raise CommandError("FT.CREATE does not support PHONETIC; text is matched by whole words and prefixes")
+            raise RefusedError("FT.CREATE does not support PHONETIC; text is matched by whole words and prefixes")
         else:
             field = field._replace(flags=field.flags | {option})
     return field
@@ -149,11 +149,11 @@ def _field(words: _Arguments, *, on_json: bool) -> Field:
 def _path(identifier: bytes, kind: str) -> Path:
     path = parse_path(identifier)
     if not is_indexable(path.segments):
-        raise CommandError(
+        raise RefusedError(
             f"the path '{_shown(identifier)}' is not supported; use only names, positions and *, as in $.tags[*]"
         )
     if kind == VECTOR and not is_definite(path.segments):
-        raise CommandError(f"the path '{_shown(identifier)}' is not supported; a VECTOR field has one vector, so no *")
+        raise RefusedError(f"the path '{_shown(identifier)}' is not supported; a VECTOR field has one vector, so no *")
     return path
 
 
@@ -170,7 +170,7 @@ def _vector_options(words: _Arguments) -> VectorOptions:
         elif option == "DISTANCE_METRIC":
             metric = pairs.choice("distance metric", METRICS)
         elif option not in _VECTOR_TUNING[algorithm]:
-            raise CommandError(f"the vector parameter {option} is not supported for {algorithm}")
+            raise RefusedError(f"the vector parameter {option} is not supported for {algorithm}")
         elif option == "EPSILON":
             tuning[option] = b"%g" % pairs.number(option, 1e9)
         else:

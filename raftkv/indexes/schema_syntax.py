@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from raftkv.documents.paths import Path, parse_path
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.indexes.collection import NAME_BYTES_MAX
 from raftkv.indexes.expressions.document_filter import parse_filter
 from raftkv.indexes.schema import (
@@ -127,7 +127,7 @@ class _Arguments:
 def check_size(args: Sequence[bytes]) -> None:
     """Raise CommandError if the arguments of a definition are too long."""
     if sum(map(len, args)) > DEFINITION_BYTES_MAX:
-        raise CommandError(f"the definition of a search index has at most {DEFINITION_BYTES_MAX} bytes")
+        raise LimitError(f"the definition of a search index has at most {DEFINITION_BYTES_MAX} bytes")
 
 
 def parse_schema(name: bytes, args: Sequence[bytes]) -> Schema:
@@ -138,7 +138,7 @@ def parse_schema(name: bytes, args: Sequence[bytes]) -> Schema:
     while (word := words.require("No schema found")).upper() != b"SCHEMA":
         schema = schema._replace(**_index_option(word, words, schema.options))
     if max(map(len, [name, *schema.prefixes])) > NAME_BYTES_MAX:
-        raise CommandError(f"the name and the prefixes of a search index have at most {NAME_BYTES_MAX} bytes each")
+        raise LimitError(f"the name and the prefixes of a search index have at most {NAME_BYTES_MAX} bytes each")
     for identifier in (schema.language_field, schema.score_field, schema.payload_field):
         if schema.on_json and identifier is not None:
             _path(identifier)
@@ -170,7 +170,7 @@ def _index_option(word: bytes, words: _Arguments, flags: frozenset[str]) -> dict
             is_enabled = words.choice(option, ("ENABLE", "DISABLE")) == "ENABLE"
             return {"options": flags | {option} if is_enabled else flags - {option}}
         case "TEMPORARY":
-            raise CommandError("FT.CREATE does not support TEMPORARY; give the keys a TTL, and use FT.DROPINDEX")
+            raise RefusedError("FT.CREATE does not support TEMPORARY; give the keys a TTL, and use FT.DROPINDEX")
     if option in _SPECIAL_FIELDS:
         return {option.lower(): words.take(option)}
     if option not in _INDEX_FLAGS:
@@ -181,7 +181,7 @@ def _index_option(word: bytes, words: _Arguments, flags: frozenset[str]) -> dict
 def _language(word: bytes) -> str:
     language = _shown(word.lower())
     if language == "chinese":
-        raise CommandError("FT.CREATE does not support LANGUAGE chinese; put spaces between the words of the text")
+        raise RefusedError("FT.CREATE does not support LANGUAGE chinese; put spaces between the words of the text")
     if language not in LANGUAGES:
         raise module_error("Invalid language")
     return language
@@ -194,7 +194,7 @@ def add_fields(schema: Schema, args: Sequence[bytes]) -> Schema:
     words, fields = _Arguments(args), {field.name: field for field in schema.fields}
     while words.rest:
         if len(fields) == FIELDS_MAX:
-            raise CommandError(f"a search index has at most {FIELDS_MAX} fields")
+            raise LimitError(f"a search index has at most {FIELDS_MAX} fields")
         name = identifier = words.rest.popleft()
         if words.peek() == "AS":
             words.rest.popleft()
@@ -221,7 +221,7 @@ def _with_options(field: Field, words: _Arguments) -> Field:
         elif option == "WEIGHT":
             field = field._replace(weight=words.number("weight", _WEIGHT_MAX))
         elif option == "PHONETIC":
-            raise CommandError("FT.CREATE does not support PHONETIC; leave it out, and use fuzzy terms such as %word%")
+            raise RefusedError("FT.CREATE does not support PHONETIC; leave it out, and use fuzzy terms such as %word%")
         elif option in (FLAT, SPHERICAL):
             field = field._replace(coordinates=option)
         else:
@@ -238,7 +238,7 @@ def _path(identifier: bytes) -> Path:
     path = parse_path(identifier)
     is_simple = all(len(all_) == 1 and isinstance(all_[0], str | int | slice | None) for all_, _ in path.segments)
     if not is_simple or sum([descends for _, descends in path.segments]) > 1:
-        raise CommandError(
+        raise RefusedError(
             f"the path '{_shown(identifier)}' is not supported; use only names, positions, slices, * and one .., as "
             "in $.tags[*]"
         )

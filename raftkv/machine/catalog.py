@@ -25,7 +25,7 @@ from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.scripts.runtime import digest_of, get_runtime
 from raftkv.documents.paths import parse_path
-from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
+from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError
 from raftkv.history.state import History
 from raftkv.indexes.definitions import AnyDefinition, Definition, definitions_of
 from raftkv.indexes.search_definition import SearchDefinition
@@ -255,7 +255,7 @@ class Catalog:
         writers = [part for part in self._host.transactions.prepared.values() if part.writes]
         covers_databases = any(part.slots is None for part in writers)
         if (writers and _changes_verdicts(order)) or (covers_databases and _changes_databases(order)):
-            raise CommandError(LOCKS_HELD, code="TRYAGAIN")
+            raise LimitError(LOCKS_HELD, code="TRYAGAIN")
         if isinstance(order, Run):
             return self._run(context, order)
         if isinstance(order, AddScripts):
@@ -282,11 +282,11 @@ class Catalog:
         if handler is None:
             raise CommandError(f"{command.full_name} is not a cluster-wide command")
         if context.version < command.version:
-            raise CommandError(
+            raise LimitError(
                 f"{command.full_name} needs cluster version {command.version}; upgrade the nodes of shard 0"
             )
         if command.version > order.version_max:
-            raise CommandError(
+            raise LimitError(
                 f"{command.full_name} needs cluster version {command.version} on every shard; upgrade or start the "
                 "nodes of the other shards"
             )

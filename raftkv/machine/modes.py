@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.errors import CommandError, InvariantError
+from raftkv.errors import CommandError, InvariantError, LimitError
 from raftkv.machine.batch import MODES, Group
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.extensions import check_may_become_eventual
@@ -30,7 +30,7 @@ class EventualPlaceholder(Database):
 
     def get(self, _key: bytes) -> Any:
         msg = "this database is eventual: it cannot be used together with a linearizable one, in a transaction or otherwise"
-        raise CommandError(msg)
+        raise LimitError(msg)
 
     def peek(self, key: bytes) -> Any:
         return self.get(key)
@@ -68,7 +68,7 @@ class RemoteDatabase(EventualPlaceholder):
     @staticmethod
     def refusal() -> CommandError:
         """Return the error for any access."""
-        return CommandError(
+        return LimitError(
             "this database is eventual, and eventual databases are not sharded; connect to a node of shard 0 or to a "
             "proxy port"
         )

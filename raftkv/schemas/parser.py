@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 
 from raftkv.documents import text
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.schemas import engine, patterns
 from raftkv.schemas.cost import NUMBER_STEPS_MAX, number_steps
 from raftkv.schemas.dialects import Dialect
@@ -305,7 +305,7 @@ class _Parser:
 def parse(source: bytes, dialect: Dialect) -> Node:
     """Parse a schema. Raises CommandError, which says where the schema is wrong."""
     if len(source) > SCHEMA_BYTES_MAX:
-        raise CommandError(f"invalid schema: it is longer than {SCHEMA_BYTES_MAX} bytes; split it by key pattern")
+        raise LimitError(f"invalid schema: it is longer than {SCHEMA_BYTES_MAX} bytes; split it by key pattern")
     source = source.removeprefix(codecs.BOM_UTF8)
     try:
         root = text.parse(source)

@@ -16,7 +16,7 @@ from typing import ClassVar, Final, Self, TypeVar
 
 from xxhash import xxh3_64
 
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, RefusedError
 from raftkv.rules import versioned
 from raftkv.store.keyspace import Keyspace
 
@@ -268,7 +268,7 @@ def check_may_flush(keyspace: Keyspace, database: int) -> None:
     """Raise CommandError if an extension forbids FLUSHDB in ``database``."""
     for extension in extensions_of(keyspace):
         if (reason := extension.flush_veto(database)) is not None:
-            raise CommandError(f"database {database} cannot be flushed: {reason}")
+            raise RefusedError(f"database {database} cannot be flushed: {reason}")
 
 
 def check_may_set_libraries(keyspace: Keyspace, libraries: Mapping[bytes, bytes]) -> None:
@@ -276,11 +276,11 @@ def check_may_set_libraries(keyspace: Keyspace, libraries: Mapping[bytes, bytes]
     for extension in extensions_of(keyspace):
         for name, code in keyspace.library.functions.items():
             if libraries.get(name) != code and (reason := extension.library_veto(name)) is not None:
-                raise CommandError(f"library '{name.decode()}' cannot be changed or deleted: {reason}")
+                raise RefusedError(f"library '{name.decode()}' cannot be changed or deleted: {reason}")
 
 
 def check_may_swap(keyspace: Keyspace, database: int) -> None:
     """Raise CommandError if an extension needs the keys of ``database`` to keep that number."""
     for extension in extensions_of(keyspace):
         if (reason := extension.swap_veto(database)) is not None:
-            raise CommandError(f"database {database} cannot be swapped: {reason}")
+            raise RefusedError(f"database {database} cannot be swapped: {reason}")

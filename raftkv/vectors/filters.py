@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.vectors.attributes import NUMBER, Value, read_members
 
 EXPRESSION_BYTES_MAX: Final = 64 * 1024
@@ -186,7 +186,7 @@ class Filter:
     def __init__(self, text: bytes) -> None:
         """Compile ``text``. Raises CommandError."""
         if len(text) > EXPRESSION_BYTES_MAX:
-            raise CommandError(f"the FILTER expression is longer than {EXPRESSION_BYTES_MAX} bytes")
+            raise LimitError(f"the FILTER expression is longer than {EXPRESSION_BYTES_MAX} bytes")
         self._program = _compile(text)
         self._names = {step.name for step in self._program if isinstance(step, _Selector)}
         self._verdicts = {b"": False}
@@ -219,6 +219,6 @@ class Filter:
     def _spend(self, work: int) -> None:
         self.work += work
         if self.work > WORK_MAX:
-            raise CommandError(
+            raise LimitError(
                 "the FILTER expression needs too much work: simplify it, or limit the elements to test with FILTER-EF"
             )

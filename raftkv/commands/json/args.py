@@ -13,7 +13,7 @@ from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document, Edit
 from raftkv.documents.evaluator import Location
 from raftkv.documents.paths import Path, parse_path
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, RefusedError
 from raftkv.rules import versioned
 
 _FORMAT_OPTIONS: Final = frozenset((b"FORMAT", name) for name in b"STRING STRINGS JSON EXPAND EXPAND1".split())
@@ -41,7 +41,7 @@ def wrong_type_error(expected: str, found: Any) -> CommandError:
 def refuse_format(_ctx: Context, args: Argv) -> None:
     """Raise CommandError if ``args`` has the FORMAT option. Without a format's name after it, the word is a path."""
     if len(args) > 1 and not _FORMAT_OPTIONS.isdisjoint(pairwise(map(bytes.upper, args))):
-        raise CommandError("FORMAT is not supported: values are always JSON text. Leave it out, or use JSON.RESP")
+        raise RefusedError("FORMAT is not supported: values are always JSON text. Leave it out, or use JSON.RESP")
 
 
 def optional_path(ctx: Context, argv: Argv, *, at: int = 2, more: int = 0) -> Path:

@@ -26,7 +26,7 @@ from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import ABSENT, Document, Edit
 from raftkv.documents.evaluator import PathEvaluator, is_definite, outermost
 from raftkv.documents.paths import Path, parse_path, parse_paths
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, RefusedError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.store.value_types.json import JSON
@@ -131,7 +131,7 @@ def json_set(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[4:]]
     refuse_format(ctx, options)
     if b"FPHA" in options:
-        raise CommandError("FPHA is not supported: numbers are always kept with 64 bits. Leave it out")
+        raise RefusedError("FPHA is not supported: numbers are always kept with 64 bits. Leave it out")
     if options[:1] == [b"REPLACE"]:
         return _replace(ctx, argv)
     if options not in ([], [b"NX"], [b"XX"]):

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands.args import wrong_arity
+from raftkv.commands.atomicity import all_or_nothing
 from raftkv.commands.probabilistic.chunks import find_table, read_chunk, write_chunk
 from raftkv.commands.probabilistic.common import (
     check_size,
@@ -147,9 +148,10 @@ def bf_add(ctx: Context, argv: Argv) -> Reply:
     summary="Add items to a Bloom filter, which is created if necessary.",
     **_WRITE,
 )
+@all_or_nothing
 def bf_madd(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.typed(argv[1], BloomFilter) or _create(ctx, argv[1], _Settings())
-    return until_error(argv[2:], partial(_add, ctx, argv[1], value, Work(ctx)))
+    return until_error(ctx, argv[2:], partial(_add, ctx, argv[1], value, Work(ctx)))
 
 
 @command(
@@ -161,6 +163,7 @@ def bf_madd(ctx: Context, argv: Argv) -> Reply:
     summary="Add items to a Bloom filter. The settings apply only to a new filter.",
     **_WRITE,
 )
+@all_or_nothing
 def bf_insert(ctx: Context, argv: Argv) -> Reply:
     settings, may_create, words = _Settings(), True, iter(argv[2:])
     for word in map(bytes.upper, words):
@@ -179,7 +182,7 @@ def bf_insert(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.typed(argv[1], BloomFilter)
     if value is None and not may_create:
         raise module_error(_NOT_FOUND)
-    return until_error(items, partial(_add, ctx, argv[1], value or _create(ctx, argv[1], settings), Work(ctx)))
+    return until_error(ctx, items, partial(_add, ctx, argv[1], value or _create(ctx, argv[1], settings), Work(ctx)))
 
 
 def _set_option(settings: _Settings, word: bytes, raw: bytes) -> None:

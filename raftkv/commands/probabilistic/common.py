@@ -8,8 +8,9 @@ from typing import Any, Final, TypeVar
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int
 from raftkv.commands.registry import Context
 from raftkv.commands.traits import ExecutedCommand, Growth
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.protocol.replies import OK, Reply
+from raftkv.rules import versioned
 from raftkv.store.probabilistic.sketch import BYTES_MAX, Sketch
 from raftkv.store.value_types.registry import value_type_of
 from raftkv.versions import V10
@@ -56,15 +57,25 @@ def number(raw: bytes, line: str) -> float:
         raise module_error(line) from None
 
 
-def until_error(items: Iterable[_T], change: Callable[[_T], Reply]) -> list[Reply]:
-    """Apply a change to each item. As in Redis, an error ends the replies, and the earlier changes remain."""
+def until_error(ctx: Context, items: Iterable[_T], change: Callable[[_T], Reply]) -> list[Reply]:
+    """Apply a change to each item. As in Redis, an error ends the replies, and the earlier changes remain.
+
+    A refusal is raised instead, so the handler must be ``all_or_nothing``.
+    """
     replies = []
     try:
         for item in items:
             replies.append(change(item))  # noqa: PERF401 -- the replies before an error are needed
     except CommandError as failure:
+        if _refuses_all(ctx, failure):
+            raise
         replies.append(failure.with_traceback(None))
     return replies
+
+
+@versioned
+def _refuses_all(_ctx: Context, failure: CommandError) -> bool:
+    return isinstance(failure, RefusedError)
 
 
 # ------------------------------------------------------------------ values
@@ -85,7 +96,7 @@ def if_of_kind(ctx: Context, key: bytes, kind: type[_S]) -> _S | None:
 def check_size(size: int, remedy: str) -> None:
     """Raise CommandError if a value cannot have tables of ``size`` bytes."""
     if size > BYTES_MAX:
-        raise CommandError(f"the value would take more than {BYTES_MAX} bytes, the most for one key. {remedy}")
+        raise LimitError(f"the value would take more than {BYTES_MAX} bytes, the most for one key. {remedy}")
 
 
 def reserve(ctx: Context, size: int) -> None:
@@ -93,7 +104,7 @@ def reserve(ctx: Context, size: int) -> None:
     limits = ctx.keyspace.job_limits
     if limits is not None and ctx.added_bytes + size > max(limits.pending_bytes_max, _ALWAYS_FITS_BYTES):
         message = f"maxmemory has no room for another {size} bytes. Raise maxmemory, or choose smaller dimensions"
-        raise CommandError(message, code="OOM")
+        raise LimitError(message, code="OOM")
     ctx.added_bytes += size
     ctx.examined += 100 + size // 256  # snapshots will copy it
 

@@ -17,7 +17,7 @@ from raftkv.commands.probabilistic.common import (
     store,
 )
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.errors import module_error
+from raftkv.errors import LimitError, module_error
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.probabilistic.count_min import COUNTER, CountMinSketch
 from raftkv.store.probabilistic.sketch import BYTES_MAX, COUNTER_MAX, DEPTH_MAX, LOGARITHM_STEPS, Work, logarithm
@@ -35,7 +35,7 @@ def _check_absent(ctx: Context, key: bytes) -> None:
 def _create(ctx: Context, key: bytes, width: int, depth: int) -> Reply:
     check_size(COUNTER.size * width * depth, "Choose a lower width or depth")
     if depth > DEPTH_MAX:
-        raise module_error(f"CMS: invalid depth: it can be at most {DEPTH_MAX}")
+        raise LimitError(f"invalid depth: it can be at most {DEPTH_MAX}", code="CMS:")
     return store(ctx, key, CountMinSketch(width, depth))
 
 

@@ -6,6 +6,7 @@ import struct
 from typing import Final
 
 from raftkv.commands.args import wrong_arity
+from raftkv.commands.atomicity import all_or_nothing
 from raftkv.commands.probabilistic.chunks import find_table, read_chunk, write_chunk
 from raftkv.commands.probabilistic.common import (
     check_size,
@@ -185,10 +186,11 @@ def _parse_insert(argv: Argv) -> tuple[int | None, list[bytes]]:
     summary="Add items to a cuckoo filter. Returns 1 for each, or -1 (false in RESP3) if the filter is full.",
     **_WRITE,
 )
+@all_or_nothing
 def cf_insert(ctx: Context, argv: Argv) -> Reply:
     capacity, items = _parse_insert(argv)
     adder = _Adder(ctx, argv[1], capacity)
-    return until_error(items, lambda item: adder.add(item, if_absent=False) > 0 or ByProtocol(-1, resp3=False))
+    return until_error(ctx, items, lambda item: adder.add(item, if_absent=False) > 0 or ByProtocol(-1, resp3=False))
 
 
 @command(
@@ -199,10 +201,11 @@ def cf_insert(ctx: Context, argv: Argv) -> Reply:
     summary="Add items to a cuckoo filter. Returns 1 for each, 0 if it may be present, or -1 if the filter is full.",
     **_WRITE,
 )
+@all_or_nothing
 def cf_insertnx(ctx: Context, argv: Argv) -> Reply:
     capacity, items = _parse_insert(argv)
     adder = _Adder(ctx, argv[1], capacity)
-    return until_error(items, lambda item: adder.add(item, if_absent=True))
+    return until_error(ctx, items, lambda item: adder.add(item, if_absent=True))
 
 
 # ------------------------------------------------------------------ deleting

@@ -9,7 +9,7 @@ from raftkv.commands.args import wrong_arity
 from raftkv.commands.key_finders import stored_keys
 from raftkv.commands.probabilistic.common import declaration, existing, integer, number, reserve, store
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.probabilistic.distribution import Distribution
 from raftkv.store.probabilistic.sketch import Work
@@ -39,7 +39,7 @@ def _parse_compression(raw: bytes) -> int:
     if compression <= 0:
         raise _error("compression parameter needs to be a positive integer")
     if compression > COMPRESSION_MAX:
-        raise _error(f"compression parameter can be at most {COMPRESSION_MAX}")
+        raise LimitError(f"T-Digest: compression parameter can be at most {COMPRESSION_MAX}")
     return compression
 
 

@@ -7,6 +7,7 @@ from itertools import repeat
 from typing import Final
 
 from raftkv.commands.args import wrong_arity
+from raftkv.commands.atomicity import all_or_nothing
 from raftkv.commands.probabilistic.common import (
     check_size,
     declaration,
@@ -17,7 +18,7 @@ from raftkv.commands.probabilistic.common import (
     until_error,
 )
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.errors import module_error
+from raftkv.errors import LimitError, module_error
 from raftkv.protocol.replies import Reply
 from raftkv.store.probabilistic.sketch import DEPTH_MAX, Work
 from raftkv.store.probabilistic.top_k import BUCKET, K_MAX, Entry, TopK
@@ -54,9 +55,9 @@ def topk_reserve(ctx: Context, argv: Argv) -> Reply:
     if not 0 < (decay := number(given[2], _BAD_DECAY)) <= 1:
         raise module_error(_BAD_DECAY)
     if k > K_MAX:
-        raise module_error(f"TopK: invalid k: it can be at most {K_MAX}")
+        raise LimitError(f"invalid k: it can be at most {K_MAX}", code="TopK:")
     if depth > DEPTH_MAX:
-        raise module_error(f"TopK: invalid depth: it can be at most {DEPTH_MAX}")
+        raise LimitError(f"invalid depth: it can be at most {DEPTH_MAX}", code="TopK:")
     check_size(BUCKET.size * width * depth, "Choose a lower width or depth")
     ctx.examined += k
     return store(ctx, argv[1], TopK([Entry()] * k, width, depth, decay))
@@ -70,7 +71,7 @@ def _add_all(ctx: Context, key: bytes, increments: Iterable[tuple[bytes, bytes]]
         ctx.db.touch(key)
         return expelled
 
-    return until_error(increments, add)
+    return until_error(ctx, increments, add)
 
 
 @command(
@@ -81,6 +82,7 @@ def _add_all(ctx: Context, key: bytes, increments: Iterable[tuple[bytes, bytes]]
     summary="Count items in a top-k sketch. Returns for each the item that it expelled from the list, or nil.",
     **_WRITE,
 )
+@all_or_nothing
 def topk_add(ctx: Context, argv: Argv) -> Reply:
     return _add_all(ctx, argv[1], zip(argv[2:], repeat(b"1")))
 
@@ -93,6 +95,7 @@ def topk_add(ctx: Context, argv: Argv) -> Reply:
     summary="Count items several times in a top-k sketch. Returns for each the item that it expelled, or nil.",
     **_WRITE,
 )
+@all_or_nothing
 def topk_incrby(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 2:
         raise wrong_arity(argv)

@@ -14,7 +14,7 @@ from raftkv.commands.routing import ANY_SHARD, CATALOG, Route, Routing
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS
 from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys
 from raftkv.commands.traits import Growth
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, RefusedError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.versions import LATEST
@@ -41,7 +41,7 @@ def no_debugger_error(_version: int = LATEST) -> CommandError:
 
     It is the reply to SCRIPT DEBUG, and to every EVAL on that connection until SCRIPT DEBUG NO.
     """
-    return CommandError(
+    return RefusedError(
         "the Lua debugger is not supported, because scripts run on every replica and cannot pause. Use redis.log, or "
         "debug the script on Redis. This connection refuses EVAL until you send SCRIPT DEBUG NO"
     )

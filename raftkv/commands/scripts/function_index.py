@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raftkv.commands.scripts.runtime import ScriptRuntime, get_runtime
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.rules import versioned
 from raftkv.scripting import Program, parse_library_shebang
 from raftkv.store.library import Library
@@ -113,7 +113,8 @@ def _run_library(runtime: ScriptRuntime, code: bytes) -> list[Function]:
     try:
         rows = runtime.engine.examine(program)
     except CommandError as error:
-        raise CommandError(f"Error registering functions: {error}") from None
+        kind = LimitError if isinstance(error, LimitError) else CommandError
+        raise kind(f"Error registering functions: {error}") from None
     if not rows:
         raise CommandError("No functions registered")
     return [Function(head.name, Program(name, head.body, name), flags, text, runtime) for name, flags, text in rows]

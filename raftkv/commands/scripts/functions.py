@@ -19,7 +19,7 @@ from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries
 from raftkv.commands.scripts.runtime import keys_of_script, number_of_keys
 from raftkv.commands.traits import Growth
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import OK, Reply, SetReply
 from raftkv.rules import versioned
 from raftkv.scripting import parse_library_shebang
@@ -43,7 +43,7 @@ def _require_library(ctx: Context) -> Library:
     ones.
     """
     if ctx.db.eventual:
-        raise CommandError(f"database {ctx.db_index} is eventual: load functions in a linearizable one, where they run")
+        raise LimitError(f"database {ctx.db_index} is eventual: load functions in a linearizable one, where they run")
     return ctx.keyspace.library
 
 

@@ -15,7 +15,7 @@ from raftkv.commands.search.request import Arguments, QueryOptions
 from raftkv.commands.search.results import Result, reply_of
 from raftkv.commands.traits import always
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError
+from raftkv.errors import RefusedError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.versions import V10
@@ -39,7 +39,7 @@ class Aggregation(Request):
             elif option == b"ADDSCORES":
                 has_scores = True
             elif option in _UNSUPPORTED:
-                raise CommandError(f"{option.decode()} is not supported in FT.AGGREGATE; use LOAD or ADDSCORES")
+                raise RefusedError(f"{option.decode()} is not supported in FT.AGGREGATE; use LOAD or ADDSCORES")
             elif not plan.read(option, words) and not options.read(option, words):
                 raise words.unknown()
         self._text = argv[2]

@@ -12,7 +12,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, index_with_alias, search_indexes
 from raftkv.commands.traits import Growth, always
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import LimitError, module_error
 from raftkv.indexes.collection import NAME_BYTES_MAX
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import fold
@@ -35,7 +35,7 @@ def _alias_target(ctx: Context, alias: bytes, name: bytes) -> SearchIndex:
     if alias in indexes:
         raise module_error("Alias conflicts with an existing index name")
     if len(alias) > NAME_BYTES_MAX or len({*indexes[name].definition.aliases, alias}) > ALIASES_MAX:
-        raise CommandError(f"a search index has at most {ALIASES_MAX} aliases, of at most {NAME_BYTES_MAX} bytes each")
+        raise LimitError(f"a search index has at most {ALIASES_MAX} aliases, of at most {NAME_BYTES_MAX} bytes each")
     return indexes[name]
 
 
@@ -113,11 +113,11 @@ def ft_aliasdel(ctx: Context, argv: Argv) -> Reply:
 )
 def ft_synupdate(ctx: Context, argv: Argv) -> Reply:
     index, group, terms = find_index(ctx, argv[1]), argv[2], argv[3:]
-    too_many = CommandError(f"a search index has at most {SYNONYMS_MAX} synonyms, counting a term once per group")
+    too_many = LimitError(f"a search index has at most {SYNONYMS_MAX} synonyms, counting a term once per group")
     if len(terms) > SYNONYMS_MAX + 1:
         raise too_many
     if max(map(len, argv[2:])) > SYNONYM_BYTES_MAX:
-        raise CommandError(f"a synonym and the ID of its group have at most {SYNONYM_BYTES_MAX} bytes each")
+        raise LimitError(f"a synonym and the ID of its group have at most {SYNONYM_BYTES_MAX} bytes each")
     if terms[0].upper() == b"SKIPINITIALSCAN":
         check_nothing_to_skip(ctx, index.prefixes)
         terms = terms[1:]

@@ -14,7 +14,7 @@ from raftkv.documents import text
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.paths import Path, parse_paths
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import LimitError, module_error
 from raftkv.fast import HashValue
 from raftkv.indexes.expressions.values import Value, format_number, from_json, size_of, to_number
 from raftkv.indexes.schema import NUMERIC
@@ -153,7 +153,7 @@ class Documents:
             if self._node is None:
                 work.spend(size // _REPLY_BYTES_PER_STEP)
             elif total > self._node.reply_bytes_max:
-                raise CommandError(
+                raise LimitError(
                     f"the reply would exceed {self._node.reply_bytes_max} bytes (client_output_buffer_limit); "
                     "use a smaller LIMIT, or return fewer fields"
                 )

@@ -15,7 +15,7 @@ from raftkv.commands.routing import CATALOG
 from raftkv.commands.search.lookup import check_nothing_to_skip, find_index, open_index, search_indexes
 from raftkv.commands.traits import Growth, KeyPrefix, always
 from raftkv.commands.write_sets import KeyWrite, check_writes
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, LimitError, module_error
 from raftkv.indexes.schema_syntax import SKIP_SCAN
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.protocol.replies import OK, Reply
@@ -139,7 +139,7 @@ def _drop(ctx: Context, name: bytes, *, deletes_documents: bool) -> Reply:
     keys: list[bytes] = []
     if deletes_documents:
         if ctx.keyspace.slot_states is not None:
-            raise CommandError(
+            raise LimitError(
                 "FT.DROPINDEX does not support DD in a sharded cluster; delete the keys, then drop the index without DD"
             )
         with open_index(ctx, name) as index:

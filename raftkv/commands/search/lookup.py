@@ -12,7 +12,7 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.registry import Context
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.fast import HashValue
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.rules import versioned
@@ -29,7 +29,7 @@ _PLAIN_NAME: Final = re.compile(rb"[!-~]{1,128}")
 def search_indexes(ctx: Context) -> Mapping[bytes, SearchIndex]:
     """Return the search indexes of the selected database. Raises CommandError for an eventual database."""
     if ctx.db.eventual:
-        raise CommandError("an eventual database has no search indexes; use a linearizable database")
+        raise LimitError("an eventual database has no search indexes; use a linearizable database")
     ctx.db.get_or_stub(b"")  # raises for the placeholder of an eventual database
     return {} if ctx.db.collections is None else ctx.db.collections.search_indexes
 
@@ -62,7 +62,7 @@ def check_nothing_to_skip(ctx: Context, prefixes: tuple[bytes, ...]) -> None:
     keys = chain.from_iterable(map(database.bucket, database.used_slots()))
     is_unknown = ctx.keyspace.slot_states is not None or database.size > _SCANNED_KEYS_MAX
     if is_unknown or any(key.startswith(prefixes) for key in keys):
-        raise CommandError(
+        raise RefusedError(
             "SKIPINITIALSCAN is not supported while keys may have a prefix of the index, because an index always "
             "covers all of its documents; leave the option out"
         )
@@ -84,7 +84,7 @@ def _charge_reindexing(_ctx: Context, index: SearchIndex, hashes: list[tuple[byt
             break
     WorkBudget().spend(min(size, OUTDATED_BYTES_MAX) // _BYTES_PER_STEP)  # which a script pays for
     if size > OUTDATED_BYTES_MAX:
-        raise CommandError(
+        raise LimitError(
             "many indexed fields have just expired and are still being removed; nothing was done, so try again shortly",
             code="TRYAGAIN",
         )

@@ -19,7 +19,7 @@ from raftkv.commands.search.proximity import within_slop
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope, Selection
 from raftkv.commands.search.vocabulary import Vocabulary
 from raftkv.documents.budget import STEPS_MAX, WorkBudget
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, LimitError, module_error
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.numeric import NumericIndex
@@ -55,7 +55,7 @@ class SearchBudget(WorkBudget):
     def spend(self, steps: int) -> None:
         self.left -= steps
         if self.left < 0:
-            raise CommandError(
+            raise LimitError(
                 f"this search takes more than {STEPS_MAX} steps, the most for one command; use a more selective "
                 "filter, a smaller LIMIT or RETURN, or sort by a SORTABLE field"
             )

@@ -17,7 +17,7 @@ from raftkv.commands.search.request import Arguments, Options, parse_options
 from raftkv.commands.search.results import Result, reply_of
 from raftkv.commands.traits import always
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.rules import rules_of, versioned
@@ -60,7 +60,7 @@ class Search(Request):
         self._plan_content()
         page, nearest = self._page, query.nearest
         if is_shard and self.options.count and page.stop > SHARD_ROWS_MAX:
-            raise CommandError(
+            raise LimitError(
                 f"across shards, the offset and count of LIMIT add up to at most {SHARD_ROWS_MAX}; use a filter"
             )
         if is_shard:

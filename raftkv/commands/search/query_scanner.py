@@ -13,7 +13,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from raftkv.commands.args import printable_arg
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, LimitError, module_error
 from raftkv.indexes.tokens import fold
 
 PARAMETER_BYTES_MAX: Final = 1024 * 1024
@@ -211,22 +211,22 @@ class Scanner:
         value = self.parameter(word)
         self.parameter_bytes += len(value)
         if self.parameter_bytes > PARAMETER_BYTES_MAX:
-            raise CommandError(f"a query uses at most {PARAMETER_BYTES_MAX} bytes of parameters; split it into several")
+            raise LimitError(f"a query uses at most {PARAMETER_BYTES_MAX} bytes of parameters; split it into several")
         return value
 
     def count_term(self) -> None:
         """Count a term against the limit."""
         self._terms += 1
         if self._terms > TERMS_MAX:
-            raise CommandError(f"a query has at most {TERMS_MAX} terms; split it into several")
+            raise LimitError(f"a query has at most {TERMS_MAX} terms; split it into several")
 
     # ------------------------------------------------------------ errors
-    def error(self, reason: str = "") -> CommandError:
+    def error(self, reason: str = "", kind: type[CommandError] = CommandError) -> CommandError:
         """Return Redis' error for an unexpected next token, or else an error with a reason for what was taken last."""
         if not reason and self.peek().kind is not Kind.END:
             self.take()
         near = printable_arg(self.last_text.removeprefix(b"$"))
-        return module_error(f"Syntax error at offset {self._last_start} near {near}{reason and ': '}{reason}")
+        return kind(f"error at offset {self._last_start} near {near}{reason and ': '}{reason}", code="Syntax")
 
     def check_field(self, name: bytes, offset: int, kind: str | None = None) -> None:
         """From dialect 2 on, refuse a field that the index lacks, or that is not of the type ``kind``."""

@@ -23,7 +23,7 @@ from raftkv.commands.search.query_fields import (
 )
 from raftkv.commands.search.query_scanner import NAME, Kind, Scanner, Syntax, Token, escaped, pattern
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError, RefusedError
 from raftkv.indexes.schema import GEO, GEOSHAPE, NUMERIC, TAG, TEXT, VECTOR
 
 QUERY_BYTES_MAX: Final = 128 * 1024
@@ -130,7 +130,7 @@ class _Parser:
             raise scanner.error()
         self._depth += 1
         if self._depth > DEPTH_MAX:
-            raise CommandError(f"a query is nested at most {DEPTH_MAX} levels deep; remove some parentheses")
+            raise LimitError(f"a query is nested at most {DEPTH_MAX} levels deep; remove some parentheses")
         token = scanner.take()
         if token.kind in (b"-", b"~"):
             operator = tree.Negation if token.kind == b"-" else tree.Preference
@@ -207,7 +207,7 @@ class _Parser:
 
     def _everything(self) -> Clause:
         if self._field_depth:
-            raise self._scanner.error("@field:* is not supported; use * alone, or -ismissing(@field)")
+            raise self._scanner.error("@field:* is not supported; use * alone, or -ismissing(@field)", RefusedError)
         if self._syntax.is_strict and self._depth > 1:
             self._scanner.need_dialect_2("a * in parentheses")
         return tree.Everything()
@@ -246,5 +246,5 @@ def parse_query(text: bytes, params: Mapping[bytes, bytes], syntax: Syntax, scop
     Raises CommandError.
     """
     if len(text) > QUERY_BYTES_MAX:
-        raise CommandError(f"a query has at most {QUERY_BYTES_MAX} bytes; split it into several")
+        raise LimitError(f"a query has at most {QUERY_BYTES_MAX} bytes; split it into several")
     return _Parser(Scanner(text, params, syntax)).query(scope)

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int, printable_arg
 from raftkv.commands.search import query_tree as tree
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, RefusedError, module_error
 from raftkv.indexes.schema import parse_number
 
 _UNITS: Final = (b"m", b"km", b"mi", b"ft")
@@ -15,7 +15,7 @@ _UNITS: Final = (b"m", b"km", b"mi", b"ft")
 
 def unsupported(what: str) -> CommandError:
     """Return the error for a feature of Redis' search that raftkv lacks."""
-    return CommandError(f"raftkv does not support {what}")
+    return RefusedError(f"raftkv does not support {what}")
 
 
 def parse_integer(word: bytes, message: str, *, low: int = INT64_MIN, high: int = INT64_MAX) -> int:

@@ -11,7 +11,7 @@ from raftkv.commands.search.query_scanner import TERMS_MAX, Syntax
 from raftkv.commands.search.query_syntax import parse_query
 from raftkv.commands.search.query_tree import Clause, Query, Scope, Selection
 from raftkv.commands.search.query_values import parse_integer, parse_radius, parse_range, unsupported
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.indexes.schema import Schema
 from raftkv.indexes.stemming import LANGUAGES
 
@@ -34,7 +34,7 @@ class Arguments:
 
     def __init__(self, words: Sequence[bytes]) -> None:
         if len(words) > ARGUMENTS_MAX:
-            raise CommandError(f"a query command takes at most {ARGUMENTS_MAX} arguments; split it into several")
+            raise LimitError(f"a query command takes at most {ARGUMENTS_MAX} arguments; split it into several")
         self._words, self._at = words, 0
 
     def __bool__(self) -> bool:
@@ -112,7 +112,9 @@ class QueryOptions:
                 self.timeout_ms = parse_integer(words.keyword(), "TIMEOUT requires a non negative integer", low=0)
             case b"FORMAT":
                 if (name := words.take(option)[0]).upper() != b"STRING":
-                    raise module_error(f"FORMAT {printable_arg(name)} is not supported; the only format is STRING")
+                    raise RefusedError(
+                        f"{printable_arg(name)} is not supported; the only format is STRING", code="FORMAT"
+                    )
             case b"WITHCOUNT" | b"WITHOUTCOUNT":
                 pass  # WITHOUTCOUNT permits an inexact total, and ours is always exact
             case _:
@@ -276,6 +278,6 @@ def parse_options(words: Arguments) -> Options:
             case _ if not options.read(option, words):
                 raise unsupported(f"{option.decode()} in FT.SEARCH") if option in _UNSUPPORTED else words.unknown()
     if len(filters) > TERMS_MAX:
-        raise CommandError(f"a query has at most {TERMS_MAX} filters; split it into several")
+        raise LimitError(f"a query has at most {TERMS_MAX} filters; split it into several")
     options.selection = options.selection._replace(filters=tuple(filters))
     return options

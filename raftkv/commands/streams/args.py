@@ -11,7 +11,7 @@ from typing import Final
 
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, printable_arg, syntax_error
 from raftkv.commands.registry import Argv, Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, RefusedError
 from raftkv.rules import versioned
 from raftkv.store.consumers import EXTENDED_VERSION, NEVER, Consumer, Group
 from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_after, id_before, id_of
@@ -161,7 +161,7 @@ def _parse_flag(_version: int, word: bytes, found: TrimOptions, *, adds: bool) -
     elif word in POLICIES and not found.policy:
         found.policy = word
     elif adds and word in _IDEMPOTENT:
-        raise CommandError(
+        raise RefusedError(
             f"XADD {word.decode()} is not supported, and nothing was added; to retry safely, give the entry an "
             "explicit ID or use a client session"
         )

@@ -19,7 +19,7 @@ from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.streams.args import active_consumer, counter_reply, group_at, parse_id, seen_consumer
 from raftkv.commands.streams.entries import entries_reply
 from raftkv.commands.traits import Growth, KeywordKeys, NewOptions
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
 from raftkv.rules import versioned
 from raftkv.store.consumers import UNKNOWN, Consumer, Group
@@ -152,7 +152,7 @@ def _check_repeats(ctx: Context, keys: list[bytes]) -> None:
         return
     repeated = [(ctx.db.peek(key), mentions - 1) for key, mentions in Counter(keys).items() if mentions > 1]
     if sum(value.memory() * repeats for value, repeats in repeated if isinstance(value, Stream)) > REPEATED_BYTES_MAX:
-        raise CommandError("a large stream is named more than once, so nothing was read; name each stream once")
+        raise LimitError("a large stream is named more than once, so nothing was read; name each stream once")
 
 
 # ------------------------------------------------------------------ blocking

@@ -9,7 +9,7 @@ from typing import Any, Final, get_args
 
 from raftkv.commands.args import parse_float, parse_int, printable_arg
 from raftkv.commands.registry import Argv, Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.store.timeseries.aggregation import AGGREGATORS
 from raftkv.store.timeseries.ranges import RangeQuery
 from raftkv.store.timeseries.samples import TIMESTAMP_MAX
@@ -38,9 +38,9 @@ _PLAIN_VALUE: Final = re.compile(rb"-?[0-9]{1,30}(?:\.[0-9]{1,30})?")
 _REPORTED_HALVES: Final = {b"-": 0, b"START": 0, b"LOW": 0, b"~": 1, b"MID": 1, b"+": 2, b"END": 2, b"HIGH": 2}
 
 
-def error(message: str) -> CommandError:
+def error(message: str, kind: type[CommandError] = CommandError) -> CommandError:
     """Return an error with the prefix that RedisTimeSeries uses."""
-    return CommandError(f"TSDB: {message}")
+    return kind(f"TSDB: {message}")
 
 
 def existing_series(ctx: Context, key: bytes) -> TimeSeries:
@@ -193,7 +193,8 @@ def _parse_labels(words: Words) -> Labels:
             )
         if len(labels) == LABELS_MAX or max(len(name), len(value)) > LABEL_BYTES_MAX:
             raise error(
-                f"a series can have {LABELS_MAX} labels, with names and values of up to {LABEL_BYTES_MAX} bytes"
+                f"a series can have {LABELS_MAX} labels, with names and values of up to {LABEL_BYTES_MAX} bytes",
+                LimitError,
             )
         labels[name] = value
     return tuple(labels.items())
@@ -224,7 +225,7 @@ class RangeParser:
         elif option == b"AGGREGATION":
             names = words.take().split(b",", AGGREGATORS_MAX)
             if len(names) > AGGREGATORS_MAX:
-                raise error(f"a query can have at most {AGGREGATORS_MAX} aggregators")
+                raise error(f"a query can have at most {AGGREGATORS_MAX} aggregators", LimitError)
             query.aggregators, query.duration = tuple(map(parse_aggregator, names)), parse_duration(words.take())
         else:
             self._parse_bucket_option(option)

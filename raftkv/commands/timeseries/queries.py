@@ -11,6 +11,7 @@ from raftkv.commands.timeseries.reads import metered, newest_row, range_rows, re
 from raftkv.commands.timeseries.selection import Found, build_reply, is_local, parse_matchers, parse_selection
 from raftkv.commands.timeseries.sharding import merge_replies, shard_query
 from raftkv.commands.traits import ExecutedCommand, always
+from raftkv.errors import LimitError
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.store.cold import is_cold
 from raftkv.store.read_ahead import ReadAhead
@@ -70,7 +71,7 @@ def _select(ctx: Context, argv: Argv) -> Reply:
     selection = parse_selection(argv)
     keys = _matching_keys(ctx, argv, selection.matchers)
     if len(keys) > SERIES_MAX:
-        raise error(f"the filter matches more than {SERIES_MAX} series; add a condition")
+        raise error(f"the filter matches more than {SERIES_MAX} series; add a condition", LimitError)
     cold, found = ReadAhead(ctx.db, TIME_SERIES, lambda: keys), []
     with metered(ctx) as budget:
         for key in keys:

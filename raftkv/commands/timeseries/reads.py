@@ -9,6 +9,7 @@ from typing import Any, Final
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.timeseries.args import RANGE_OPTIONS, RANGE_SYNTAX, RangeParser, Words, error, existing_series
 from raftkv.commands.traits import ExecutedCommand
+from raftkv.errors import RefusedError
 from raftkv.protocol.replies import ByProtocol, NamedPairs, Reply
 from raftkv.store.timeseries.compaction import Compactor
 from raftkv.store.timeseries.ranges import EXAMINED_MAX, RESULTS_MAX, QueryBudget, RangeQuery, Row, run_query
@@ -114,7 +115,9 @@ def ts_revrange(ctx: Context, argv: Argv) -> Reply:
 @command("TS.INFO", arity=-2, syntax="key", summary="Get the size, settings and rules of a time series.", **_COMMON)
 def ts_info(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 2:
-        raise error("TS.INFO takes only a key; DEBUG is not supported, because chunks differ between replicas")
+        raise error(
+            "TS.INFO takes only a key; DEBUG is not supported, because chunks differ between replicas", RefusedError
+        )
     series, compactor = existing_series(ctx, argv[1]), Compactor(ctx.keyspace, ctx.db)
     settings, samples, visible = series.settings, series.samples, series.oldest_visible
     count = len(samples) - samples.count(0, visible - 1)

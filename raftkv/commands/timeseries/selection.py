@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from raftkv.commands.registry import Argv
 from raftkv.commands.timeseries.args import RANGE_OPTIONS, RangeParser, Words, error
+from raftkv.errors import LimitError
 from raftkv.protocol.replies import ByProtocol, NamedPairs, Reply
 from raftkv.store.timeseries.aggregation import REDUCERS, reduce_values
 from raftkv.store.timeseries.labels import Matcher
@@ -63,7 +64,7 @@ def is_local(argv: Argv) -> bool:
 def parse_matchers(filters: list[bytes]) -> list[Matcher]:
     """Parse conditions such as ``a=1``, ``a!=(1,2)``, ``a=`` (no such label) and ``a!=`` (any value)."""
     if len(filters) > MATCHERS_MAX:
-        raise error(f"a query can have at most {MATCHERS_MAX} filters")
+        raise error(f"a query can have at most {MATCHERS_MAX} filters", LimitError)
     matchers = [*map(_parse_matcher, filters)]
     if not any(matcher.is_selective for matcher in matchers):
         raise error("please provide at least one matcher")

@@ -26,7 +26,7 @@ from raftkv.commands.timeseries.args import (
     parse_value,
 )
 from raftkv.commands.traits import Event, EventRule, ExecutedCommand, Growth, Write, always
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.store.timeseries.compaction import Compactor
@@ -353,7 +353,7 @@ def ts_createrule(ctx: Context, argv: Argv) -> Reply:
         raise error("the destination key already has a dst rule")
     rules = compactor.rules(argv[1], source)
     if len(rules) == RULES_MAX:
-        raise error(f"a series can have at most {RULES_MAX} compaction rules")
+        raise error(f"a series can have at most {RULES_MAX} compaction rules", LimitError)
     source.trim()
     source.source, source.rules = None, (*rules, rule)
     destination.source, destination.rules, destination.tail = argv[1], (), None

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.commands.args import parse_float, parse_int
 from raftkv.commands.registry import Argv, Context
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.vectors.distances import pack
 from raftkv.vectors.layout import DIMENSIONS_MAX, Layout
 from raftkv.vectors.vector_set import VectorSet
@@ -30,7 +30,7 @@ def parse_vector(argv: Argv) -> tuple[bytes, int]:
     """
     form = argv[2].upper()
     if form == b"REDUCE":
-        raise CommandError("REDUCE is not supported: reduce the dimensions before sending the vectors")
+        raise RefusedError("REDUCE is not supported: reduce the dimensions before sending the vectors")
     if form == b"FP32" and argv[3] and len(argv[3]) % 4 == 0:
         _check_dimensions(len(argv[3]) // 4)
         return argv[3], 4
@@ -45,7 +45,7 @@ def parse_vector(argv: Argv) -> tuple[bytes, int]:
 
 def _check_dimensions(count: int) -> None:
     if count > DIMENSIONS_MAX:
-        raise CommandError(f"{_INVALID_VECTOR}: a vector has at most {DIMENSIONS_MAX} dimensions, not {count}")
+        raise LimitError(f"{_INVALID_VECTOR}: a vector has at most {DIMENSIONS_MAX} dimensions, not {count}")
 
 
 def _parse_numbers(words: Argv) -> list[float]:

@@ -9,7 +9,7 @@ from raftkv.commands.args import parse_int, wrong_arity
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.commands.vectors.args import GROUP, parse_effort, parse_vector, to_record, vector_set
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import Reply
 from raftkv.store.value_types.vectors import VECTOR_SET
 from raftkv.vectors.layout import LINKS_MAX, LINKS_MIN, Layout, Quantization
@@ -22,7 +22,7 @@ _QUANTIZATIONS: Final = {quantization.name.encode(): quantization for quantizati
 
 def _checked_attributes(text: bytes) -> bytes:
     if len(text) > ATTRIBUTE_BYTES_MAX:
-        raise CommandError(f"the attributes are longer than {ATTRIBUTE_BYTES_MAX} bytes: store them in another key")
+        raise LimitError(f"the attributes are longer than {ATTRIBUTE_BYTES_MAX} bytes: store them in another key")
     return text
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.expressions.parser import Expression, parse_expression
 from raftkv.indexes.expressions.values import Value, from_json, size_of, to_number
 from raftkv.indexes.schema import NUMERIC, Schema
@@ -21,7 +21,7 @@ def parse_filter(text: bytes) -> Expression:
     """Compile the FILTER of an index. Raises CommandError."""
     expression = parse_expression(text)
     if expression.steps > SMALL_STEPS_MAX // 2:
-        raise CommandError(f"the FILTER of an index has at most {SMALL_STEPS_MAX} tokens; use a shorter one")
+        raise LimitError(f"the FILTER of an index has at most {SMALL_STEPS_MAX} tokens; use a shorter one")
     return expression
 
 

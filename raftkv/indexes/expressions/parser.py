@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftkv.documents import powers
 from raftkv.documents.budget import WorkBudget
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.indexes.expressions.functions import ARITHMETIC, FUNCTIONS
 from raftkv.indexes.expressions.values import Value, compare, shown, size_of, to_number
 
@@ -72,7 +72,7 @@ class Expression(NamedTuple):
 def parse_expression(text: bytes) -> Expression:
     """Compile an expression, in time proportional to its length. Raises CommandError."""
     if len(text) > EXPRESSION_BYTES_MAX:
-        raise CommandError(f"an expression has at most {EXPRESSION_BYTES_MAX} bytes; split it into several")
+        raise LimitError(f"an expression has at most {EXPRESSION_BYTES_MAX} bytes; split it into several")
     return _Parser(text).parse()
 
 
@@ -144,7 +144,7 @@ def _call(name: bytes, args: list[_Node]) -> _Node:
         case b"case", _:
             fewest = most = 3
         case b"matched_terms", _:
-            raise CommandError("the function matched_terms is not supported; use HIGHLIGHT in FT.SEARCH")
+            raise RefusedError("the function matched_terms is not supported; use HIGHLIGHT in FT.SEARCH")
         case known, _ if known in FUNCTIONS:
             function, fewest, most = FUNCTIONS[known]
             if fewest <= len(args) <= most:
@@ -191,7 +191,7 @@ class _Parser:
 
     def _expression(self, lowest: int, depth: int) -> _Node:
         if depth > DEPTH_MAX:
-            raise CommandError(f"an expression nests at most {DEPTH_MAX} levels deep; split it into several")
+            raise LimitError(f"an expression nests at most {DEPTH_MAX} levels deep; split it into several")
         node = self._operand(depth + 1)
         while (level := self._precedence()) >= lowest:
             rest = []

@@ -13,7 +13,7 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.keys import check_swap
 from raftkv.commands.registry import Context, lookup
 from raftkv.commands.slots import data_command, writes_prefix
-from raftkv.errors import CommandError, MissingDatabaseError
+from raftkv.errors import CommandError, LimitError, MissingDatabaseError
 from raftkv.machine.modes import EventualPlaceholder, RemoteDatabase
 from raftkv.machine.shards.transaction_orders import Part
 from raftkv.machine.transactions import discarded
@@ -24,7 +24,7 @@ def check_databases(keyspace: Keyspace, part: Part, *, has_keys: bool) -> None:
     """Check the databases that a part uses. After a failed SELECT, it would go on in the wrong one."""
     selected = [number for (number,) in _databases_named(keyspace, part, b"SELECT", 1)]
     if any(isinstance(keyspace[number], EventualPlaceholder) for number in selected):
-        raise discarded(CommandError("an eventual database cannot be used together with a linearizable one"))
+        raise discarded(LimitError("an eventual database cannot be used together with a linearizable one"))
     for number in (part.database, *(watched.database for watched in part.watches)):
         if not 0 <= number < len(keyspace.databases):
             raise MissingDatabaseError(number)

@@ -8,7 +8,7 @@ from copy import copy
 from decimal import Context, Decimal
 from typing import Final, Protocol, Self
 
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.store.probabilistic.pages import Pages
 
 BYTES_MAX: Final = 512 * 1024 * 1024
@@ -54,7 +54,7 @@ def check_work(steps: int) -> None:
 
 
 def _too_much_work() -> CommandError:
-    return CommandError(
+    return LimitError(
         f"this takes more than {STEPS_MAX} steps, the most for one command. Send fewer or shorter items at once"
     )
 

@@ -10,7 +10,7 @@ from itertools import islice
 from operator import neg
 from typing import Any, Final, TypeAlias
 
-from raftkv.errors import CommandError
+from raftkv.errors import LimitError
 from raftkv.rules import versioned
 from raftkv.store.timeseries.aggregation import aggregate, bucket_start, fill_empty, reduce_values
 from raftkv.store.timeseries.samples import CHUNK_SAMPLES, TIMESTAMP_MAX, Columns, Sample, Samples
@@ -37,7 +37,7 @@ class QueryBudget:
         """Count samples that are about to be filtered or aggregated."""
         self.examined += count
         if self.examined > EXAMINED_MAX:
-            raise CommandError(
+            raise LimitError(
                 f"TSDB: the query examines more than {EXAMINED_MAX} samples; narrow the range, or query a compaction"
             )
 
@@ -45,7 +45,7 @@ class QueryBudget:
         """Count values that are about to be computed or returned."""
         self.results += count
         if self.results > RESULTS_MAX:
-            raise CommandError(
+            raise LimitError(
                 f"TSDB: the query returns more than {RESULTS_MAX} values; narrow it, or use COUNT or larger buckets"
             )
 

@@ -17,7 +17,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sized
 from typing import Any, ClassVar, Final, Generic, NamedTuple, Protocol, TypeVar
 
-from raftkv.errors import CommandError, RaftKVError
+from raftkv.errors import CommandError, LimitError, RaftKVError
 from raftkv.store.rdb.primitives import ReadElements
 from raftkv.util.undo import UndoLog, take_attributes
 from raftkv.versions import V1
@@ -134,7 +134,7 @@ class ValueType(ABC, Generic[T]):
         reason = f"{self.eventual_refusal}. Use a linearizable database"
         if restore and self.eventual_restore_refusal:
             reason = self.eventual_restore_refusal
-        return CommandError(f"database {database} is eventual and has no {reason}")
+        return LimitError(f"database {database} is eventual and has no {reason}")
 
     # ------------------------------------------------------------ snapshots and digests
     number: ClassVar[int]

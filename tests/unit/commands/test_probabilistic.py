@@ -11,13 +11,13 @@ from random import Random
 import pytest
 
 from chaos.fuzz.fixtures import PROBABILISTIC
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.store.digest import digest_of
 from raftkv.store.probabilistic import sketch
 from raftkv.store.probabilistic.pages import PAGE_BYTES, Pages
 from raftkv.store.rdb.footer import with_footer
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 from tests.differential.harness import Subject
 from tests.unit.commands.json_nodes import Node
 from tests.unit.commands.probabilistic_cases import SESSIONS, replay
@@ -150,7 +150,11 @@ def test_an_oversized_value_is_refused_without_allocating(node, call):
 )
 def test_a_filter_stops_growing_at_the_size_limit(node, create, add, find):
     node.apply(create)
-    assert "The filter is full" in str(node.apply(add)[0][-1])
+    before = digest_of(node.machine.keyspace)
+    assert isinstance(refusal := node(add), LimitError)
+    assert "The filter is full" in str(refusal)
+    assert digest_of(node.machine.keyspace) == before
+    assert "The filter is full" in str(node.apply(add, version=V10)[0][-1])  # the items before it stayed
     assert node(find) is True
 
 
@@ -164,10 +168,10 @@ def test_maxmemory_refuses_reservations_and_growth_beforehand(policy):
     lead("SET kept 1")
     assert lead("CMS.INITBYDIM k 5000000 2")[0].code == "OOM"
     assert lead("BF.RESERVE grows 0.001 400 EXPANSION 32768") == ["OK"]
-    assert lead("BF.MADD grows " + " ".join(map(str, range(500))))[0][-1].code == "OOM"
+    assert lead("BF.MADD grows " + " ".join(map(str, range(500))))[0].code == "OOM"
     script = b"for i = 1, 100 do redis.call('CF.RESERVE', 'cf' .. i, 2097152) end"
     assert "maxmemory has no room" in str(lead([b"EVAL", script, b"0"])[0])
-    assert (0 < leader.holds("cf") <= 4, leader.holds("k")) == (True, 1)
+    assert (leader.holds("cf"), leader.holds("k")) == (0, 1)
     assert leader.machine.digest() == follower.machine.digest()
 
 
@@ -176,6 +180,11 @@ def test_maxmemory_refuses_reservations_and_growth_beforehand(policy):
     [
         ["BF.MEXISTS", "bloom", *range(200)],
         ["BF.ADD", "missing", "x" * 128_000],
+        ["BF.MADD", "bloom", "new", "x" * 128_000],
+        ["BF.INSERT", "missing", "ITEMS", "new", "x" * 128_000],
+        ["CF.INSERT", "cuckoo", "ITEMS", "new", "x" * 128_000],
+        ["CF.INSERTNX", "missing", "ITEMS", "new", "x" * 128_000],
+        ["TOPK.ADD", "topk", "a", "x" * 128_000],
         ["CF.ADD", "full", "a"],
         ["CF.ADD", "missing", "x" * 128_000],
         ["CF.ADDNX", "missing", "x" * 64_000],

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from raftkv.commands.search.pipeline.execution import Run
 from raftkv.commands.search.request import Arguments
 from raftkv.commands.search.results import Result
-from raftkv.errors import CommandError
+from raftkv.errors import RefusedError
 
 IDLE_MS_MAX: Final = 300_000
 _UINT32_MAX: Final = (1 << 32) - 1
@@ -22,7 +22,7 @@ class CursorOptions(NamedTuple):
     def open(self, run: Run, total: int, results: list[Result], start: int = 0) -> int:
         """Return the ID of a cursor for the results from ``start`` on, or 0 if there are none. Raises CommandError."""
         if run.node is None or not run.user:
-            raise CommandError(
+            raise RefusedError(
                 "WITHCURSOR cannot run in a transaction, a script or a pipeline with writes, because a cursor exists "
                 "on one node only; send the command by itself"
             )

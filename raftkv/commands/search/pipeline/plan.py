@@ -14,7 +14,7 @@ from raftkv.commands.search.pipeline.reducers import Reducer, parse_reducer
 from raftkv.commands.search.pipeline.steps import Apply, Filter, Group, Page, Step
 from raftkv.commands.search.request import LIMIT_MAX, RETURNED_MAX, Arguments
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
-from raftkv.errors import CommandError, module_error
+from raftkv.errors import LimitError, module_error
 from raftkv.indexes.expressions.parser import EXPRESSION_BYTES_MAX, Expression, parse_expression
 
 PAGE_SIZE: Final = 10
@@ -102,7 +102,7 @@ class Plan:
             case _:
                 return False
         if max(len(self.steps), len(self.columns)) > STEPS_MAX or self._groupings > GROUPINGS_MAX:
-            raise CommandError(f"a pipeline has at most {STEPS_MAX} steps and properties, and {GROUPINGS_MAX} GROUPBYs")
+            raise LimitError(f"a pipeline has at most {STEPS_MAX} steps and properties, and {GROUPINGS_MAX} GROUPBYs")
         return True
 
     def _require(self, name: bytes, error: str) -> None:
