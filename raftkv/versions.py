@@ -34,8 +34,8 @@ V10: Final = 10
 patterns. Search as in Redis 8.4, the probabilistic types, and Redis's dumps of module values.
 """
 V11: Final = 11
-"""Timelines of archives and backups, sums of transaction IDs, and RAFT.PUTBACK. Its nodes also restrict the votes of
-members that may have lost entries.
+"""Timelines of archives and backups, sums of transaction IDs, RAFT.PUTBACK, and rollback of refused requests. Its nodes
+also restrict the votes of members that may have lost entries.
 """
 LATEST: Final = V11
 """The highest version that this build supports."""
@@ -106,6 +106,8 @@ TRANSACTION_SUMS: Final = since(V11)
 """Shards sum the IDs of their transactions, to notice equal losses."""
 RESTRICTED_VOTES: Final = since(V11)
 """A member that may have lost entries restricts its vote."""
+REQUEST_BUDGET: Final = since(V11)
+"""The leader logs the memory that one script or transaction may add."""
 HEALTH_PERMITS: Final = since(V11)
 """The leader applies the rules of health before it grants a restart permit."""
 

@@ -9,6 +9,8 @@ from itertools import chain, count
 from random import Random
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from chaos.fuzz import arguments, fixtures, lua, sizes
 from chaos.fuzz.calls import Generator
 from raftkv.access.scripts import as_unrestricted
@@ -302,6 +304,8 @@ class CaseGenerator:
         elif draw < 0.10 and version >= V10:  # as under tiering
             rng = Random(draw)  # noqa: S311 -- seeded on purpose
             limits = JobLimits(rng.random() < 0.5, (), rng.choice((0, 2000, 1 << 20)), rng.choice((0, 200, 1 << 20)))
+            if version >= V11 and rng.random() < 0.5:
+                limits = replace(limits, request_bytes_max=rng.choice((1, 500)))
             groups[at:at] = memory.ceiling_group(0, 1 << 30), memory.jobs_group(limits)
             self._end_of_limit = [memory.ceiling_group(0, None), memory.jobs_group(None)]
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 
 from chaos.fuzz.cases import Step, format_command
 from chaos.fuzz.checks import CheckError, check_equal, check_redis_formats, check_replies
 from raftkv.access.permissions import SCRIPTS
-from raftkv.commands.registry import Argv, Context, lookup
-from raftkv.errors import CommandError
+from raftkv.commands.registry import Argv, Context, Reactions, lookup
+from raftkv.errors import CommandError, RefusedError
 from raftkv.machine.batch import commands_in
 from raftkv.machine.runner import Runner
 from raftkv.protocol.encoder import encode
@@ -26,7 +27,7 @@ class CheckedKeyspace:
         self.keyspace = Keyspace()
         self._touched: list[bytes] = []
         for database in self.keyspace.databases:
-            database.watched = self._touched.append
+            database.watched = partial(self.keyspace.after_commit, self._touched.append)
 
     def call(self, database: int, index: int, argv: Argv) -> Reply:
         """Run a command and return its reply or error.
@@ -49,8 +50,8 @@ class CheckedKeyspace:
         except CommandError as error:
             reply = error
         check_equal("a command changed its arguments", original_argv, argv)
-        is_script = argv[0].upper() in {*SCRIPTS, b"RAFT.AS"}  # a failing script keeps its earlier writes
-        may_change = command.write and (is_script or not isinstance(reply, CommandError))
+        is_script = argv[0].upper() in {*SCRIPTS, b"RAFT.AS"}  # it keeps its earlier writes, unless raftkv refuses it
+        may_change = command.write and not isinstance(reply, RefusedError if is_script else CommandError)
         if not may_change and (self._touched or definitions != self._definitions()):
             raise CheckError("a read or a refused command changed the state", format_command(argv))
         for slot in slots.difference(map(key_slot, self._touched)):
@@ -58,9 +59,12 @@ class CheckedKeyspace:
                 raise CheckError("a command changed a key without reporting it", format_command(argv))
         return reply
 
-    def follow_up(self, _context: Context, _argv: Argv, script: Callable[[], object], /) -> None:
+    def follow_up(self, _context: Context, _argv: Argv, script: Reactions, /) -> CommandError | None:
         """Run the AFTER hooks of a command."""
-        script()
+        return script()
+
+    def discard_events(self) -> None:
+        """There are no observers."""
 
     def put_back(self, context: Context, database: int, undo: Sequence[Argv]) -> bool:
         return Runner().put_back(context, database, undo)

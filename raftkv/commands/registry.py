@@ -63,6 +63,9 @@ class GrowthMeter(Protocol):
     grown: int
     charges: dict[tuple[Database, bytes], int]
 
+    @property
+    def room(self) -> int: ...
+
 
 Reactions: TypeAlias = Callable[[], CommandError | None]
 """Runs the further writes that a command sets off, and returns their refusal if the command must be rolled back."""

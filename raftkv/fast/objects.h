@@ -32,6 +32,7 @@
     F(name_logging, "logging")              \
     F(name_positions, "positions")          \
     F(name_replies, "replies")              \
+    F(name_room, "room")                    \
     F(name_save, "save")                    \
     F(name_save_value, "save_value")        \
     F(name_sealed, "sealed")                \

@@ -11,7 +11,8 @@ reset the total, so entries that were still in flight when the leader computed t
 the ceiling, keys are evicted if the eviction policy allows. Otherwise memory is marked as full until the leader clears
 that mark.
 
-As in Redis, the check comes between commands, and never inside a script or a transaction.
+As in Redis, the check comes between commands. A script or a transaction has a larger budget of its own
+(:mod:`raftkv.machine.request_budget`).
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Contex
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, LimitError
 from raftkv.machine.alarms import takes_space
+from raftkv.machine.request_budget import RequestBudget
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.index_builds import document_bytes, estimated_bytes
@@ -97,9 +99,15 @@ class GrowthLimit:
         self.in_transaction = False
         self._indexed_bytes = 0
         """What the running transaction or script has added to indexes."""
+        self._budget = RequestBudget()
         self._index = 0
         self.charges: dict[_KeyRef, int] = {}
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
+
+    @property
+    def room(self) -> int:
+        """What the running script may add before its commands must pass through :meth:`measure`."""
+        return self._budget.next_check - self.grown
 
     def set_ceiling(self, ceiling: int | None, evict: Evict | None = None) -> None:
         """Set the limit on the total bytes that commands may add (:attr:`grown`). None removes the limit.
@@ -129,9 +137,10 @@ class GrowthLimit:
         if self._evict is None and self._is_above(context, commands):
             self._enforce(context)
 
-    def begin_transaction(self) -> None:
-        """Count what the following commands add to indexes together, until :meth:`end_transaction`."""
+    def begin_transaction(self, context: Context) -> None:
+        """Count what the following commands add together, until :meth:`end_transaction`."""
         self.in_transaction, self._indexed_bytes = True, 0
+        self._budget.begin(context, self.grown, self.ceiling)
 
     def end_transaction(self) -> None:
         self.in_transaction = False
@@ -205,7 +214,10 @@ class GrowthLimit:
             return self.measure_script(context, self._run, argv)
         in_script, index_limit = context.meter is not None, 0
         # The other commands of a transaction may run on the fast path, which counts nothing.
-        if (in_script or (self.in_transaction and growth is _AMPLIFYING)) and context.db.collections is not None:
+        is_limited = in_script or (self.in_transaction and growth is _AMPLIFYING)
+        if is_limited and self.room < 0 and (refusal := self._budget.check(self.grown, self._charges_of(context))):
+            return refusal
+        if is_limited and context.db.collections is not None:
             index_limit = _index_limit(context, argv)
             if 0 < index_limit < self._indexed_bytes and takes_space(lookup(argv)):
                 return _too_much_indexed(index_limit)
@@ -232,6 +244,7 @@ class GrowthLimit:
         context.runner, context.meter = runner or self._runner, self
         if meter is None and not self.in_transaction:
             self._indexed_bytes = 0
+            self._budget.begin(context, self.grown, self.ceiling)
         if self._index != context.index:
             self._charges_of(context)  # the commands that run in C use them without this check
         self._depth += 1

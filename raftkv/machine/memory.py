@@ -85,7 +85,7 @@ def ceiling_group(revision: int, ceiling: int | None, evictable: bytes = NONE) -
 
 def jobs_group(limits: JobLimits | None) -> Group:
     """Build the log record that sets the limits of background jobs. None removes them."""
-    return control_group(MEMORY, b"JOBS", encode_msgpack(limits))
+    return control_group(MEMORY, b"JOBS", encode_msgpack(limits and limits.fields))
 
 
 def _unknown_order(args: Argv) -> CommandError:
@@ -155,7 +155,7 @@ class MemoryState:
 
     @property
     def checksum(self) -> int:
-        jobs = 0 if self.job_limits is None else xxh3_64_intdigest(encode_msgpack(self.job_limits))
+        jobs = 0 if self.job_limits is None else xxh3_64_intdigest(encode_msgpack(self.job_limits.fields))
         return (self.revision ^ jobs) + self._runner.full + abs(self.headroom or 0)
 
     @versioned
@@ -247,7 +247,7 @@ class MemoryState:
         growth = self._runner.growth
         ceiling = None if growth.ceiling is None else (growth.ceiling, growth.grown, self.evictable)
         if self.job_limits is not None:
-            return encode_msgpack(_Packed(self.settings, self.full, ceiling, self.job_limits))
+            return encode_msgpack((self.settings, self.full, ceiling, self.job_limits.fields))
         if ceiling is not None:
             return encode_msgpack((self.settings, self.full, ceiling))
         return encode_msgpack((self.settings, self.full)) if self.settings or self.full else b""

@@ -7,15 +7,17 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands import atomicity
 from raftkv.commands.args import parse_int
+from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.machine.batch import Group, WatchedKey
 from raftkv.machine.runner import Runner, reply_too_large
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
-from raftkv.protocol.sizes import exceeds
+from raftkv.protocol.sizes import exceeds, payload_bytes
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import versioned
+from raftkv.store.database.loads import too_much_cold_data
 from raftkv.store.keyspace import Keyspace
 from raftkv.versions import ALL_OR_NOTHING_TRANSACTIONS, LOGGED_PUBLISH
 
@@ -103,7 +105,7 @@ def run_admitted(
     """
     runner, gate = host.runner, host.keyspace.write_gate
     savepoint = None if context.is_decided else atomicity.begin(context)
-    runner.growth.begin_transaction()
+    runner.growth.begin_transaction(context)
     context.in_transaction = True
     try:
         if gate is None or not (all_or_nothing and commands):
@@ -130,7 +132,9 @@ def _run_commands(
 ) -> tuple[list[Reply], CommandError | None]:
     """Return the replies, and the refusal at which the commands have stopped because they can be rolled back."""
     stepper, share = runner.stepper, StringPool().share
-    replies = runner.run_scalars(context, raw, commands)
+    held, held_max = 0, held_bytes_max(context)
+    # Replicas differ in the cold values at which the fast path stops, and only the other replies are counted.
+    replies = [] if held_max else runner.run_scalars(context, raw, commands)
     for argv in commands[len(replies) :]:
         if stepper is not None:
             stepper.enter(len(replies))
@@ -142,8 +146,12 @@ def _run_commands(
             replies.append(context.index)  # the client's node replaces it by the number of subscribers
         else:
             replies.append(reply := share(runner.call(context, argv)))
-            if isinstance(reply, CommandError) and context.keyspace.savepoint is not None and _is_refusal(reply):
-                return replies, reply
+            if context.keyspace.savepoint is not None:
+                if isinstance(reply, CommandError) and _is_refusal(reply):
+                    return replies, reply
+                # With tiering, the replies keep values in memory that did not fit there.
+                if held_max and (held := held + payload_bytes(reply)) > held_max:
+                    return replies, too_much_cold_data(held_max)
             if runner.after_command is not None:
                 runner.after_command()
     return replies, None

@@ -21,3 +21,10 @@ class JobLimits(msgspec.Struct, frozen=True, array_like=True):
     """The size that all other indexes may have together, for a logged command to use one of them."""
     command_bytes_max: int = 0
     """With tiering, the size of the values that one command may hold (:mod:`raftkv.commands.held_values`)."""
+    request_bytes_max: int = 0
+    """What one script or transaction may add beyond ``maxmemory`` (:mod:`raftkv.machine.request_budget`)."""
+
+    @property
+    def fields(self) -> tuple[object, ...]:
+        """The form that is stored and hashed. Cluster version 10 lacks the last field."""
+        return msgspec.structs.astuple(self)[: None if self.request_bytes_max else -1]

@@ -17,12 +17,22 @@ static PyObject *const *parts_of(PyObject *opened)
     return parts && PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == PARTS ? PySequence_Fast_ITEMS(parts) : NULL;
 }
 
+/* Return false on an exception. */
+static int read_room(Calls *calls, PyObject *meter)
+{
+    PyObject *room = meter == Py_None ? NULL : PyObject_GetAttr(meter, name_room);
+    calls->room = room ? PyNumber_AsSsize_t(room, NULL) : PY_SSIZE_T_MAX;
+    Py_XDECREF(room);
+    return !PyErr_Occurred();
+}
+
 /* Ask Python for the selected database. If there is none to use, the rest of the run is left to Python. */
 static Outcome attach(Calls *calls)
 {
     PyObject *opened = PyObject_CallNoArgs(calls->open);
     PyObject *const *parts = opened ? parts_of(opened) : NULL;
-    if (parts && read_parts(&calls->run, 2, parts) && usable(&calls->run) && !calls->run.eventual) {
+    if (parts && read_parts(&calls->run, 2, parts) && usable(&calls->run) && !calls->run.eventual &&
+        read_room(calls, PyTuple_GET_ITEM(opened, OPENED_METER))) {
         calls->opened = opened;
         return DONE;
     }
@@ -201,7 +211,7 @@ Outcome execute(Calls *calls, Request *request, Buffer *scratch)
     Outcome outcome = !price ? FALLBACK : calls->opened ? DONE : attach(calls);
     if (outcome != DONE)
         return outcome;
-    if ((request->command->writes && !run->changed) ||
+    if ((request->command->writes && !run->changed) || calls->grown > calls->room ||
         !permits(PyTuple_GET_ITEM(calls->opened, OPENED_PERMIT), command_names[request->command - COMMANDS], call->argv, call->count))
         return FALLBACK;
     if (request->command->run == xadd && !encode_request(scratch, request))

@@ -33,7 +33,7 @@ from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Database
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 from raftkv.util.setting_types import MemoryLimit
-from raftkv.versions import GROWTH_CEILING, JOB_LIMITS, LATEST, TIERING
+from raftkv.versions import GROWTH_CEILING, JOB_LIMITS, LATEST, REQUEST_BUDGET, TIERING
 
 BYTES_PER_STEP: Final = 512 * 1024
 """After ``maxmemory`` is lowered, each log entry evicts this many bytes more than were added, until usage is within the
@@ -57,6 +57,10 @@ half the slack, so most entries carry no update. Evicting policies get more slac
 better victims.
 """
 MAX_HEADROOM_BYTES: Final = 1 << 60
+PROCESS_BYTES: Final = 128 * 1024 * 1024
+"""The approximate memory overhead of a busy node, besides its data."""
+REQUEST_BYTES_MIN: Final = 16 * 1024 * 1024
+"""What a script or transaction may add beyond ``maxmemory``, however little RAM is left."""
 TIER_BURST_SHARE: Final = 4
 """Under tiering, the entries in flight may add this fraction of the machine's memory, or ``maxmemory`` if that is more.
 Values are spilled after each entry, so this ceiling only keeps a single entry from exhausting the machine.
@@ -352,7 +356,7 @@ class MemoryBudget:
         logged = self._machine.memory.job_limits
         return logged is not None and logged.is_paused and self._job_room > 0
 
-    def _renew_job_limits(self) -> list[Group]:
+    def _renew_job_limits(self, version: int) -> list[Group]:
         """Return a control command with new limits for background jobs, unless the logged ones are close enough."""
         keyspace, logged, room = self._machine.keyspace, self._machine.memory.job_limits, self._job_room
         if not (self.limit or self.peer_is_full):
@@ -365,16 +369,19 @@ class MemoryBudget:
                 admitted.append((number, index.fingerprint))
             else:
                 allowed += index.memory
+        spare = self.available - (self.tier_limit or self.limit) - PROCESS_BYTES
         limits = JobLimits(
             room <= 0,
             tuple(admitted),
             max(0, min(allowed, self.limit + self.slack, MAX_HEADROOM_BYTES)),
             min(self.tier_limit + self.available // REQUEST_SHARE, MAX_HEADROOM_BYTES) if self.tiers else 0,
+            max(spare, REQUEST_BYTES_MIN) if version in REQUEST_BUDGET else 0,
         )
         if (
             logged is not None
             and (logged.is_paused, logged.admitted) == (limits.is_paused, limits.admitted)
-            and logged.command_bytes_max == limits.command_bytes_max
+            and (logged.command_bytes_max, logged.request_bytes_max)
+            == (limits.command_bytes_max, limits.request_bytes_max)
             and 2 * abs(logged.pending_bytes_max - limits.pending_bytes_max) <= self.slack
         ):
             return []
@@ -433,7 +440,7 @@ class MemoryBudget:
         groups, victims = self._plan_evictions() if self.complete else ([], None)
         groups += self._renew_ceiling(version)
         if version in JOB_LIMITS:
-            groups += self._renew_job_limits()
+            groups += self._renew_job_limits(version)
         if groups or self.tiers or self._machine.memory.full or not self.complete:
             self._margin = 0
         self._margin -= GROWTH_FACTOR_MAX * entry_bytes

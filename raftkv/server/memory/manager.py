@@ -18,11 +18,10 @@ from raftkv.consensus.node import RaftNode
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.machine.memory import MemoryState
 from raftkv.serialization import encode_msgpack
-from raftkv.server.memory.budget import MemoryBudget
+from raftkv.server.memory.budget import PROCESS_BYTES, MemoryBudget
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import Preface, Proposer, Ticker
-from raftkv.util.setting_types import MIB
 from raftkv.versions import MAXMEMORY
 
 MEMORY_MARK: Final = b"M"
@@ -32,8 +31,6 @@ ELEMENTS_PER_STEP: Final = 20_000
 WARN_AGAIN_S: Final = 60.0
 """A warning is logged again only after its condition has been clear for this long."""
 _WARNINGS: Final = {1: "memory is above memory_warning_threshold", 2: "memory is full: writes are refused"}
-PROCESS_BYTES: Final = 128 * MIB
-"""The approximate memory overhead of a busy node, besides its data."""
 
 
 class _Report(msgspec.Struct, array_like=True):
