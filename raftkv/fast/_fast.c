@@ -11,7 +11,6 @@
 #include "commands.h"
 #include "containers/containers.h"
 #include "containers/iteration.h"
-#include "containers/journal.h"
 #include "module.h"
 #include "permits.h"
 

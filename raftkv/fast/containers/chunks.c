@@ -27,7 +27,7 @@ static inline uint32_t referenced_grains(const uint8_t *run, size_t size) { retu
 /* ---------------------------------------------------------------- positions */
 static inline Spot spot_in(Chunk *chunk, size_t index)
 {
-    Spot spot = {chunk, 0};
+    Spot spot = {.chunk = chunk};
     while (index--)
         spot.offset += encoded_size(chunk->elements + spot.offset);
     return spot;
@@ -53,8 +53,9 @@ static inline Chunk *chunk_of(const List *list, size_t *index)
 
 inline Spot list_seek(const List *list, size_t index)
 {
-    Chunk *chunk = chunk_of(list, &index);
-    return spot_in(chunk, index);
+    size_t within = index;
+    Chunk *chunk = chunk_of(list, &within);
+    return (Spot){chunk, spot_in(chunk, within).offset, (uint32_t)index};
 }
 
 /* ---------------------------------------------------------------- chunks */
@@ -147,6 +148,14 @@ static int split_chunk(List *list, Chunk *chunk)
 }
 
 /* ---------------------------------------------------------------- change */
+static inline void record_element(List *list, ChangeKind kind, Spot spot)
+{
+    Journal *journal = journal_for_change(list);
+    if (journal)
+        journal_record(journal, (Change){kind, list->count, .index = spot.index}, EMPTY_ELEMENT,
+                       kind == WAS_ADDED ? EMPTY_ELEMENT : decode_element(spot_bytes(spot)));
+}
+
 static inline int insert_encoded(List *list, size_t index, const uint8_t *encoded, size_t size)
 {
     Chunk *chunk, *tail;
@@ -161,7 +170,7 @@ static inline int insert_encoded(List *list, size_t index, const uint8_t *encode
     }
     chunk = index ? tail : chunk;
     if (chunk && chunk->count < CHUNK_MAX)
-        return splice_chunk(list, (Spot){chunk, index ? chunk->size : 0}, 0, encoded, size, 1);
+        return splice_chunk(list, (Spot){chunk, index ? chunk->size : 0, (uint32_t)index}, 0, encoded, size, 1);
     if (!(chunk = add_chunk(list, tail, tail != NULL, encoded, size, 1)))
         return 0;
     list->head = index ? list->head : chunk;
@@ -174,6 +183,7 @@ int list_insert(List *list, size_t index, Element element)
 {
     uint8_t encoded[ENCODED_MAX];
     size_t size = list->count < UINT32_MAX ? encode_element(encoded, element) : (PyErr_NoMemory(), 0);
+    record_element(list, WAS_ADDED, (Spot){.index = (uint32_t)index});
     if (size && insert_encoded(list, index, encoded, size))
         return 1;
     release_elements(encoded, size);
@@ -184,6 +194,7 @@ inline int list_replace(List *list, Spot spot, Element element)
 {
     uint8_t encoded[ENCODED_MAX];
     size_t size = encode_element(encoded, element);
+    record_element(list, WAS_REPLACED, spot);
     if (size && splice_chunk(list, spot, encoded_size(spot_bytes(spot)), encoded, size, 0))
         return 1;
     release_elements(encoded, size);
@@ -192,8 +203,29 @@ inline int list_replace(List *list, Spot spot, Element element)
 
 void list_remove(List *list, Spot spot)
 {
+    record_element(list, WAS_REMOVED, spot);
     if (spot.chunk->count == 1)
         remove_chunk(list, spot.chunk);
     else
         (void)splice_chunk(list, spot, encoded_size(spot_bytes(spot)), NULL, 0, -1);
+}
+
+void list_clear(List *list)
+{
+    Journal *journal = journal_for_change(list);
+    if (journal)
+        journal_copy(journal, 1);
+    while (list->head)
+        remove_chunk(list, list->head);
+}
+
+int list_undo(List *list, const Change *change)
+{
+    if (change->kind == WAS_REMOVED)
+        return list_insert(list, change->index, element_of_bytes(change->value));
+    if (change->kind == WAS_REPLACED)
+        return list_replace(list, list_seek(list, change->index), element_of_bytes(change->value));
+    if (list->count > change->count)
+        list_remove(list, list_seek(list, change->index));
+    return 1;
 }

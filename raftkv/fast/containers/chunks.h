@@ -3,7 +3,7 @@
  * No chunk is empty. An index is reached from the nearer end. A change that fails for lack of memory changes no element. */
 #pragma once
 
-#include "elements.h"
+#include "journal.h"
 
 typedef struct {
     uint8_t count, is_linked;
@@ -21,7 +21,7 @@ typedef struct {
 /* An element's position, valid until the list changes. */
 typedef struct {
     Chunk *chunk;
-    size_t offset;
+    uint32_t offset, index; /* in the chunk, and in the list */
 } Spot;
 
 Chunk *next_chunk(Chunk *chunk);
@@ -36,8 +36,9 @@ static inline uint8_t *spot_bytes(Spot spot) { return spot.chunk->elements + spo
 static inline Element list_next(Spot *spot)
 {
     const uint8_t *at = spot_bytes(*spot);
+    spot->index++;
     if ((spot->offset += encoded_size(at)) == spot->chunk->size)
-        *spot = (Spot){next_chunk(spot->chunk), 0};
+        *spot = (Spot){next_chunk(spot->chunk), 0, spot->index};
     return decode_element(at);
 }
 
@@ -45,6 +46,7 @@ static inline Element list_next(Spot *spot)
  * links. The caller counts its elements and their references. Return NULL if memory runs out. */
 Chunk *add_chunk(List *list, Chunk *previous, int is_linked, const uint8_t *run, size_t size, size_t count);
 
+/* Like add_chunk(), this bypasses the journal, so it is only for a list that is being built or freed. */
 void remove_chunk(List *list, Chunk *chunk);
 
 /* Insert before an index, which may be the length. Return false if memory runs out. */
@@ -52,3 +54,7 @@ int list_insert(List *list, size_t index, Element element);
 
 int list_replace(List *list, Spot spot, Element element);
 void list_remove(List *list, Spot spot);
+void list_clear(List *list);
+
+/* Undo the latest change that is not undone yet. Return false if memory runs out. */
+int list_undo(List *list, const Change *change);

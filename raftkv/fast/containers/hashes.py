@@ -25,8 +25,11 @@ class HashValue(Rows[bytes]):
 
     def update(self, changes: Mapping[bytes, bytes]) -> None:  # type: ignore[override]  # the form that C offers
         """Set fields. This is the only way to add one."""
-        self.index_names(changes)
-        super().update(changes)
+        if self._log is None and self._crc_index is None and self._positions is None:
+            super().update(changes)
+        else:
+            for name, value in changes.items():
+                Rows.put(self, name, value)
 
     def copy(self) -> HashValue:
         """Return an independent hash with the same fields in the same order."""

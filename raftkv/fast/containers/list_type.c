@@ -1,7 +1,6 @@
 /* ListValue, the Python type of chunks.h. lists.py documents it. */
 #include "containers.h"
 #include "iteration.h"
-#include "journal.h"
 
 /* ---------------------------------------------------------------- read */
 static Py_ssize_t List_length(List *self) { return self->count; }
@@ -120,15 +119,9 @@ static PyObject *List_pop(List *self, PyObject *Py_UNUSED(none)) { return pop_el
 
 static PyObject *List_popleft(List *self, PyObject *Py_UNUSED(none)) { return pop_element(self, 0); }
 
-static void clear_list(List *self)
-{
-    while (self->head)
-        remove_chunk(self, self->head);
-}
-
 static PyObject *List_clear(List *self, PyObject *Py_UNUSED(none))
 {
-    clear_list(self);
+    list_clear(self);
     Py_RETURN_NONE;
 }
 
@@ -142,7 +135,7 @@ static int List_init(PyObject *self, PyObject *args, PyObject *Py_UNUSED(named))
 static void List_dealloc(List *self)
 {
     free_later_if_large(NULL, self);
-    clear_list(self);
+    list_clear(self);
     Py_TYPE(self)->tp_free(self);
 }
 

@@ -19,6 +19,12 @@ class Positions(dict[bytes, int]):
         self._numbers, self._is_sorted = count(), True
         super().__init__(zip(keys, self._numbers, strict=False))
 
+    def copy(self) -> Positions:
+        copied = Positions(())
+        copied.update(self)
+        copied._numbers = self._numbers
+        return copied
+
     def append(self, key: bytes) -> None:
         self[key] = next(self._numbers)
 

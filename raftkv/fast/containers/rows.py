@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from itertools import chain
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from raftkv.fast.containers.undoable import Undoable
+from raftkv.fast.containers.positions import Positions
+from raftkv.fast.containers.undoable import UNDO_SLOTS, Undoable
 
 _Value = TypeVar("_Value")
 
@@ -38,36 +39,87 @@ class _CrcIndex:
 
 
 class Rows(dict[bytes, _Value], Undoable):
-    """A dict whose owner calls :meth:`index_names` before it adds names.
+    """A dict that may be changed only through :meth:`put`, :meth:`pop` and :meth:`popitem`.
 
     The first query of a large dict builds an index. That is a cache: no reply depends on it, and it is dropped once the
     dict has doubled or halved.
     """
 
-    __slots__ = ("_crc_index",)
-    _crc_index: _CrcIndex
+    __slots__ = (*UNDO_SLOTS, "_crc_index", "_positions")
 
-    def index_names(self, names: Iterable[bytes]) -> None:
-        """Add those names to the index that are not in the dict yet."""
-        if (index := getattr(self, "_crc_index", None)) is not None:
-            index.add([name for name in names if name not in self])
-            if index.count > 2 * index.built_for:
-                del self._crc_index
+    def __init__(self, rows: Mapping[bytes, _Value] | Iterable[tuple[bytes, _Value]] = (), /) -> None:
+        super().__init__(rows)
+        self._log = None
+        self._crc_index: _CrcIndex | None = None
+        self._positions: Positions | None = None
 
-    def _snapshot(self) -> dict[bytes, _Value]:
-        return dict(self)
+    def __sizeof__(self) -> int:
+        return super().__sizeof__() + (0 if self._positions is None else self._positions.__sizeof__())
 
-    def _restore(self, snapshot: dict[bytes, _Value], /) -> None:
+    def put(self, name: bytes, value: _Value) -> None:
+        if name not in self:
+            self._note(self._drop, name)
+            self._index_name(name)
+            if self._positions is not None:
+                self._positions.append(name)
+        elif self._log is not None:
+            self._note(self.__setitem__, name, self[name])
+        self[name] = value
+
+    def pop(self, name: bytes, /, *default: Any) -> Any:
+        if self._log is not None and name in self:
+            if self._positions is None:
+                self._positions = Positions(self)
+            self._note(self._put_back, name, self[name], self._positions[name])
+        return self._drop(name, *default)
+
+    def popitem(self) -> tuple[bytes, _Value]:
+        if self._log is not None and self:
+            name = next(reversed(self))
+            return name, Rows.pop(self, name)
+        name, value = super().popitem()
+        self._drop(name, None)
+        return name, value
+
+    def _drop(self, name: bytes, *default: Any) -> Any:
+        if self._positions is not None:
+            self._positions.pop(name, None)
+        return super().pop(name, *default)
+
+    # ---------------------------------------------------------------- undo
+    def _put_back(self, name: bytes, value: _Value, position: int) -> None:
+        assert self._positions is not None
+        self._positions.put_back(name, position)
+        self._index_name(name)
+        self[name] = value
+
+    def _finish_undo(self, was_logging: bool, /) -> None:
+        super()._finish_undo(was_logging)
+        if self._positions is not None:
+            self._positions.sort(self)
+
+    def _snapshot(self) -> tuple[dict[bytes, _Value], Positions | None]:
+        return dict(self), None if self._positions is None else self._positions.copy()
+
+    def _restore(self, snapshot: tuple[dict[bytes, _Value], Positions | None], /) -> None:
+        rows, self._positions = snapshot
+        self._crc_index = None
         self.clear()
-        self.index_names(snapshot)
-        dict.update(self, snapshot)
+        super().update(rows)
+
+    # ---------------------------------------------------------------- by CRC-32
+    def _index_name(self, name: bytes) -> None:
+        if (index := self._crc_index) is not None:
+            index.add((name,))
+            if index.count > 2 * index.built_for:
+                self._crc_index = None
 
     def names_by_crc(self, low: int, high: int) -> list[bytes]:
         """Return the names whose CRC-32 is at least ``low`` and below ``high``, in no particular order."""
-        if hasattr(self, "_crc_index") and 2 * len(self) < self._crc_index.built_for:
-            del self._crc_index
+        if self._crc_index is not None and 2 * len(self) < self._crc_index.built_for:
+            self._crc_index = None
         if len(self) <= UNINDEXED_MAX:
             return [name for name in self if low <= crc32(name) < high]
-        if not hasattr(self, "_crc_index"):
+        if self._crc_index is None:
             self._crc_index = _CrcIndex(self)
         return [name for name in self._crc_index.candidates(low, high) if low <= crc32(name) < high and name in self]

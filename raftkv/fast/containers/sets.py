@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import count, islice
 from typing import Final
 
-from raftkv.fast.containers.undoable import Undoable
+from raftkv.fast.containers.undoable import UNDO_SLOTS, Undoable
 from raftkv.fast.plain_accounting import NUMBER_BYTES, measure_objects, measure_strings
 from raftkv.util.chunking import CHUNK_SIZE, unique
 
@@ -26,10 +26,11 @@ _SHARED_NUMBERS: Final = 257
 class IndexedSet(Undoable):
     """A set of ``bytes`` with numbered members, iterated in list order. All single-member operations are O(1)."""
 
-    __slots__ = ("_members", "_positions")
+    __slots__ = (*UNDO_SLOTS, "_members", "_positions")
 
     def __init__(self, members: Iterable[bytes] = ()) -> None:
         """Create a set of ``members`` in their given order, keeping the first of any duplicates."""
+        self._log = None
         self._members = list(unique(members))
         self._positions: dict[bytes, int] = {}
         numbered = zip(self._members, count(), strict=False)
@@ -53,12 +54,15 @@ class IndexedSet(Undoable):
         """Append ``member``. Return False if it was already present."""
         if member in self._positions:
             return False
+        self._note(self._drop_last)
         self._positions[member] = len(self._members)
         self._members.append(member)
         return True
 
     def update(self, members: Iterable[bytes]) -> int:
         """Add members in order and return the number that were new."""
+        if self._log is not None:
+            return sum(IndexedSet.add(self, member) for member in members)
         positions, listed = self._positions, self._members
         before = len(listed)
         for member in members:
@@ -69,26 +73,33 @@ class IndexedSet(Undoable):
 
     def discard(self, member: bytes) -> bool:
         """Remove ``member``, moving the last member into its position. Return False if it was absent."""
-        position = self._positions.pop(member, None)
+        position = self._positions.get(member)
         if position is None:
             return False
-        self._fill(position)
+        IndexedSet.pop_at(self, position)
         return True
 
     def pop_at(self, position: int) -> bytes:
         """Remove and return the member at ``position``, in ``range(len(self))``; the last member takes its place."""
         member = self._members[position]
+        self._note(self._put_back, member, position)
         del self._positions[member]
-        self._fill(position)
+        last = self._members.pop()
+        if position < len(self._members):
+            self._members[position] = last
+            self._positions[last] = position
         return member
 
-    def _fill(self, hole: int) -> None:
-        last = self._members.pop()
-        if hole < len(self._members):
-            self._members[hole] = last
-            self._positions[last] = hole
-
     # ---------------------------------------------------------------- undo
+    def _drop_last(self) -> None:
+        del self._positions[self._members.pop()]
+
+    def _put_back(self, member: bytes, position: int) -> None:
+        members = self._members
+        members.append(member)
+        members[position], members[-1] = member, members[position]
+        self._positions[members[-1]], self._positions[member] = len(members) - 1, position
+
     def _snapshot(self) -> IndexedSet:
         return IndexedSet.copy(self)
 

@@ -198,7 +198,7 @@ static void free_entry(Table *table, TreeEntry *entry)
 void renumber_entries(const Table *table)
 {
     Indexes *indexes = indexes_of(table);
-    if (table->kind != SET_TABLE && indexes->next_order != table->count)
+    if (table->kind != SET_TABLE && indexes->next_order != table->count && !is_journaled(table))
         indexes->next_order = renumber_subtree(indexes->by_order.root, 0);
 }
 
@@ -410,14 +410,33 @@ static int store_row(Table *table, Place *place, const uint8_t *row, size_t size
     return (table->count < TABLE_ROWS_MAX ? add_entry(table, place, row, size) : (TreeEntry *)PyErr_NoMemory()) != NULL;
 }
 
+static void record_row(Journal *journal, const Table *table, ChangeKind kind, const Place *place)
+{
+    const Indexes *indexes = indexes_of(table);
+    Change change = {kind, .count = table->count};
+    if (kind == WAS_REMOVED) {
+        change.order = place->entry->order;
+        change.index = table->kind == SET_TABLE ? change.order : (uint32_t)tree_rank_of(&indexes->by_order, place->entry);
+    }
+    if (kind != WAS_ADDED)
+        journal_record(journal, change, decode_element(place->row), table->kind == SET_TABLE ? EMPTY_ELEMENT : row_value(place->row));
+    else if (indexes->next_order < UINT32_MAX || table->kind == SET_TABLE)
+        journal_record(journal, change, EMPTY_ELEMENT, EMPTY_ELEMENT);
+    else
+        journal_copy(journal, 0); /* renumbering cannot wait any longer */
+}
+
 int table_put_at(Table *table, Place place, Element name, Element value)
 {
     uint8_t row[ROW_BYTES_MAX];
     size_t size;
     int64_t number;
+    Journal *journal;
     int is_new = !place.row;
     if (!is_new && (table->kind == SET_TABLE || (table->kind == SCORE_TABLE && !compare_elements(row_value(place.row), value))))
         return 0;
+    if (table->is_indexed && (journal = journal_for_change(table)))
+        record_row(journal, table, is_new ? WAS_ADDED : WAS_REPLACED, &place);
     if (takes_integer(table) && is_integer(&(Arg){name.at, name.size}, &number))
         return add_integer(table, number) ? 1 : -1;
     if ((table->width && !convert_table(table, 0)) || !(size = encode_row(table, row, is_new ? name : decode_element(place.row), value)))
@@ -456,7 +475,7 @@ static size_t swap_with_last(Table *table, uint8_t *row)
 static void pack_if_small(Table *table)
 {
     PyObject *type, *value, *traceback;
-    if (!table->is_indexed || table->count > REPACKED_ROWS_MAX || indexes_of(table)->entry_bytes > PACKED_BYTES_MAX / 2)
+    if (!table->is_indexed || table->count > REPACKED_ROWS_MAX || indexes_of(table)->entry_bytes > PACKED_BYTES_MAX / 2 || is_journaled(table))
         return;
     PyErr_Fetch(&type, &value, &traceback);
     (void)convert_table(table, 0);
@@ -466,6 +485,9 @@ static void pack_if_small(Table *table)
 void table_remove_at(Table *table, Place place)
 {
     if (table->is_indexed) {
+        Journal *journal = journal_for_change(table);
+        if (journal)
+            record_row(journal, table, WAS_REMOVED, &place);
         remove_entry(table, &place);
     } else if (table->width) {
         table->rows = remove_integer(table->rows, table->size, table->width, place.row);
@@ -477,4 +499,43 @@ void table_remove_at(Table *table, Place place)
     }
     table->count--;
     pack_if_small(table);
+}
+
+/* ---------------------------------------------------------------- undo */
+/* Move the last row of an indexed table to where a removed row was. Return false if memory runs out. */
+static int move_last_row(Table *table, const Change *removal)
+{
+    Tree *by_order = &indexes_of(table)->by_order;
+    uint32_t last = table->count - 1;
+    TreeEntry *entry;
+    Path path;
+    tree_seek(by_order, last, &path);
+    entry = path_entry(&path);
+    if (table->kind == SET_TABLE) {
+        tree_seek(by_order, removal->index, &path);
+        path_entry(&path)->order = last;
+        tree_replace(by_order, last, path_entry(&path));
+    } else if (tree_insert(by_order, removal->index, removal->order, entry)) {
+        tree_remove(by_order, last + 1);
+    } else {
+        return 0;
+    }
+    entry->order = removal->order;
+    tree_replace(by_order, removal->index, entry); /* this also updates the keys of the inner nodes */
+    return 1;
+}
+
+int table_undo(Table *table, const Change *change)
+{
+    Walk walk;
+    if (change->kind != WAS_ADDED) {
+        if (table_put(table, element_of_bytes(change->name), element_of_bytes(change->value)) < 0 ||
+            (change->kind == WAS_REMOVED && !move_last_row(table, change)))
+            return 0;
+        indexes_of(table)->next_order -= change->kind == WAS_REMOVED;
+    } else if (table->count > change->count) {
+        (void)table_remove(table, decode_element(row_at(&walk, table, BY_ORDER, change->count)));
+        indexes_of(table)->next_order--;
+    }
+    return 1;
 }

@@ -8,6 +8,7 @@
  * or three trees. A change that fails for lack of memory changes nothing. */
 #pragma once
 
+#include "journal.h"
 #include "tree.h"
 
 enum {
@@ -123,7 +124,7 @@ static inline size_t rank_by_score(const Table *table, const uint8_t *row)
     return table_rank(table, score_key(row_score(row)), decode_element(row));
 }
 
-/* Make every entry's `order` its rank, which it always is in a set. */
+/* Make every entry's `order` its rank, which it always is in a set. Do nothing if the table is_journaled(). */
 void renumber_entries(const Table *table);
 
 /* ---------------------------------------------------------------- whole tables */
@@ -161,6 +162,9 @@ static inline int table_remove(Table *table, Element name)
         table_remove_at(table, place);
     return place.row != NULL;
 }
+
+/* Undo the latest change that is not undone yet. Return false if memory runs out. */
+int table_undo(Table *table, const Change *change);
 
 /* ---------------------------------------------------------------- table_copy.c */
 /* Fill an empty table. With `detach`, nothing of the source is written to; see retain_elements(). Return false on an

@@ -1,7 +1,6 @@
 /* HashValue, IndexedSet and ZSet, the Python types of table.h. hashes.py, sets.py and zsets.py document them. */
 #include "containers.h"
 #include "iteration.h"
-#include "journal.h"
 
 /* ZSet.scores, a read-only mapping in insertion order. */
 typedef struct {

@@ -316,9 +316,7 @@ class ZSet:
         """
         score += 0.0  # turns -0.0 into 0.0
         before = self._scores.get(member)
-        if before is None:
-            self._scores.index_names((member,))
-        self._scores[member] = score
+        self._scores.put(member, score)
         index = self._index
         if index is not None:
             if before is None:
@@ -394,5 +392,5 @@ class ZSet:
         if gone:
             self._ordered().remove_span(start, stop)
         for member, _ in gone:
-            del self._scores[member]
+            self._scores.pop(member)
         return gone
