@@ -85,6 +85,8 @@ class EagerTier:
         self.forget_reads()
         if lost := self._keys.keys() - self.engine.records.keys():
             raise CheckError("a record was deleted while its key was cold", repr(self._keys[min(lost)]))
+        if keyspace.savepoint is not None:  # it holds the stubs of the keys that have changed
+            return
         if leaked := self.engine.records.keys() - self._keys.keys():
             raise CheckError("a record outlives its key", repr(self.engine.records[min(leaked)][:100]))
         stored_bytes = self.store.size + CHECKSUM_BYTES * sum(kind != 0 for _, kind in items.values())

@@ -169,6 +169,14 @@ class Rule:
         if self.state == "overflow":
             self.restart()
 
+    def saved_limits(self) -> tuple[int, int, State, int]:
+        """Return all that :meth:`set_limits` may change."""
+        return self.age_ms, self.max_bytes, self.state, self._slots_left
+
+    def restore_limits(self, age_ms: int, max_bytes: int, state: State, slots_left: int) -> None:
+        """Return to the result of :meth:`saved_limits`."""
+        self.age_ms, self.max_bytes, self.state, self._slots_left = age_ms, max_bytes, state, slots_left
+
     def restart(self) -> None:
         """Begin a new baseline, which gives up the past."""
         self.state, self._slots_left = "baseline", SLOTS

@@ -85,9 +85,7 @@ class History(Extension):
         history = cls.attach(keyspace)
         rule = history.rule_for(database, prefix)
         if rule is not None and rule.prefix == prefix:
-            if rule.state == "overflow":
-                keyspace.commit_savepoints()  # it starts anew
-            keyspace.on_rollback(rule.set_limits, rule.age_ms, rule.max_bytes)
+            keyspace.on_rollback(rule.restore_limits, *rule.saved_limits())
             rule.set_limits(age_ms, max_bytes)
         else:
             history._add(database, Rule(RuleHeader(prefix, age_ms, max_bytes)))
@@ -116,10 +114,14 @@ class History(Extension):
         return True
 
     def _remove(self, database: int, rule: Rule) -> None:
-        self.keyspace.commit_savepoints()  # its versions are gone
         self._rules[database].remove(rule)
-        rule.release()
         self._rules_changed()
+        self.keyspace.on_rollback(self._put_back, database, rule)
+        self.keyspace.after_commit(rule.release)
+
+    def _put_back(self, database: int, rule: Rule) -> None:
+        self.keyspace.extensions[self.name] = self
+        self._add(database, rule)
 
     def drop_database(self, database: int, /) -> None:
         for rule in [*self.rules(database)]:
