@@ -10,7 +10,8 @@ from raftkv.store.cold import matches
 from raftkv.store.database.savepoint import Savepoint, StringEdits
 from raftkv.store.database.tiering import TieredTables
 from raftkv.store.slots import key_slot
-from raftkv.store.value_types.registry import INDEXED_CLASSES
+from raftkv.store.value_types.registry import INDEXED_CLASSES, known_type_of, value_type_of
+from raftkv.store.value_types.timeseries import TIME_SERIES
 
 LONG_STRING_BYTES: Final = 16 * 1024
 """A longer string gets no before-image while it is edited, because that reference would force a copy."""
@@ -77,12 +78,23 @@ class UndoableTables(TieredTables):
         if value is None:
             return
         table = self._own_slot(key_slot(key))
+        if self._base is not None and self._has_left_base(self._base, key, value):
+            value = value_type_of(value).clone(value)
         if position is None:
             table.put(key, value)
         else:
             table.put_at(position, key, value, None)
             self.size += 1
         self._set_deadline(key, deadline)
+        self._account_again(key)
+
+    def _has_left_base(self, base: list[KeyTable], key: bytes, value: Any) -> bool:
+        """Return whether another database has a container that the base no longer marks as shared, since it was spilled."""
+        return (
+            type(value) not in {bytes, ColdValue}
+            and base[key_slot(key)].get(key) is not value
+            and any(member is not self and member.stored(key) is value for member in self.family)
+        )
 
     def restore_string(self, key: bytes, edits: StringEdits) -> None:
         """Undo the edits of a long string."""
@@ -91,21 +103,25 @@ class UndoableTables(TieredTables):
         if length > edits.length:
             table.put(key, table.get(key)[: edits.length])
         self._set_deadline(key, edits.deadline)
+        self._account_again(key)
+
+    def _account_again(self, key: bytes) -> None:
+        """This cannot wait for :meth:`reindex_key`: any load may return the key to the record of its undone value."""
+        if self.ledger is not None:
+            self.ledger.forget(key)
+            if type(value := self.stored(key)) is not ColdValue:
+                self.ledger.stored(key, value)
 
     def reindex_key(self, key: bytes) -> None:
-        """Update all that is derived from a restored key, without reporting a change."""
+        """Update the indexes of a restored key, without reporting a change."""
         if not self._buckets:
             return
         value = self.stored(key)
         self._dirty[key_slot(key)] = 1
-        if self.ledger is not None:
-            self.ledger.forget(key)
-            if value is not None and type(value) is not ColdValue:
-                self.ledger.stored(key, value)
         self.index_fields(key, value)
         if self.collections is not None:
             self.collections.update_keys((key,), self.raw)
-        if self.labels is not None:
+        if self.labels is not None and known_type_of(value) is TIME_SERIES:
             value = self.raw(key)
         if type(value) in INDEXED_CLASSES:
             INDEXED_CLASSES[type(value)].index(self, key, value)
