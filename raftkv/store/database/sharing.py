@@ -100,6 +100,14 @@ class SharingTables(Tables):
         family.append(self)
         self._keyspace.sharing_databases += 1
 
+    def _rejoin(self, family: list[SharingTables], base: list[KeyTable]) -> None:
+        """Undo :meth:`_leave` for a database that is no copy and has no view."""
+        self.family, self._base = family, base
+        family.insert(0, self)
+        self._keyspace.sharing_databases += 1
+        if self.ledger is not None and self.ledger.spill_bytes_min:
+            self.ledger = None  # to be counted again, because the others may have spilled shared values meanwhile
+
     # ---------------------------------------------------------------- copying on write
     def _own_slot(self, slot: int) -> KeyTable:
         if not self._buckets:

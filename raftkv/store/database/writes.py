@@ -247,12 +247,14 @@ class WritableDatabase(ReadableDatabase):
         self._remove_all()
 
     def _remove_all(self) -> None:
-        if self.family:
+        if self.is_copy or self._view is not None:
             self._keyspace.commit_savepoints()
         ledger = None if self.ledger is None else _empty_like(self.ledger)
         relatives = [member for member in self.family if member is not self]
         if (savepoint := self._keyspace.savepoint) is not None:
             savepoint.before_flush()
+            if self.family:
+                savepoint.log.append((self._rejoin, self.family, self._base))
             savepoint.log.append((self._restore_tables, self._buckets.copy(), [*map(self.__getattribute__, _FLUSHED)]))
         self._keyspace.after_commit(PROCESS_QUEUE.add, self._take_keys(self._leave() if self.family else ()))
         for member in relatives:
