@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from collections.abc import Callable, Collection
+from operator import attrgetter
+from typing import Any, ClassVar, TypeAlias
 
 UndoLog: TypeAlias = list[tuple[Any, ...]]
 """Each step is a function, followed by its arguments."""
@@ -18,9 +20,56 @@ def undo(log: UndoLog, length: int) -> None:
 
 def take_attributes(value: object, saved: object) -> None:
     """Give ``value`` the attributes of ``saved``, an object of the same class that is not used afterwards."""
-    for kind in type(value).__mro__:
-        for name in getattr(kind, "__slots__", ()):
-            if not name.startswith("__"):
-                setattr(value, name, getattr(saved, name))
+    for name in _slots(type(value)):
+        setattr(value, name, getattr(saved, name))
     if hasattr(value, "__dict__"):
         value.__dict__ = saved.__dict__
+
+
+def _slots(kind: type) -> list[str]:
+    return [name for base in kind.__mro__ for name in getattr(base, "__slots__", ()) if not name.startswith("__")]
+
+
+class Journaled:
+    """The base class of a large value, or a piece of one, that is saved without being copied.
+
+    :meth:`save` remembers what each slot refers to, except for the slots that the subclass declares as ``unsaved``. What
+    changes in place is divided into *parts*, such as the elements of a set. Before a subclass changes a part, it enters
+    the old state in ``_before``, unless the part is there already. So a loop of edits keeps at most one copy of the value.
+    """
+
+    __slots__ = ("_before",)
+    _saved_slots: ClassVar[list[str]]
+    _read_slots: ClassVar[Callable[[Any], tuple[Any, ...]]]
+
+    def __init_subclass__(cls, unsaved: Collection[str] = ()) -> None:
+        cls._saved_slots = [name for name in _slots(cls) if name not in unsaved]
+        cls._read_slots = attrgetter(*cls._saved_slots)
+
+    def __init__(self) -> None:
+        self._before: dict[Any, Any] | None = None
+        """Each changed part as it was at the latest ``save``, with None for a new one. It is None unless logging."""
+
+    def save(self, log: UndoLog) -> bool:
+        """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
+        before: dict[Any, Any] = {}
+        log.append((Journaled._undo, self, before, type(self)._read_slots(self)))
+        self._before = before
+        return True
+
+    def stop_logging(self) -> None:
+        self._before = None
+
+    def _forget_if_new(self, part: object) -> None:
+        """Call this after removing a part that is in ``_before``. One that has come and gone needs no undoing."""
+        if self._before is not None and self._before[part] is None:
+            del self._before[part]
+
+    def _restore(self, before: dict[Any, Any], /) -> None:
+        """Put the old parts back. Logging is off meanwhile, and the slots are restored afterwards."""
+
+    def _undo(self, before: dict[Any, Any], slots: tuple[Any, ...]) -> None:
+        self._before = None
+        self._restore(before)
+        for name, content in zip(self._saved_slots, slots, strict=True):
+            setattr(self, name, content)
