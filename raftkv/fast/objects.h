@@ -29,6 +29,7 @@
     F(name_grown, "grown")                  \
     F(name_items, "items")                  \
     F(name_replies, "replies")              \
+    F(name_saved, "_saved")                 \
     F(name_sealed, "sealed")                \
     F(name_sequence, "sequence")            \
     F(name_session, "session")              \

@@ -251,8 +251,16 @@ static inline Id next_id(Id before, long long now_ms)
     return (uint64_t)now_ms > before.ms ? (Id){(uint64_t)now_ms, 0} : (Id){before.ms, before.sequence + 1};
 }
 
-/* Get the counters and blocks of the stream at the key. FALLBACK if it has no block. */
-static Outcome lookup_stream(const Run *run, const Call *call, char **numbers, PyObject **blocks)
+/* Return whether trimming may remove a block after one more entry, while the stream logs for a savepoint. Python has to
+   log that. Appending needs no logging: see _Saved in raftkv/store/stream.py. */
+static int must_log_trim(PyObject *stream, PyObject *blocks, const char *numbers, long long most)
+{
+    return most >= 0 && (long long)read64(numbers + ID_BYTES) + 1 - entries_in(PyList_GET_ITEM(blocks, 0)) >= most &&
+           borrow_attr(stream, name_saved) != Py_None;
+}
+
+/* Get the counters and blocks of the stream at the key. FALLBACK if it has no block, or must log a trim to `most`. */
+static Outcome lookup_stream(const Run *run, const Call *call, long long most, char **numbers, PyObject **blocks)
 {
     PyObject *stream, *counts;
     Outcome outcome = find(run, call, &stream);
@@ -264,7 +272,7 @@ static Outcome lookup_stream(const Run *run, const Call *call, char **numbers, P
         !PyList_CheckExact(*blocks) || !PyList_GET_SIZE(*blocks))
         return FALLBACK;
     *numbers = PyByteArray_AS_STRING(counts);
-    return DONE;
+    return must_log_trim(stream, *blocks, *numbers, most) ? FALLBACK : DONE;
 }
 
 Outcome xadd(Run *run, const Call *call)
@@ -276,7 +284,7 @@ Outcome xadd(Run *run, const Call *call)
     int about, star = star_of(call, &most, &about);
     Entry entry = {call->argv + star + 1, call->count - star - 1, 0};
     Id id;
-    if (!star || entry.count < 2 || entry.count % 2 || lookup_stream(run, call, &numbers, &blocks) != DONE ||
+    if (!star || entry.count < 2 || entry.count % 2 || lookup_stream(run, call, most, &numbers, &blocks) != DONE ||
         !open_block(PyList_GET_ITEM(blocks, PyList_GET_SIZE(blocks) - 1), &block) ||
         read64(numbers + 8) == UINT64_MAX || (most >= 0 && !about && (long long)read64(numbers + ID_BYTES) >= most))
         return PyErr_Occurred() ? FAILED : FALLBACK;

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
 from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
+from raftkv.util.undo import Journaled
 
 _PENDING: Final = Struct(">QQI")
 """The fields that follow the ID in a packed pending entry: delivery time, delivery count and consumer number."""
@@ -38,6 +39,7 @@ consumer group.
 """
 UNKNOWN: Final = -1
 """The value of a group's entries-read counter when it cannot be determined."""
+_ALL_CONSUMERS: Final = object()
 
 
 class PendingEntry(NamedTuple):
@@ -81,12 +83,16 @@ class Consumer:
         return self.seen_ms if self.active_ms is None else self.active_ms
 
 
-class Group:
-    """A consumer group, with its last delivered ID, consumers and pending entries."""
+class Group(Journaled, unsaved=["_claim_index"]):
+    """A consumer group, with its last delivered ID, consumers and pending entries.
+
+    Its parts are the row of each pending ID, the times of each consumer, and the order of all consumers.
+    """
 
     __slots__ = ("_by_number", "_claim_index", "_pending", "_release_order", "consumers", "last_id", "read")
 
     def __init__(self, last_id: bytes, read: int, pending: bytes = b"") -> None:
+        super().__init__()
         self.last_id = last_id
         self.read = read
         """The number of stream entries up to and including ``last_id``, or UNKNOWN."""
@@ -101,12 +107,38 @@ class Group:
     def copy(self) -> Group:
         return Group.unpack(self.pack())
 
+    def _restore(self, before: dict[Any, Any], /) -> None:
+        # Rows name their consumers by number, so the changed ones stay out while the consumers are put back.
+        ids = sorted(part for part in before if type(part) is bytes)
+        self.acknowledge_all(ids)
+        for part, times in before.items():
+            if type(part) is Consumer and times is None:
+                self.drop(part.name)
+            elif type(part) is Consumer:
+                part.seen_ms, part.active_ms = times
+        if _ALL_CONSUMERS in before:
+            self.consumers.clear()
+            self._by_number.clear()
+            for consumer in before[_ALL_CONSUMERS]:
+                self._add(consumer)
+        for entry_id in ids:
+            if (rest := before[entry_id]) is not None:
+                time_field, delivery_count, _ = _PENDING.unpack(rest)
+                self._put(entry_id, time_field, delivery_count, self._decode_row(entry_id, rest).consumer)
+
     # ------------------------------------------------------------ consumers
     def consumer(self, name: bytes, now_ms: int) -> Consumer:
-        """Return the named consumer, creating it if needed, and set its last-seen time to ``now_ms``."""
+        """Return the named consumer, creating it if needed, and set its last-seen time to ``now_ms``.
+
+        Only a consumer that comes from here may be given another last-active time.
+        """
         found = self.consumers.get(name)
         if found is None:
-            return self._add(Consumer(name, self._free_number(), now_ms))
+            found = self._add(Consumer(name, self._free_number(), now_ms))
+            if self._before is not None:
+                self._before[found] = None
+        elif self._before is not None:
+            self._before.setdefault(found, (found.seen_ms, found.active_ms))
         found.seen_ms = now_ms
         return found
 
@@ -129,12 +161,17 @@ class Group:
 
     def drop(self, name: bytes) -> int:
         """Remove a consumer and its pending entries. Return the number of those entries."""
-        gone = self.consumers.pop(name, None)
+        gone = self.consumers.get(name)
         if gone is None:
             return 0
-        del self._by_number[gone.number]
-        self._remove_rows(list(gone.pending.rows()))
-        return len(gone.pending)
+        if (before := self._before) is not None:
+            if before.setdefault(gone, (gone.seen_ms, gone.active_ms)) is None:
+                del before[gone]
+            elif _ALL_CONSUMERS not in before:  # a dict cannot put a key back in its place
+                before[_ALL_CONSUMERS] = [one for one in self.consumers.values() if before.get(one, ()) is not None]
+        del self.consumers[name], self._by_number[gone.number]
+        ids, gone.pending = list(gone.pending.rows()), IdRows(ID_BYTES)
+        return len(self._remove_rows(ids))
 
     # ------------------------------------------------------------ pending entries
     def __len__(self) -> int:
@@ -189,9 +226,11 @@ class Group:
         old = self._pending.put(
             entry_id, _PENDING.pack(time_field, delivery_count, 0 if owner is None else owner.number)
         )
-        if (before := None if old is None else self._unindexed_owner(entry_id, old)) is not owner:
-            if before is not None:
-                before.pending.pop(entry_id)
+        if self._before is not None:
+            self._before.setdefault(entry_id, old)
+        if (previous := None if old is None else self._unindexed_owner(entry_id, old)) is not owner:
+            if previous is not None:
+                previous.pending.pop(entry_id)
             if owner is not None:
                 owner.pending.put(entry_id)
         if self._claim_index is not None:
@@ -208,6 +247,9 @@ class Group:
         """Remove an entry from the PEL. Return False if it was not pending."""
         if (old := self._pending.pop(entry_id)) is None:
             return False
+        if self._before is not None:
+            self._before.setdefault(entry_id, old)
+            self._forget_if_new(entry_id)
         if (owner := self._unindexed_owner(entry_id, old)) is not None:
             owner.pending.pop(entry_id)
         return True
@@ -227,6 +269,10 @@ class Group:
 
     def _remove_rows(self, ids: Sequence[bytes]) -> list[bytes]:
         rows = self._pending.remove_all(ids)
+        if self._before is not None:
+            for row in rows:
+                self._before.setdefault(row[:ID_BYTES], row[ID_BYTES:])
+                self._forget_if_new(row[:ID_BYTES])
         if self._claim_index is not None:
             for row in rows:
                 self._claim_index.pop(_claim_key(row[:ID_BYTES], _PENDING.unpack_from(row, ID_BYTES)[0]))
@@ -256,6 +302,8 @@ class Group:
             else:
                 return
             index.remove(key)
+            if self._before is not None:  # a rollback may bring the entry back, and then indexes its row again
+                self._before.setdefault(entry_id, self._pending.get(entry_id))
 
     def reset_claim_index(self) -> None:
         self._claim_index = None

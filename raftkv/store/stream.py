@@ -22,8 +22,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
-from operator import itemgetter
+from operator import itemgetter, setitem
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
@@ -35,6 +36,7 @@ from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
 from raftkv.store.id_rows import row_prefixes
 from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
+from raftkv.util.undo import UndoLog
 
 Id: TypeAlias = bytes
 Entry: TypeAlias = tuple[Id, list[bytes]]
@@ -237,6 +239,11 @@ class Block(NamedTuple):
         del self.data[:size]
         del self.rows[_HEAD.size : _HEAD.size + count * _ROW.size]
 
+    def cut_back(self, head: bytearray, rows_bytes: int, data_bytes: int) -> None:
+        """Undo the appends since the block had this header and these sizes."""
+        self.rows[: _HEAD.size] = head
+        del self.rows[rows_bytes:], self.data[data_bytes:]
+
     def remove(self, start: int, stop: int) -> None:
         """Remove the entries at positions ``start`` to ``stop``, exclusive."""
         if not start:
@@ -302,12 +309,27 @@ def _signed(number: int) -> int:
     return (number + (1 << 63)) % (1 << 64) - (1 << 63)
 
 
+@dataclass(slots=True)
+class _Saved:
+    """What a stream that is logging knows about the blocks that it had at the latest ``save``.
+
+    Appending logs nothing, so that C can do it: a rollback cuts the last block and the list of blocks back to their old
+    lengths. Any other edit of an old block is made to a copy.
+    """
+
+    log: UndoLog
+    count: int
+    """The number of old blocks that are left. They precede the new ones."""
+    logged: dict[Id, Block | SealedBlock]
+    """The old blocks that a step of the log puts back, by their first ID."""
+
+
 class Stream:
     """A stream of entries with its consumer groups. An empty stream still exists, and keeps its last ID and
     its groups.
     """
 
-    __slots__ = ("_counts", "blocks", "deleted_id", "groups")
+    __slots__ = ("_counts", "_saved", "blocks", "deleted_id", "groups")
 
     def __init__(self) -> None:
         self.blocks: list[Block | SealedBlock] = []
@@ -315,6 +337,7 @@ class Stream:
         self.deleted_id = ID_MIN
         """The highest ID removed by XDEL. Trimming does not affect it."""
         self.groups: dict[bytes, Group] = {}
+        self._saved: _Saved | None = None
 
     def copy(self) -> Stream:
         """Return an independent stream with the same contents."""
@@ -404,6 +427,36 @@ class Stream:
             yield name
             yield self.groups[name].pack()
 
+    # ------------------------------------------------------------ savepoints
+    def save(self, log: UndoLog) -> bool:
+        """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
+        count = len(self.blocks)
+        log.append((Stream._restore, self, self._saved, count, self._counts[:], self.deleted_id, self.groups.copy()))
+        self._saved = _Saved(log, count, {})
+        self._log_block(self._saved, count - 1)
+        for group in self.groups.values():
+            group.save(log)
+        return True
+
+    def stop_logging(self) -> None:
+        self._saved = None
+        for group in self.groups.values():
+            group.stop_logging()
+
+    def _restore(
+        self, saved: _Saved | None, count: int, counts: bytearray, deleted_id: Id, groups: dict[bytes, Group]
+    ) -> None:
+        del self.blocks[count:]
+        self._saved, self._counts[:], self.deleted_id, self.groups = saved, counts, deleted_id, groups
+
+    def _log_block(self, saved: _Saved, number: int) -> None:
+        """Allow a block to be replaced or appended to."""
+        if 0 <= number < saved.count and (block := self.blocks[number]).first not in saved.logged:
+            saved.logged[block.first] = block
+            saved.log.append((setitem, self.blocks, number, block))
+            if type(block) is Block:
+                saved.log.append((Block.cut_back, block, block.rows[: _HEAD.size], len(block.rows), len(block.data)))
+
     # ------------------------------------------------------------ counters
     @property
     def last_id(self) -> Id:
@@ -422,7 +475,7 @@ class Stream:
         than the IDs recorded in those blocks.
         """
         if not len(self):
-            self.blocks.clear()
+            self._drop_blocks(0, len(self.blocks))
         _COUNTS.pack_into(self._counts, 0, last_id, len(self), added)
 
     def _grow(self, by: int) -> None:
@@ -509,14 +562,27 @@ class Stream:
         block.remove(position, position + 1)
         self._put_back(number, block, 1)
         if not block.live:
-            del self.blocks[number]
+            self._drop_blocks(number, number + 1)
         self.deleted_id = max(self.deleted_id, entry_id)
         return True
 
     def _editable(self, number: int) -> Block:
         """Like ``opened``, for a block that was just read: a copy costs less than decoding it again."""
         block = self.blocks[number]
+        if (saved := self._saved) is not None:
+            self._log_block(saved, number)
+            if saved.logged.get(block.first) is block:
+                return block.readable().copy()
         return block if isinstance(block, Block) else block.readable().copy()
+
+    def _drop_blocks(self, start: int, stop: int) -> None:
+        saved = self._saved
+        if saved is not None and (old := self.blocks[start : min(stop, saved.count)]):
+            saved.log.append((setitem, self.blocks, slice(start, start), old))
+            saved.count -= len(old)
+        del self.blocks[start:stop]
+        if saved is not None:
+            self._log_block(saved, len(self.blocks) - 1)
 
     def _put_back(self, number: int, block: Block, removed: int) -> None:
         """Store a block that has lost entries. The first and the last stay open, because that is where queues change."""
@@ -583,7 +649,7 @@ class Stream:
             if block.live:
                 number += 1
             else:
-                del self.blocks[number]
+                self._drop_blocks(number, number + 1)
         return removed, examined
 
     def _unreferenced(self, ids: Sequence[Id]) -> list[int]:
@@ -602,9 +668,10 @@ class Stream:
         if not blocks and not entries:
             return 0
         removed = sum([block.live for block in self.blocks[:blocks]]) + entries
-        del self.blocks[:blocks]
+        if blocks:
+            self._drop_blocks(0, blocks)
         if entries:
-            block = self.blocks[0] = self.blocks[0].opened()
+            block = self.blocks[0] = self._editable(0)
             block.cut_front(entries)
         self._grow(-removed)
         return removed

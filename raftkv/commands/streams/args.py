@@ -224,8 +224,7 @@ def seen_consumer(ctx: Context, group: Group, name: bytes) -> Consumer:
     """Return the named consumer, creating it if needed, and set its last-seen time."""
     known = group.consumers.get(name)
     if known is not None and known.active_ms is not None and ctx.keyspace.snapshot_version >= EXTENDED_VERSION:
-        known.seen_ms = ctx.now_ms
-        return known
+        return group.consumer(name, ctx.now_ms)
     active_ms = NEVER if known is None else known.last_active_ms
     consumer = group.consumer(name, ctx.now_ms)
     consumer.active_ms = active_ms

@@ -27,6 +27,7 @@ from raftkv.store.value_types.streams.commands import (
     with_key,
     within_limits,
 )
+from raftkv.util.undo import UndoLog
 from raftkv.versions import V2, V8
 
 _PENDING_BYTES: Final = 56
@@ -58,6 +59,9 @@ class StreamType(ValueType[Stream]):
     redis_import_readers: ClassVar[Mapping[int, ReadElements]] = {
         code: partial(read, code=code) for code in (REDIS_8_6, REDIS_8_8)
     }
+
+    def save(self, value: Stream, log: UndoLog, /) -> bool:
+        return value.save(log)
 
     def snapshot_version_of(self, value: Stream, /) -> int:
         return EXTENDED_VERSION if any(group.is_extended for group in value.groups.values()) else self.snapshot_version
