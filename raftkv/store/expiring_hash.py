@@ -14,12 +14,13 @@ from typing import Final
 
 from raftkv.fast import HashValue, ZSet
 from raftkv.fast.containers.hashes import names_at
+from raftkv.util.undo import Journaled, UndoLog
 
 DEADLINE_MAX_MS: Final = (1 << 46) - 1
 """The latest field deadline that Redis accepts, in the year 4199."""
 
 
-class ExpiringHash:
+class ExpiringHash(Journaled):
     """The fields of a hash and their deadlines. ``len`` includes expired fields.
 
     Callers may add fields to ``fields`` and change their values. All other changes must go through the methods.
@@ -28,6 +29,7 @@ class ExpiringHash:
     __slots__ = ("_order", "deadlines", "fields")
 
     def __init__(self, fields: HashValue, deadlines: dict[bytes, int]) -> None:
+        super().__init__()
         self.fields = fields
         self.deadlines = deadlines
         """The deadline of each field that has one, in ms since the epoch."""
@@ -46,6 +48,28 @@ class ExpiringHash:
     def simplified(self) -> ExpiringHash | HashValue:
         """Return this hash, or its ``fields`` if no field has a deadline."""
         return self if self.deadlines else self.fields
+
+    # ---------------------------------------------------------------- savepoints
+    def save(self, log: UndoLog) -> bool:
+        self.fields.save(log)
+        return super().save(log)
+
+    def stop_logging(self) -> None:
+        self.fields.stop_logging()
+        super().stop_logging()
+
+    def _restore(self, before: dict[bytes, int | None], /) -> None:
+        for name, at_ms in before.items():
+            if at_ms is None:
+                self.persist([name])
+            else:
+                self.set_deadline([name], at_ms)
+
+    def _drop_deadline(self, name: bytes) -> None:
+        at_ms = self.deadlines.pop(name)
+        if self._before is not None:
+            self._before.setdefault(name, at_ms)
+            self._forget_if_new(name)
 
     # ---------------------------------------------------------------- expiry
     @property
@@ -70,7 +94,7 @@ class ExpiringHash:
         count = min(self.count_expired(now_ms), limit)
         for name, _ in self._order.pop_span(0, count):
             self.fields.pop(name)
-            del self.deadlines[name]
+            self._drop_deadline(name)
         return count
 
     def without_expired(self, now_ms: int) -> ExpiringHash | HashValue:
@@ -85,6 +109,8 @@ class ExpiringHash:
     def set_deadline(self, names: Iterable[bytes], at_ms: int) -> None:
         """Set the deadline of existing fields."""
         for name in names:
+            if self._before is not None:
+                self._before.setdefault(name, self.deadlines.get(name))
             self._order.add(name, at_ms)
             self.deadlines[name] = at_ms
 
@@ -92,7 +118,7 @@ class ExpiringHash:
         """Remove the deadlines of those fields that have one."""
         for name in names:
             if self._order.remove(name):
-                del self.deadlines[name]
+                self._drop_deadline(name)
 
     def remove(self, names: Collection[bytes]) -> None:
         """Remove those fields that exist."""

@@ -14,6 +14,7 @@ from raftkv.store.rdb.primitives import ReadElements, Reader, length
 from raftkv.store.value_types.base import ValueIndexes, ValueType
 from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.registry import register
+from raftkv.util.undo import UndoLog
 from raftkv.versions import V8
 
 _Field: TypeAlias = tuple[bytes, bytes] | tuple[bytes, bytes, int]
@@ -87,6 +88,9 @@ class ExpiringHashType(ValueType[ExpiringHash]):
     # Only release candidates of Redis 7.4 wrote the types 22 and 23.
     redis_import_readers: ClassVar[Mapping[int, ReadElements]] = {rdb_type: _read, 25: _read_listpack}
     valkey_import_readers: ClassVar[Mapping[int, ReadElements]] = {22: _read_valkey}
+
+    def save(self, value: ExpiringHash, log: UndoLog, /) -> bool:
+        return value.save(log)
 
     def index(self, indexes: ValueIndexes, key: bytes, value: ExpiringHash, /) -> None:
         indexes.index_fields(key, value)
