@@ -13,6 +13,7 @@ from sys import getsizeof
 from typing import Final, TypeAlias
 
 from raftkv.fast.plain_accounting import NUMBER_BYTES, measure_objects
+from raftkv.util.undo import Journaled, UndoLog
 
 Sample: TypeAlias = tuple[int, float]
 Columns: TypeAlias = "tuple[array[int], array[float]]"
@@ -24,12 +25,17 @@ SAMPLE_BYTES: Final = 16
 TIMESTAMP_MAX: Final = 2**63 - 1
 
 
-class Samples:
-    """A sorted map from timestamps to values. All ranges include both ends."""
+class Samples(Journaled):
+    """A sorted map from timestamps to values. All ranges include both ends.
+
+    In a savepoint, appending logs nothing, because a rollback cuts the last chunk and the lists back to their old
+    lengths. Other edits are made to copies of the lists and the chunk, and ``_before`` has the ``id`` of each copy.
+    """
 
     __slots__ = ("_sealed", "_starts", "chunks")
 
     def __init__(self, columns: Columns | None = None) -> None:
+        super().__init__()
         self.chunks: list[Columns] = []
         """No chunk is empty. The last may be appended to directly while it has room."""
         if columns is not None:
@@ -127,6 +133,29 @@ class Samples:
             if start < stop:
                 yield number, start, stop
 
+    # ------------------------------------------------------------ savepoints
+    def save(self, log: UndoLog) -> bool:
+        log.append((Samples._cut_back, self, len(self.chunks), self.chunks[-1:], len(self) - self._sealed))
+        return super().save(log)
+
+    def _cut_back(self, count: int, last: list[Columns], length: int) -> None:
+        self.chunks[count - len(last) :] = last
+        del self._starts[count:]
+        for times, values in last:
+            del times[length:], values[length:]
+
+    def _unshare_lists(self) -> None:
+        if self._before is not None and id(self.chunks) not in self._before:
+            self.chunks, self._starts = self.chunks.copy(), self._starts.copy()
+            self._before[id(self.chunks)] = None
+
+    def _unshare_chunk(self, number: int) -> None:
+        if self._before is not None and id(self.chunks[number]) not in self._before:
+            self._unshare_lists()
+            times, values = self.chunks[number]
+            chunk = self.chunks[number] = times[:], values[:]
+            self._before[id(chunk)] = None
+
     # ------------------------------------------------------------ changing
     def put(self, timestamp: int, value: float) -> None:
         """Add a sample, or replace the value at its timestamp."""
@@ -139,6 +168,9 @@ class Samples:
             self._starts.append(timestamp)
             return
         number = max(bisect_right(self._starts, timestamp) - 1, 0)
+        if self._before is not None and timestamp <= chunks[-1][0][-1]:
+            self._unshare_chunk(number)
+            chunks = self.chunks
         times, values = chunks[number]
         at = bisect_left(times, timestamp)
         if at < len(times) and times[at] == timestamp:
@@ -174,9 +206,12 @@ class Samples:
             if stop - start < len(times):
                 kept.append((times[:start] + times[stop:], values[:start] + values[stop:]))
         changed = slice(spans[0][0], spans[-1][0] + 1)
+        self._unshare_lists()
         self.chunks[changed] = kept
         self._starts[changed] = [times[0] for times, _ in kept]
         self._sealed = count - len(self.chunks[-1][0]) if self.chunks else 0
+        if self.chunks and changed.start == len(self.chunks):  # an earlier chunk is now open to appends
+            self._unshare_chunk(-1)
 
 
 def _measure(chunks: list[Columns]) -> int:

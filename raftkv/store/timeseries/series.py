@@ -22,6 +22,7 @@ from raftkv.serialization import encode_msgpack
 from raftkv.store.timeseries.aggregation import AGGREGATORS, bucket_start
 from raftkv.store.timeseries.partial_bucket import PartialBucket
 from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Columns, Samples
+from raftkv.util.undo import Journaled, UndoLog
 
 T = TypeVar("T")
 
@@ -86,12 +87,13 @@ class _PackedRules(msgspec.Struct, array_like=True):
     rules: tuple[tuple[Raw, ...], ...]
 
 
-class TimeSeries:
+class TimeSeries(Journaled):
     """The value of a time series key. It may be empty. Its ``len`` includes hidden samples."""
 
     __slots__ = ("rules", "samples", "settings", "source", "tail")
 
     def __init__(self, settings: Settings, samples: Samples | None = None) -> None:
+        super().__init__()
         self.settings = settings
         self.samples = Samples() if samples is None else samples
         self.rules: tuple[Rule, ...] = ()
@@ -151,6 +153,14 @@ class TimeSeries:
         for rule in self.rules:
             limit = min(limit, rule.bucket(newest) + rule.duration - 1)
         self.tail = None if settings.ignore_ms and settings.duplicate_policy == "last" else (*chunks[-1], limit)
+
+    def save(self, log: UndoLog) -> bool:
+        self.samples.save(log)
+        return super().save(log)
+
+    def stop_logging(self) -> None:
+        self.samples.stop_logging()
+        super().stop_logging()
 
     def copy(self) -> TimeSeries:
         """Return a copy without compaction rules, as COPY makes it."""

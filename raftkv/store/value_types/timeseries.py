@@ -13,6 +13,7 @@ from raftkv.store.timeseries.samples import SAMPLE_BYTES, TIMESTAMP_MAX, Samples
 from raftkv.store.timeseries.series import TimeSeries, pack_columns, packs_partial_buckets, unpack_columns
 from raftkv.store.value_types.base import BYTES_OVERHEAD, PayloadError, ValueIndexes, ValueType
 from raftkv.store.value_types.registry import register
+from raftkv.util.undo import UndoLog
 from raftkv.versions import V8, V10
 
 _ENCODING: Final = module_id("raftkv-ts", 1)
@@ -76,6 +77,9 @@ class TimeSeriesType(ValueType[TimeSeries]):
 
     def clone(self, value: TimeSeries, /) -> TimeSeries:
         return TimeSeries.unpack(value.pack())  # a copy lacks the rules and the hidden samples
+
+    def save(self, value: TimeSeries, log: UndoLog, /) -> bool:
+        return value.save(log)
 
     def linked_keys(self, value: TimeSeries, /) -> list[bytes]:
         destinations = [rule.destination for rule in value.rules]
