@@ -9,7 +9,7 @@ A command first computes all of its :class:`Edit` objects, which may fail, and t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
@@ -17,6 +17,7 @@ from raftkv.documents import text
 from raftkv.errors import CommandError
 from raftkv.fast import adopt_json, release_json
 from raftkv.fast.containers.json_trees import block, shallow_size
+from raftkv.util.undo import Journaled, UndoLog, undo
 
 SHORT_BYTES_MAX: Final = 1024
 ABSENT: Final = object()
@@ -24,6 +25,8 @@ ABSENT: Final = object()
 
 _TEXT, _TREE = b"t", b"T"
 _DOCUMENT_BYTES, _TREE_BYTES = 48, 240
+_STEP_BYTES: Final = 250
+"""The memory of a logged edit, without the value that it removed."""
 
 
 @dataclass(slots=True)
@@ -56,13 +59,30 @@ class Edit:
         else:
             self.container[self.step] = value
 
+    def inverse(self) -> Edit:
+        """Return the edit that undoes this one, except that a deleted member of an object comes back as the last."""
+        step, old = self.step, self.current_value()
+        if isinstance(step, slice):
+            start = step.indices(len(self.container))[0]
+            step = slice(start, start + len(self.value))
+        elif isinstance(step, int) and self.value is ABSENT:
+            step, old = slice(step, step), [old]
+        return Edit(self.container, step, old, self.depth)
 
-class _Tree:
-    """A parsed document that tracks its own memory use. Member names are interned and shared between objects."""
 
-    __slots__ = ("_bytes", "_names", "_refcounts", "_strings", "box")
+class _Tree(Journaled):
+    """A parsed document that tracks its own memory use. Member names are interned and shared between objects.
+
+    Positions in arrays shift, so ``_before`` holds undo steps in order: one for each edit, by number, and one for each
+    object that has lost a member.
+    """
+
+    __slots__ = ("_bytes", "_names", "_refcounts", "_strings", "box", "logged_bytes")
 
     def __init__(self, root: Any) -> None:
+        super().__init__()
+        self.logged_bytes = 0
+        """The memory that ``_before`` keeps alive."""
         self._bytes = _TREE_BYTES
         self._strings = 0
         self._names: dict[str, str] = {}
@@ -77,10 +97,31 @@ class _Tree:
     def strings(self) -> int:
         return self._strings + len(self._names)
 
+    def save(self, log: UndoLog) -> bool:
+        super().save(log)
+        self.logged_bytes = 0
+        return True
+
+    def stop_logging(self) -> None:
+        super().stop_logging()
+        self.logged_bytes = 0
+
+    def _restore(self, before: dict[Any, Any], /) -> None:
+        undo([*before.values()], 0)
+
     def apply(self, edit: Edit) -> None:
+        if (steps := self._before) is not None:
+            container = edit.container
+            if edit.value is ABSENT and type(container) is dict and (part := (id(container),)) not in steps:
+                steps[part] = _reorder, container, [*container]
+            steps[len(steps)] = self._apply, edit.inverse(), self._readopt
+            self.logged_bytes += _STEP_BYTES
+        self._apply(edit, self._adopt)
+
+    def _apply(self, edit: Edit, adopt: Callable[[Any], Any]) -> None:
         old, before = edit.current_value(), shallow_size(edit.container)
         if type(edit.step) is slice:
-            edit.put([self._adopt(item) for item in edit.value])
+            edit.put([adopt(item) for item in edit.value])
             for item in old:
                 self._release(item)
         else:
@@ -88,7 +129,7 @@ class _Tree:
                 edit.step = self._intern_name(edit.step)
             elif type(edit.step) is str and edit.value is ABSENT:
                 self._release_name(edit.step)
-            edit.put(self._adopt(edit.value))
+            edit.put(adopt(edit.value))
             self._release(old)
         self._bytes += shallow_size(edit.container) - before
 
@@ -99,10 +140,17 @@ class _Tree:
         self._strings += strings
         return copy
 
+    def _readopt(self, value: Any) -> Any:
+        """Count a removed value again, and return that very value, because earlier undo steps refer to its containers."""
+        self._adopt(value)
+        return value
+
     def _release(self, value: Any) -> None:
         size, strings = release_json(value, self._names, self._refcounts)
         self._bytes -= size
         self._strings -= strings
+        if self._before is not None:
+            self.logged_bytes += size
 
     def _intern_name(self, name: str) -> str:
         """Count a name as that of an object with one member, without the object itself."""
@@ -115,6 +163,11 @@ class _Tree:
         member = {name: None}
         self._release(member)
         self._bytes += shallow_size(member)
+
+
+def _reorder(members: dict[str, Any], names: list[str]) -> None:
+    for name in names:
+        members[name] = members.pop(name)
 
 
 def _has_many_items(root: Any) -> bool:
@@ -185,7 +238,7 @@ class Document:
     def apply(self, box: list[Any], edits: Sequence[Edit]) -> None:
         """Apply edits to the document. ``box`` is the result of :meth:`open` from which the edits were computed.
 
-        No two edits may target the same position.
+        No two edits may target the same position. Further edits need a new ``box``.
         """
         if len(edits) > 1:
             edits = sorted(edits, key=Edit.sort_key)
@@ -196,6 +249,17 @@ class Document:
         else:
             for edit in edits:
                 self._form.apply(edit)
+            if self._form.logged_bytes and self._form.logged_bytes > self._form.memory:
+                self._form = _Tree(box[0])  # the log keeps the old tree, and edits of this copy need no undoing
+
+    def save(self, log: UndoLog) -> bool:
+        """See :meth:`raftkv.store.value_types.base.ValueType.save`."""
+        log.append((setattr, self, "_form", self._form))
+        return isinstance(self._form, _Tree) and self._form.save(log)
+
+    def stop_logging(self) -> None:
+        if isinstance(self._form, _Tree):
+            self._form.stop_logging()
 
     def copy(self) -> Document:
         """Return an independent copy."""

@@ -12,6 +12,7 @@ from raftkv.errors import CommandError
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.value_types.base import ValueType
 from raftkv.store.value_types.registry import register
+from raftkv.util.undo import UndoLog
 from raftkv.versions import V3
 
 _NAME: Final = "ReJSON-RL"
@@ -53,6 +54,9 @@ class JsonType(ValueType[Document]):
     module_readers: ClassVar[Mapping[int, ReadElements]] = dict.fromkeys(_TEXT_ENCODINGS, _read)
     module_advice = "raftkv reads RedisJSON's encodings up to 4 (Redis 8.8): copy these keys with JSON.GET and JSON.SET"
     restore_version = V3
+
+    def save(self, value: Document, log: UndoLog, /) -> bool:
+        return value.save(log)
 
     def encoding(self, _value: Document, /) -> bytes:
         return b"raw"
