@@ -16,6 +16,7 @@ from raftkv.fast import murmur
 from raftkv.store.probabilistic.hashing import Murmur2
 from raftkv.store.probabilistic.pages import OFFSET_MASK, PAGE_BITS
 from raftkv.store.probabilistic.sketch import Sketch, logarithm, require
+from raftkv.util.undo import UndoLog
 
 EXACT_SIZE: Final = 1
 WIDE_HASH: Final = 4
@@ -105,6 +106,11 @@ class BloomFilter(Sketch):
         other.counts = self.counts.copy()
         return other
 
+    def save(self, log: UndoLog) -> bool:
+        super().save(log)
+        self.counts = self.counts.copy()
+        return True
+
     def steps(self, item: bytes) -> int:
         """Return the most work that adding or finding an item takes."""
         return 10 + self._probes + (len(item) >> 6 if self.options & WIDE_HASH else 20 + len(item))
@@ -156,6 +162,6 @@ class BloomFilter(Sketch):
         writable, modulus = self.tables[-1].writable, 1 << bits_log2 if bits_log2 else bits
         for _ in range(hashes):
             bit = start % modulus
-            writable(bit >> _PAGE_SHIFT)[bit >> 3 & OFFSET_MASK] |= 1 << (bit & 7)
+            writable(bit >> 3)[bit >> 3 & OFFSET_MASK] |= 1 << (bit & 7)
             start = start + stride & _64_BITS
         self.counts[-1] += 1

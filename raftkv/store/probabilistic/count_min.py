@@ -55,7 +55,7 @@ class CountMinSketch(Sketch):
         """Add to an item's counters, which stop at their maximum, and return its new estimate."""
         smallest = COUNTER_MAX
         for at in self._positions(item):
-            page = self.tables[0].writable(at >> PAGE_BITS)
+            page = self.tables[0].writable(at)
             count = min(COUNTER.unpack_from(page, at & OFFSET_MASK)[0] + amount, COUNTER_MAX)
             COUNTER.pack_into(page, at & OFFSET_MASK, count)
             smallest = min(smallest, count)

@@ -10,6 +10,7 @@ from typing import Final, Protocol, Self
 
 from raftkv.errors import CommandError
 from raftkv.store.probabilistic.pages import Pages
+from raftkv.util.undo import Journaled, UndoLog
 
 BYTES_MAX: Final = 512 * 1024 * 1024
 """The largest total size of a value's tables, which is that of the longest string."""
@@ -59,7 +60,7 @@ def _too_much_work() -> CommandError:
     )
 
 
-class Sketch(ABC):
+class Sketch(Journaled, ABC):
     """A probabilistic value, which consists of a header and tables whose sizes follow from the header.
 
     Its ``len`` is the memory in bytes that it uses once all its pages have been written.
@@ -68,6 +69,7 @@ class Sketch(ABC):
     __slots__ = ("_size", "tables")
 
     def __init__(self) -> None:
+        super().__init__()
         self.tables: list[Pages] = []
         self._size = _VALUE_BYTES
 
@@ -91,8 +93,21 @@ class Sketch(ABC):
     def copy(self) -> Self:
         """Return an independent value. A subclass must also copy its own mutable attributes."""
         other = copy(self)
-        other.tables = [table.copy() for table in self.tables]
+        other.tables, other._before = [table.copy() for table in self.tables], None
         return other
+
+    def save(self, log: UndoLog) -> bool:
+        """A subclass must also save those of its attributes that it changes in place."""
+        super().save(log)
+        self.tables = self.tables.copy()
+        for table in self.tables:
+            table.save(log)
+        return True
+
+    def stop_logging(self) -> None:
+        super().stop_logging()
+        for table in self.tables:
+            table.stop_logging()
 
     def pack(self) -> bytes:
         """Serialize the header and the tables."""

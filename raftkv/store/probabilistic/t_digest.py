@@ -14,11 +14,12 @@ import sys
 from array import array
 from collections.abc import Sequence
 from itertools import pairwise
-from operator import itemgetter
+from operator import delitem, itemgetter
 from typing import Final, Self
 
 from raftkv.store.probabilistic.distribution import Distribution
 from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Sketch, Work, logarithm, require
+from raftkv.util.undo import UndoLog
 
 COMPRESSION_MAX: Final = 100_000
 NODE_BYTES: Final = 16
@@ -85,6 +86,11 @@ class TDigest(Sketch):
         other = super().copy()
         other.means, other.weights = self.means[:], self.weights[:]
         return other
+
+    def save(self, log: UndoLog) -> bool:
+        added = slice(len(self.means), None)  # the arrays are only ever appended to or replaced
+        log += (delitem, self.means, added), (delitem, self.weights, added)
+        return super().save(log)
 
     @property
     def merge_steps(self) -> int:

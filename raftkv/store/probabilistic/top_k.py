@@ -94,6 +94,15 @@ class TopK(Sketch):
         other.heap, other._places = self.heap.copy(), self._places.copy()
         return other
 
+    def _restore(self, before: dict[int, Entry], /) -> None:
+        for place in before:
+            if (item := self.heap[place].item) is not None:
+                del self._places[item]
+        for place, entry in before.items():
+            self.heap[place] = entry
+            if entry.item is not None:
+                self._places[entry.item] = place
+
     def is_listed(self, item: bytes) -> bool:
         """Return whether an item is in the heap."""
         return item in self._places
@@ -129,7 +138,7 @@ class TopK(Sketch):
             elif remaining != count:
                 updates.append((at, owner, remaining))
         for at, owner, count in updates:
-            BUCKET.pack_into(self.tables[0].writable(at >> PAGE_BITS), at & OFFSET_MASK, owner, count)
+            BUCKET.pack_into(self.tables[0].writable(at), at & OFFSET_MASK, owner, count)
         return self._list(Entry(highest, fingerprint, item)) if highest >= self.heap[0].frequency else None
 
     def _wear(self, count: int, amount: int, random: Callable[[], float], work: Work) -> tuple[int, int]:
@@ -158,6 +167,8 @@ class TopK(Sketch):
             self._size += len(entry.item) - len(expelled or b"")
             if expelled is not None:
                 del places[expelled]
+        if (before := self._before) is not None:
+            before.setdefault(place, heap[place])
         limit = (
             entry.frequency + 1
         )  # Redis passes an equal child at the first level only, which decides who is expelled
@@ -165,6 +176,8 @@ class TopK(Sketch):
             child += child + 1 < len(heap) and heap[child + 1].frequency < heap[child].frequency
             if heap[child].frequency >= limit:
                 break
+            if before is not None:
+                before.setdefault(child, heap[child])
             heap[place] = heap[child]
             if (moved := heap[place].item) is not None:
                 places[moved] = place

@@ -21,6 +21,7 @@ from raftkv.store.rdb.modules.fields import Fields
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.value_types.base import PayloadError, ValueType
 from raftkv.store.value_types.registry import register
+from raftkv.util.undo import UndoLog
 from raftkv.versions import V10
 
 _S = TypeVar("_S", bound=Sketch)
@@ -142,6 +143,9 @@ class ProbabilisticType(ValueType[_S]):
     @abstractmethod
     def rdb_fields(self, value: _S, /) -> Iterable[_Field]:
         """Return the fields that Redis saves for a value."""
+
+    def save(self, value: _S, log: UndoLog, /) -> bool:
+        return value.save(log)
 
     def encoding(self, _value: _S, /) -> bytes:
         return b"raw"
