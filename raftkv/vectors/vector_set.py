@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sortedcontainers import SortedList
 
+from raftkv.util.undo import Journaled
 from raftkv.vectors.layout import Layout, Space
 
 if TYPE_CHECKING:
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 ATTRIBUTE_BYTES_MAX: Final = 1024 * 1024
 
 
-class VectorSet:
+class VectorSet(Journaled):
     """Named vectors with optional attributes. The order of the dicts differs between replicas, so no reply may
     reveal it.
     """
@@ -25,6 +26,7 @@ class VectorSet:
     __slots__ = ("__weakref__", "attributes", "graphs", "layout", "names", "records", "text_bytes")
 
     def __init__(self, layout: Layout, records: dict[bytes, bytes], attributes: dict[bytes, bytes]) -> None:
+        super().__init__()
         self.layout = layout
         self.records = records
         self.attributes = attributes
@@ -52,8 +54,27 @@ class VectorSet:
         """Return a copy without the search graph."""
         return VectorSet(self.layout, self.records.copy(), self.attributes.copy())
 
+    def _keep(self, before: dict[bytes, Any], name: bytes) -> None:
+        if name not in before:
+            record = self.records.get(name)
+            indexed = [graph for graph in self.graphs if name not in graph.pending]
+            before[name] = None if record is None else (record, self.attributes.get(name, b""), indexed)
+
+    def _restore(self, before: dict[bytes, Any], /) -> None:
+        for name, old in before.items():
+            if name in self.records:  # put() would keep an equal record, but a graph knows the old one by its identity
+                self.remove(name)
+            if old is not None:
+                record, attributes, indexed = old
+                self.put(name, record)
+                self.set_attributes(name, attributes)
+                for graph in indexed:
+                    graph.pending.pop(name, None)
+
     def put(self, name: bytes, record: bytes) -> bool:
         """Add an element or replace its vector. Return whether it is new."""
+        if self._before is not None:
+            self._keep(self._before, name)
         previous = self.records.get(name)
         if record != previous:
             self.records[name] = record
@@ -66,6 +87,8 @@ class VectorSet:
 
     def set_attributes(self, name: bytes, text: bytes) -> None:
         """Replace the attributes of an existing element. An empty text removes them."""
+        if self._before is not None:
+            self._keep(self._before, name)
         self.text_bytes += len(text) - len(self.attributes.pop(name, b""))
         if text:
             self.attributes[name] = text
@@ -76,5 +99,6 @@ class VectorSet:
         del self.records[name]
         self.names.remove(name)
         self.text_bytes -= len(name)
+        self._forget_if_new(name)
         for graph in self.graphs:
             graph.pending.pop(name, None)

@@ -17,6 +17,7 @@ from raftkv.store.parts import corrupt_snapshot, pack_parts, split_by_lengths, u
 from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
 from raftkv.store.value_types.base import BYTES_OVERHEAD, PayloadError, ValueType
 from raftkv.store.value_types.registry import register
+from raftkv.util.undo import UndoLog
 from raftkv.vectors import indexing
 from raftkv.vectors.layout import TRAILER, Layout, Quantization
 from raftkv.vectors.vector_set import ATTRIBUTE_BYTES_MAX, VectorSet
@@ -105,6 +106,9 @@ class VectorSetType(ValueType[VectorSet]):
     module_readers: ClassVar[Mapping[int, ReadElements]] = {_OWN_MODULE: _read, _REDIS_MODULE: _read}
     module_advice = "raftkv reads vector sets in encoding 0 only: copy these keys with VRANGE, VEMB and VADD"
     restore_version = V8
+
+    def save(self, value: VectorSet, log: UndoLog, /) -> bool:
+        return value.save(log)
 
     def encoding(self, _value: VectorSet, /) -> bytes:
         return b"raw"
