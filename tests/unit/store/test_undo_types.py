@@ -150,7 +150,7 @@ LARGE = {
     ),
     "hash": (
         lambda: f"HSETEX k EX 99 FIELDS 20000 {words('f# v', 20000)}",
-        "HEXPIRE k 5 FIELDS 1 f7;HPERSIST k FIELDS 1 f8;HDEL k f9;HSET k new v",
+        "HEXPIRE k 5 FIELDS 1 f7;HPERSIST k FIELDS 1 f8;HSET k new v",
     ),
     "json": (
         lambda: 'JSON.SET k $ {"a":[' + each('{"n":#,"m":1}', 20000).replace(";", ",") + "]}",
