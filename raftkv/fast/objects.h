@@ -35,6 +35,7 @@
     F(name_room, "room")                    \
     F(name_save, "save")                    \
     F(name_save_value, "save_value")        \
+    F(name_saved, "_saved")                 \
     F(name_sealed, "sealed")                \
     F(name_sequence, "sequence")            \
     F(name_session, "session")              \
