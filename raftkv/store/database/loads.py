@@ -111,7 +111,7 @@ class ColdLoads:
         self._sizes[database, key] = size
 
     def between_commands(self) -> None:
-        """Make room between the commands of a script or a trial, where no part of a value is in use."""
+        """Make room between the commands of a script, where no part of a value is in use."""
         if self._store is not None:
             self._spill_unused(self._store, of_any_type=True)
             self._store = None

@@ -13,7 +13,7 @@ from raftkv.hooks.table import HOOKS_MAX
 from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.modes import modes_group
 from raftkv.machine.required_versions import command_requirement
-from raftkv.versions import V8, V9
+from raftkv.versions import LATEST, V8, V9, V10
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import FUNCTIONS, Node, library
@@ -194,9 +194,13 @@ def test_shards_share_hooks_but_not_their_errors():
     define(sent_by("~* +incr", "HOOK.ADD b {a} AFTER count"))
     assert b"+incr" in other.read("HOOK.LIST")[1][b"rights"]
     home.move(other)
+    assert "same slot" in other.error("SET {a} ok")
+    assert other.run("EXISTS {a} {a}:count") == [0]
+    other.version = V10
     assert other.run("SET {a} long", "SET {a} ok", "GET {a}:count", "HOOK.DEL a") == ["REJECTED", "OK", b"1", "ERR"]
     assert b"same slot" in other.read("HOOK.ERRORS")[0][b"error"]
     assert home.read("HOOK.ERRORS") == []
+    other.version = LATEST
     define("HOOK.DEL b")
     define("HOOK.DEL a")
     assert not other.machine.keyspace.extensions

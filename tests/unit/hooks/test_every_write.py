@@ -95,6 +95,9 @@ class RecordingNode(Node):
         self.machine.keyspace.filter_keys(self, everything, self.record)
 
     def record(self, *key_ref):
+        self.machine.keyspace.after_commit(self.record_committed, key_ref)
+
+    def record_committed(self, key_ref):
         self.changed[key_ref] = self.written[key_ref] = None
 
     def fill(self, command):
@@ -152,7 +155,7 @@ def compare(plain, hooked, argv, routes):
         for route in routes:
             hooked.at(index, route, argv)
             assert not hooked.changed, (argv, route)
-    assert hooked.contents(changed) == before, f"the dry run of {argv} has changed a real value"
+    assert hooked.contents(changed) == before, f"{argv} was refused, but has changed a value"
     hooked.check(b"accept", [key_ref for key_ref in stored if why_unchecked(plain.value(*key_ref)) is None])
     assert encode(hooked.at(index, "general path", argv), 3) == encode(wanted, 3), argv
     assert ([*hooked.changed], hooked.contents(changed)) == (changed, plain.contents(changed)), argv

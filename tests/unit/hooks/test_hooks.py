@@ -14,7 +14,7 @@ from raftkv.machine.changes import ChangeCollector, Interest, InterestIndex
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.memory import ceiling_group, full_group, settings_group
 from raftkv.scripting import engine
-from raftkv.versions import V2, V8
+from raftkv.versions import V2, V8, V10
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import CALL, ROUTES, Node
@@ -42,7 +42,9 @@ def test_each_route_runs_all_three_phases(route):
 def test_a_hook_applies_from_the_next_command_to_its_removal():
     node = Node()
     commands = ["SET k long", "HOOK.ADD a k CHECK short", "SET k long", "HOOK.DEL a", "SET k longer"]
-    for options in ({}, {"kind": TXN}):
+    assert "refused key 'k'" in error_of(node.apply(*commands, kind=TXN))
+    assert (node.read("EXISTS k"), node.read("HOOK.LIST")) == (0, [])
+    for options in ({}, {"kind": TXN, "version": V10}):
         codes = [getattr(reply, "code", reply) for reply in node.apply(*commands, **options)]
         assert codes == ["OK", "OK", "REJECTED", 1, "OK"]
     assert node.machine.keyspace.write_gate is node.machine.keyspace.databases[0].key_filter is None
@@ -263,7 +265,7 @@ def test_after_runs_for_the_destination_of_a_compaction_rule():
     assert node.log() == ["sum: TS.ADD raw 11 1"]
 
 
-def test_the_writes_of_after_pass_through_hooks_and_its_errors_are_logged():
+def test_the_writes_of_after_pass_through_hooks():
     node = Node(
         "HOOK.ADD copy in AFTER f",
         "HOOK.ADD a out BEFORE upper",
@@ -271,7 +273,11 @@ def test_the_writes_of_after_pass_through_hooks_and_its_errors_are_logged():
         "HOOK.ADD c out AFTER log",
         f="redis.call('INCR', 'runs') redis.call('SET', 'out', args[3])",
     )
-    assert node.apply("SET in ok", "SET in long", "MGET in out runs") == ["OK", "OK", [b"long", b"OK", b"2"]]
+    assert node.write("SET in ok") == "OK"
+    refusal = "REJECTED hook 'copy' could not finish for key 'in', so nothing was written: hook 'b' refused key 'out'"
+    assert error_of(node.write("SET in long")).startswith(refusal)
+    assert (node.read("MGET in out runs"), node.errors()) == ([b"ok", b"OK", b"1"], [])
+    assert node.apply("SET in long", "MGET in out runs", version=V10) == ["OK", [b"long", b"OK", b"2"]]
     assert node.log() == ["out: SET out OK"]
     (error,) = node.read("HOOK.ERRORS")
     assert error.pop(b"error").startswith(b"REJECTED hook 'b' refused key 'out'")
@@ -279,27 +285,52 @@ def test_the_writes_of_after_pass_through_hooks_and_its_errors_are_logged():
     assert error == {b"index": node.index, b"time": node.now_ms, b"hook": b"copy", b"key": b"in", b"command": command}
 
 
-def test_a_hook_that_sets_itself_off_stops_at_the_depth_limit():
+def test_an_error_of_the_hook_itself_is_logged_and_keeps_all_writes():
+    node = Node("HOOK.ADD h k AFTER f", f="redis.call('INCR', 'runs') redis.call('LPUSH', 'k', 1)")
+    assert node.apply("SET k v", "MGET k runs") == ["OK", [b"v", b"1"]]
+    assert [error.split()[0] for error in node.errors()] == ["WRONGTYPE"]
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(
+    "body",
+    [
+        "redis.call('INCR', 'k')",
+        "for n = 1, 50 do redis.call('INCR', 'k') end",
+        "redis.call('INCR', 'runs') while true do end",
+        "redis.pcall('INCR', 'runs') redis.pcall('KEYS', string.rep('*', 1000000))",
+    ],
+    ids=["depth", "loop", "steps", "caught limit"],
+)
+def test_a_limit_of_an_after_hook_refuses_the_write(route, body):
+    node = Node("HOOK.ADD a k AFTER log", "HOOK.ADD b k AFTER f", f=body)
+    node.send(route, "SET k 0")
+    assert (node.read("DBSIZE"), node.errors()) == (0, [])
+    assert node.write("SET other 0") == "OK"
+    assert node.read("KEYS *") == [b"other"]
+
+
+def test_in_version_10_a_hook_that_sets_itself_off_stops_at_the_depth_limit():
     node = Node("HOOK.ADD h k AFTER f", f="redis.call('INCR', 'k')")
-    assert node.apply("INCR k", "GET k") == [1, b"%d" % (1 + limits.DEPTH_MAX)]
+    assert node.apply("INCR k", "GET k", version=V10) == [1, b"%d" % (1 + limits.DEPTH_MAX)]
     assert ["8 hooks in a row" in error for error in node.errors()] == [True]
 
 
-def test_a_chain_that_fans_out_stops_at_its_budget_and_the_log_is_capped():
+def test_in_version_10_a_chain_that_fans_out_stops_at_its_budget_and_the_log_is_capped():
     node = Node(
         "HOOK.ADD a k AFTER f", "HOOK.ADD b k AFTER log ON SET", f="for n = 1, 50 do redis.call('INCR', 'k') end"
     )
-    node.write("SET k 0")
+    node.write("SET k 0", version=V10)
     assert int(node.read("GET k")) < 2000
     assert node.log() == ["k: SET k 0"]  # the other hook has a budget of its own
     assert len(node.errors()) == FAILURES_MAX < node.read("HOOK.LIST")[0][b"failures"]
     assert "used up their 1000000 steps" in node.errors()[0]
 
 
-def test_a_loop_through_two_hooks_ends_its_whole_chain():
+def test_in_version_10_a_loop_through_two_hooks_ends_its_whole_chain():
     flood = "while true do redis.call('INCR', keys[1] == 'a' and 'b' or 'a') end"
     node = Node("HOOK.ADD a a AFTER f", "HOOK.ADD b b AFTER f", f=flood)
-    node.write("SET a 0")
+    node.write("SET a 0", version=V10)
     assert 0 < int(node.read("GET a")) <= int(node.read("GET b")) + 1
     assert "in a loop" in node.errors()[0]
 
@@ -309,16 +340,19 @@ def test_the_hooks_of_one_command_share_a_budget(monkeypatch):
     node = Node("HOOK.ADD a a* CHECK accept", "HOOK.ADD b b* AFTER log")
     checked, logged = (["MSET", *(word for n in range(100) for word in (f"{key}{n}", n))] for key in "ab")
     assert error_of(node.write(checked)).startswith("REJECTED the hooks of this command need more than 50000 steps")
-    assert node.apply("DBSIZE", logged, "SET a v") == [0, "OK", "OK"]
+    assert "need more than 50000 steps" in error_of(node.write(logged))
+    assert node.apply("DBSIZE", logged, "SET a v", version=V10) == [0, "OK", "OK"]
     assert 0 < len(node.log()) == 100 - len(node.errors()) < 100
 
 
 def test_a_script_pays_for_the_hooks_of_its_commands(monkeypatch):
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=3_500_000))
+    script = ["EVAL", "for n = 1, ARGV[1] do redis.call('INCR', 'k') end", 0]
+    node = Node("HOOK.ADD h k AFTER f", f="for n = 1, 900000 do end")
+    assert "stopped after 3500000 steps, and has written nothing" in error_of(node.write([*script, 5]))
+    assert node.apply("GET k", [*script, 3], "GET k") == [None, None, b"3"]
     node = Node("HOOK.ADD h k AFTER spin")
-    assert "stopped after 3500000 steps" in error_of(
-        node.write(["EVAL", "while true do redis.call('INCR', 'k') end", 0])
-    )
+    assert "stopped after 3500000 steps; what it wrote" in error_of(node.write([*script, 99], version=V10))
     assert node.read("GET k") == b"4"
 
 

@@ -1,4 +1,4 @@
-"""A transaction with a refused write is discarded as a whole, and its trial refuses nothing else."""
+"""A transaction with a refused write is discarded as a whole, and no other is."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.errors import CommandError
 from raftkv.hooks import limits
 from raftkv.machine.batch import TXN
 from raftkv.machine.transactions import ALL_OR_NOTHING
-from raftkv.versions import V9
+from raftkv.versions import LATEST, V9, V10
 from tests.unit.cold_values import spill
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import error_of
@@ -31,10 +31,11 @@ SCHEMA = ["SCHEMA.SET", "s", "user", '{"properties": {"age": {"type": "integer"}
         ["DEL user", "DEL permanent"],
     ],
 )
-def test_a_refused_write_discards_its_transaction(commands):
+@pytest.mark.parametrize("version", [V10, LATEST])
+def test_a_refused_write_discards_its_transaction(commands, version):
     hooks = "HOOK.ADD a user AFTER log", "HOOK.ADD b permanent BEFORE keep"
     node = Node("HSET user age 1", SCHEMA, *hooks, keep="return redis.error_reply('no')")
-    assert error_of(node.apply(*commands, kind=TXN)).startswith(DISCARDED)
+    assert error_of(node.apply(*commands, kind=TXN, version=version)).startswith(DISCARDED)
     assert (node.read("KEYS *"), node.read("HGETALL user")) == ([b"user"], {b"age": b"1"})
     assert node.read("DBSIZE", database=1) == 0
 
@@ -54,7 +55,7 @@ def test_before_can_read_history_in_a_transaction():
     assert node.apply("SET k w", kind=TXN) == ["OK"]
 
 
-def test_the_trial_checks_what_before_returns():
+def test_checks_see_what_before_returns():
     fill = "args[3] = redis.call('GET', 'default') return args"
     node = Node("SET default ok", "HOOK.ADD a k BEFORE f ON SET", "HOOK.ADD b k CHECK short", f=fill)
     assert node.apply("DEL k", "SET k long", "SET default long", kind=TXN) == [0, "OK", "OK"]
@@ -62,17 +63,30 @@ def test_the_trial_checks_what_before_returns():
     assert node.read("GET k") == b"ok"
 
 
-def test_after_a_script_only_the_refused_command_fails():
+def test_a_refusal_undoes_an_earlier_script_from_version_11():
     node = Node("SET k abc", "HOOK.ADD h k CHECK short")
-    replies = node.apply(["EVAL", "return redis.call('DEL', 'k')", 0], "APPEND k a", "APPEND k bcd", kind=TXN)
+    commands = ["EVAL", "return redis.call('DEL', 'k')", 0], "APPEND k a", "APPEND k bcd"
+    assert error_of(node.apply(*commands, kind=TXN)).startswith(DISCARDED)
+    assert node.read("GET k") == b"abc"
+    replies = node.apply(*commands, kind=TXN, version=V10)
     assert [getattr(reply, "code", reply) for reply in replies] == [1, 1, "REJECTED"]
 
 
-def test_a_transaction_has_one_budget_and_copies_only_what_checks_need(monkeypatch):
+def test_a_script_is_rolled_back_unless_it_catches_the_refusal():
+    node = Node("SET k abc", "HOOK.ADD h k CHECK short", "HOOK.ADD l k AFTER log")
+    script = "redis.call('SET', 'k', 'a') local reply = redis.%s('APPEND', 'k', 'bcd') %s"
+    for call, end in (("call", ""), ("pcall", "return reply")):
+        assert error_of(node.write(["EVAL", script % (call, end), 0])).startswith("REJECTED hook 'h'")
+        assert (node.read("GET k"), node.log()) == (b"abc", [])
+    assert node.write(["EVAL", script % ("pcall", "return redis.call('APPEND', 'k', 'z')"), 0]) == 2
+    assert (node.read("GET k"), node.log()) == (b"az", ["k: SET k a", "k: APPEND k z"])
+
+
+def test_in_version_10_a_transaction_has_one_budget_and_copies_only_what_checks_need(monkeypatch):
     monkeypatch.setattr(limits, "COMMAND_STEPS_MAX", 50_000)
     node = Node(["RPUSH", "large", *range(5000)], "HOOK.ADD a large BEFORE upper", "HOOK.ADD b k CHECK accept")
-    assert node.apply("RPUSH large x", "SET k v", kind=TXN) == [5001, "OK"]
-    assert "need more than 50000 steps" in error_of(node.apply(*["APPEND k v"] * 100, kind=TXN))
+    assert node.apply("RPUSH large x", "SET k v", kind=TXN, version=V10) == [5001, "OK"]
+    assert "need more than 50000 steps" in error_of(node.apply(*["APPEND k v"] * 100, kind=TXN, version=V10))
     assert node.read("GET k") == b"v"
 
 
@@ -132,9 +146,12 @@ def test_before_refuses_a_transaction_for_what_its_earlier_writes_did():
         ),
     ],
 )
-def test_all_or_nothing_holds_for_writes_that_are_hard_to_try(setup, write):
+@pytest.mark.parametrize("version", [V10, LATEST])
+def test_all_or_nothing_holds_for_writes_that_are_hard_to_try(setup, write, version):
     node = Node(*setup, f="redis.call('KEYS', '*') return redis.error_reply('no')")
-    assert error_of(node.apply("SET a 1", write, "SET b 1", [ALL_OR_NOTHING], kind=TXN)).startswith(DISCARDED)
+    assert error_of(node.apply("SET a 1", write, "SET b 1", [ALL_OR_NOTHING], kind=TXN, version=version)).startswith(
+        DISCARDED
+    )
     assert node.read("EXISTS a b") == 0
 
 

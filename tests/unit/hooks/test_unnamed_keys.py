@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.hooks import streams
 from raftkv.machine.batch import TXN
-from raftkv.versions import V9
+from raftkv.versions import V9, V10
 from tests.unit.cold_values import spill
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node
@@ -39,7 +39,8 @@ def test_before_can_refuse(line, database):
     node.write("SET k 3", database=15)
     refusal = f"REJECTED hook 'h' refused key 'k': {line.split()[0]} 2"
     assert error_of(node.write(line, database=database)) == refusal
-    reply = node.apply(line, database=database, kind=TXN)
+    assert refusal in error_of(node.apply(line, database=database, kind=TXN))
+    reply = node.apply(line, database=database, kind=TXN, version=V10)
     assert refusal in error_of(reply if database else reply[0]), "a trial ends at a merge or revert"
     assert node.read("GET k") == b"2"
     assert error_of(node.write(line, database=database, version=V9)).startswith("no error")

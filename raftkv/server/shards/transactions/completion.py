@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from raftkv.errors import CommandError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.machine import SESSION_REPLY_BYTES_MAX
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, TransactionId
@@ -26,7 +26,7 @@ CONFIRM_S: Final = 0.02
 """How long confirmations are collected for one log entry."""
 CONFIRM_BYTES_MAX: Final = 1024 * 1024
 LOST: Final = encode(UnknownOutcomeError("the transaction was committed, but a shard no longer has its replies"), 2)
-_TOO_LARGE: Final = encode(CommandError("the transaction was applied, but its reply was too large to keep"), 2)
+_TOO_LARGE: Final = encode(UnknownOutcomeError("the transaction was applied, but its reply was too large to keep"), 2)
 
 
 class Completion:

@@ -1,0 +1,207 @@
+"""What raftkv refuses midway changes nothing: limits of memory and replies, other slots, and parts of transactions."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.access.scripts import as_unrestricted
+from raftkv.errors import CommandError, LimitError
+from raftkv.machine import idempotency, machine
+from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, SessionRequest
+from raftkv.machine.catalog import Run, catalog_group
+from raftkv.machine.memory import ceiling_group, full_group, jobs_group
+from raftkv.machine.shards import transactions
+from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Prepare, TransactionId, transaction_group
+from raftkv.protocol.encoder import encode_commands
+from raftkv.scripting import engine
+from raftkv.store.jobs import JobLimits
+from raftkv.versions import LATEST, V10
+from tests.unit.commands.json_nodes import to_argv
+from tests.unit.history.command_node import error_of
+from tests.unit.hooks.hook_node import Node, library
+from tests.unit.machine.shard_machines import ShardMachine
+from tests.unit.machine.test_shard_transactions import Participant, attempt
+
+KIB = 1024
+
+
+def script(text, *keys):
+    return to_argv(["EVAL", text, len(keys), *keys])
+
+
+# ------------------------------------------------------------------ scripts
+def test_a_stopped_script_is_rolled_back_and_publishes_nothing(monkeypatch):
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=100_000))
+    node, messages = Node("RPUSH jobs a b"), []
+    node.machine.publish = lambda *message: messages.append(message)
+    start = "redis.call('SET', 'job', redis.call('LPOP', 'jobs')) redis.call('PUBLISH', 'c', 'm') "
+    assert "has written nothing" in error_of(node.write(script(start + "while true do end")))
+    assert (node.read("LRANGE jobs 0 -1"), node.read("DBSIZE"), messages) == ([b"a", b"b"], 1, [])
+    assert error_of(node.write(script(start + "error('mine')"))).startswith("ERR user_script:1: mine")
+    assert (node.read("GET job"), messages) == (b"a", [(b"PUBLISH", b"c", b"m")])
+
+
+@pytest.mark.parametrize("call", ["call", "pcall"])
+@pytest.mark.parametrize(("version", "left"), [(V10, 1), (LATEST, 2)])
+def test_a_script_that_uses_another_slot_loses_no_job(call, version, left):
+    shard = ShardMachine(0)
+    shard.version = version
+    shard.run("RPUSH jobs 1 2")
+    (reply,) = shard.run(f"""EVAL "redis.{call}('SET', 'running:' .. redis.call('LPOP', KEYS[1]), 1)" 1 jobs""")
+    assert reply == (None if (call, version) == ("pcall", V10) else "ERR")
+    assert shard.read("LLEN jobs") == left
+
+
+def test_a_script_that_only_reads_can_catch_a_limit():
+    shard = ShardMachine(0)
+    assert shard.run("""EVAL_RO "redis.pcall('GET', 'elsewhere') return 7" 1 jobs""") == [7]
+
+
+# ------------------------------------------------------------------ the memory of a request
+def limited(*commands, tiers=False):
+    node = Node(*commands)
+    node.apply_group(ceiling_group(0, 20 * KIB))
+    node.apply_group(jobs_group(JobLimits(False, (), 20 * KIB, 100 * KIB * tiers, 80 * KIB)))
+    return node
+
+
+def loop(call, count=200):
+    return script(f"local v = string.rep('x', 1000) for n = 1, {count} do {call} end")
+
+
+@pytest.mark.parametrize(
+    "call", ["redis.call('SET', n, v)", "redis.pcall('RPUSH', 'list', v)", "redis.call('COPY', 'template', n)"]
+)
+def test_a_script_cannot_outgrow_its_budget(call):
+    node = limited(["SET", "template", "x" * 1000])
+    assert error_of(node.write(loop(call))).startswith("OOM this script or transaction needs more than 102400 bytes")
+    assert (node.read("KEYS *"), node.machine.runner.growth.grown, node.machine.runner.full) == (
+        [b"template"],
+        0,
+        False,
+    )
+    node.restart()
+    assert node.machine.keyspace.job_limits.request_bytes_max == 80 * KIB
+    assert node.write(loop(call, 70)) is None
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "redis.call('SET', 'k', v)",
+        "redis.call('SET', n, v) redis.call('DEL', n)",
+        "redis.call('RPUSH', 'list', v, v) redis.call('LTRIM', 'list', 0, 2)",
+    ],
+)
+def test_what_a_script_has_removed_again_does_not_count(call):
+    assert limited().write(loop(call, 2000)) is None
+
+
+def test_what_the_tier_can_take_does_not_count():
+    assert limited(tiers=True).write(loop("redis.call('SET', n, v)", 400)) is None
+    assert error_of(limited(tiers=True).write(loop("redis.call('SET', n, v:sub(800))", 400))).startswith("OOM")
+
+
+def test_a_transaction_cannot_outgrow_its_budget():
+    node = limited(["SET", "template", "x" * 1000])
+    reply = node.apply(*(f"COPY template {number}" for number in range(200)), kind=TXN)
+    assert error_of(reply).startswith("EXECABORT Transaction discarded because of: OOM this script or transaction")
+    assert node.read("DBSIZE") == 1
+
+
+def test_with_tiering_the_replies_of_a_transaction_are_bounded():
+    node = limited(*(["SET", number, "x" * 40 * KIB] for number in range(3)), tiers=True)
+    commands = [line for number in range(3) for line in (f"RENAME {number} new{number}", f"GET new{number}")]
+    assert "needs more than 102400 bytes of values" in error_of(node.apply(*commands, kind=TXN))
+    assert node.read("EXISTS 0 1 2") == 3
+    assert len(node.apply(*commands[:4], kind=TXN)) == 4
+
+
+# ------------------------------------------------------------------ replies that would have to be kept
+@pytest.mark.parametrize("kind", [PLAIN, TXN])
+def test_a_write_whose_reply_a_session_cannot_keep_is_refused(monkeypatch, kind):
+    monkeypatch.setattr(machine, "SESSION_REPLY_BYTES_MAX", 100)
+    node = Node(["RPUSH", "list", "x" * 60, "y" * 60])
+    session = bytes.fromhex(node.apply_group(Group(OPEN, 0, 0, b"", numbers=(60_000,))).decode())
+    pop = encode_commands([to_argv("LPOP list 2")])
+    reply, _ = node.apply_group(Group(kind, 0, 1, pop, run=SessionRequest(session, 1, 0)))
+    assert b"nothing was changed" in reply
+    assert node.read("LLEN list") == 2
+
+
+def test_a_write_whose_reply_an_idempotency_key_cannot_keep_is_refused(monkeypatch):
+    monkeypatch.setattr(idempotency, "REPLY_BYTES_MAX", 100)
+    node = Node(["SET", "k", "x" * 101])
+    limits = {"database": 0, "proto": 2, "window_ms": 1000, "capacity": 1 << 30}
+    reply = node.apply_group(idempotency.idempotent_group(b"", b"once", b"", [to_argv("GETDEL k")], **limits))
+    assert "nothing was changed" in error_of(reply)
+    assert node.read("EXISTS k") == 1
+
+
+# ------------------------------------------------------------------ across shards
+@pytest.fixture
+def shard():
+    participant = Participant(restarts=True)
+    participant.version = LATEST
+    return participant
+
+
+def prepare(shard, *commands):
+    return shard.order(Prepare(attempt(1), 0, Part(0, [*map(to_argv, commands)]), 2, 1, 1000, revision=1))
+
+
+def decide(shard, *commands):
+    return shard.order(Decide(attempt(1), 0, Part(0, [*map(to_argv, commands)]), 2, (1,), b""))
+
+
+@pytest.mark.parametrize("step", [prepare, decide])
+@pytest.mark.parametrize("cause", ["full memory", "another slot", "large reply"])
+def test_a_part_is_refused_before_the_decision(monkeypatch, shard, step, cause):
+    monkeypatch.setattr(transactions, "REPLY_BYTES_MAX", 100)
+    shard.run("RPUSH jobs 1 2", "SET big " + "x" * 101)
+    shard.apply(full_group(full=cause == "full memory"))
+    last = {
+        "full memory": script("return redis.call('INCR', KEYS[1])", "a"),
+        "another slot": script("return redis.call('INCR', 'b')", "a"),
+        "large reply": "GETDEL big",
+    }[cause]
+    with pytest.raises(CommandError, match="EXECABORT"):
+        step(shard, "LPOP jobs", last)
+    assert (shard.read("LLEN jobs"), shard.read("DBSIZE")) == (2, 2)
+    assert not shard.machine.transactions.prepared
+    assert not shard.machine.transactions.decisions
+    assert step(shard, "LPOP jobs", last).state == "aborted"
+
+
+def test_a_part_draws_the_same_random_values_when_it_commits(shard):
+    shard.run("SADD s " + " ".join(map(str, range(1000))))
+    text = "local n = redis.call('SPOP', KEYS[1]) redis.log(redis.LOG_WARNING, n) return n"
+    logged = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftkv.commands.scripts.runtime._log_from_script", lambda _level, line: logged.append(line))
+        prepare(shard, script(text, "s"))
+        shard.order(Commit(attempt(1)))
+    assert logged == [logged[0]] * 2
+    assert shard.read("SCARD s") == 999
+
+
+def test_a_limit_that_comes_after_prepare_does_not_refuse_commit(shard):
+    shard.run("HSET h f " + "x" * 1000)
+    prepare(shard, "INCR a", "HEXPIRE h 100 FIELDS 1 f")
+    shard.apply(jobs_group(JobLimits(True, (), 0, 1000)))
+    shard.run("HSET other f " + "x" * 1000)
+    assert isinstance(shard.run("HEXPIRE other 100 FIELDS 1 f")[0], LimitError)
+    assert shard.order(Commit(attempt(1))).replies == [b":1\r\n", b"*1\r\n:1\r\n"]
+
+
+def test_a_hook_that_changes_its_verdict_after_prepare_does_not_refuse_commit():
+    shard = ShardMachine(0)
+    guard = "if redis.call('DBSIZE') > 0 then return redis.error_reply('closed') end"
+    shard.apply(catalog_group(Run(0, to_argv(library(guard=guard)))))
+    shard.apply(catalog_group(Run(0, as_unrestricted(to_argv("HOOK.ADD h a BEFORE guard"), LATEST))))
+    name = TransactionId(b"origin", 1, shard.now_ms)
+    shard.apply(transaction_group(Prepare(name, 0, Part(0, [to_argv("SET a 1")]), 2, 1, 1000, revision=1)))
+    assert shard.run("SET other 1") == ["OK"]
+    shard.apply(transaction_group(Commit(name)))
+    assert shard.read("GET a") == b"1"
+    assert b"has committed although hook 'h' refused" in shard.read("HOOK.ERRORS")[0][b"error"]
