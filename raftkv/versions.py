@@ -64,8 +64,6 @@ LOGGED_PUBLISH: Final = since(V4)
 """A transaction's PUBLISH is part of its entry."""
 EVENTUAL_CHUNKS: Final = since(V4)
 """Eventual databases have chunked files, evict keys, and are included in backups."""
-EXACTLY_ONCE_POPS: Final = since(V5)
-"""All attempts of a retried blocking command stay registered, and its session keeps a reply whose effect remains."""
 SHARDING: Final = since(V7)
 """A group can be a shard. Before, a reply that looks like a slot's refusal is the error text of a script."""
 TIERING: Final = since(V8)

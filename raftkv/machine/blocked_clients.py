@@ -64,10 +64,10 @@ from raftkv.machine.sessions import Sessions
 from raftkv.machine.shards.guard import SlotError
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import DATABASES_MAX, Keyspace, type_name
 from raftkv.store.slots import key_slot
-from raftkv.versions import EXACTLY_ONCE_POPS, TIMED_WAKEUPS
 
 ASK: Final = b"ASK"
 TRY: Final = b"TRY"
@@ -354,29 +354,29 @@ class BlockedClients:
             answer = encode(error, 2), encode(error, 3)
         attempts = self._attempts.get((run.session, run.sequence))
         if attempts:
-            first = attempts[0]
-            blocked = replace(first, origin=blocked.origin, client=blocked.client, sequence=blocked.sequence)
-            # A new leader may log a version 4 entry after version 5 ones. Which of several attempts comes first is not
-            # replicated state, so none of them may be singled out.
-            if context.version not in EXACTLY_ONCE_POPS and len(attempts) == 1:
-                self._unregister(first)
-                if first.reply is None:
-                    self._replace_in_queues(blocked)
-            elif first.reply is not None:
-                # Members keep a delivery announcement until they have applied its index. With the first attempt's older
-                # index, a lagging member would drop this attempt's announcement and later put the element back.
-                blocked.reply_index = self.index
+            blocked = replace(attempts[0], origin=blocked.origin, client=blocked.client, sequence=blocked.sequence)
+            self._join_attempts(context, blocked, attempts)
         elif answer is None:
             return False
         else:
             blocked.reply, blocked.reply_index = answer, self.index
-            # The reply stays in the session even if this attempt does not deliver it.
-            if context.version in EXACTLY_ONCE_POPS:
-                blocked.run, blocked.argv = None, []
+            self._detach_from_session(context, blocked)
         self._register(blocked)
         if blocked.reply is not None:
             self._resend_reply(blocked)
         return True
+
+    @versioned
+    def _join_attempts(self, _context: Context, blocked: BlockedCommand, _attempts: Sequence[BlockedCommand]) -> None:
+        if blocked.reply is not None:
+            # Members keep a delivery announcement until they have applied its index. With the first attempt's older
+            # index, a lagging member would drop this attempt's announcement and later put the element back.
+            blocked.reply_index = self.index
+
+    @versioned
+    def _detach_from_session(self, _context: Context, blocked: BlockedCommand) -> None:
+        """Leave a stored reply in its session, even if this attempt does not deliver it."""
+        blocked.run, blocked.argv = None, []
 
     def _apply_leave(self, context: Context, origin: bytes, client: int, sequence: int) -> int:
         blocked = self.by_origin.get(origin, {}).get(client)
@@ -438,10 +438,7 @@ class BlockedClients:
         return len(clients)
 
     def _undo(self, context: Context, blocked: BlockedCommand) -> None:
-        """Put back the elements that a blocking command such as BLPOP popped, as far as is still possible.
-
-        If the command's effect remains, its session keeps the reply, so that a retry does not run it a second time.
-        """
+        """Put back the elements that a blocking command such as BLPOP popped, as far as is still possible."""
         if blocked.is_batch:
             for undo in blocked.batch_undo():
                 self._runner.put_back(context, blocked.database, undo)
@@ -449,8 +446,14 @@ class BlockedClients:
         is_undone = self._runner.put_back(context, blocked.database, blocked.undo) and (
             bool(blocked.undo) or (_is_nil_or_error(blocked.reply) and not _is_redirect(blocked.reply))
         )
-        if blocked.run is not None and (is_undone or context.version not in EXACTLY_ONCE_POPS):
-            self._sessions.discard_reply(blocked.run)
+        if blocked.run is not None:
+            self._allow_retry(context, blocked.run, is_undone=is_undone)
+
+    @versioned
+    def _allow_retry(self, _context: Context, run: SessionRequest, *, is_undone: bool) -> None:
+        """If the command's effect remains, its session keeps the reply, so that a retry does not run it a second time."""
+        if is_undone:
+            self._sessions.discard_reply(run)
 
     # ------------------------------------------------------------ serving
     def serve(self, context: Context) -> None:
@@ -480,15 +483,22 @@ class BlockedClients:
             return True
         if value is None or type_name(value) != blocking.value_type:
             return False
-        if context.version in TIMED_WAKEUPS and not self._is_ready((blocked.database, key), blocked, value):
+        if (argv := self._command_for(context, key, blocked, blocking, value)) is None:
             return False
-        uses_all_keys = blocking.rereads_all_keys and context.version in TIMED_WAKEUPS
-        argv = blocked.argv if uses_all_keys else blocking.for_key(blocked.argv, key)
         reply = self._run_for(context, blocked, argv)
         if reply is None or reply is NIL_ARRAY:
             return False
         self._complete(blocked, reply, argv)
         return True
+
+    @versioned
+    def _command_for(
+        self, _context: Context, key: bytes, blocked: BlockedCommand, blocking: Blocking, value: object
+    ) -> Argv | None:
+        """Return the command that serves a client from ``key``, or None if its ``value`` cannot serve it yet."""
+        if not self._is_ready((blocked.database, key), blocked, value):
+            return None
+        return blocked.argv if blocking.rereads_all_keys else blocking.for_key(blocked.argv, key)
 
     def _run_for(self, context: Context, blocked: BlockedCommand, argv: Argv) -> Reply:
         """Run a blocking command. Its changes are those of its own client, whoever made it ready."""

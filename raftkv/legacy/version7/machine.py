@@ -1,14 +1,15 @@
-"""The state machine before search indexes, when an index was built within the entry that defined it."""
+"""The state machine before search indexes, values on disk, and blocked commands that time can serve."""
 
 from __future__ import annotations
 
 from itertools import chain
 
-from raftkv.commands.registry import Context
+from raftkv.commands.registry import Argv, Blocking, Context
 from raftkv.errors import CommandError
 from raftkv.indexes.definitions import Definition
 from raftkv.legacy import amends, replaces
 from raftkv.machine import growth
+from raftkv.machine.blocked_clients import BlockedClients, BlockedCommand
 from raftkv.machine.catalog import Catalog, Copy
 from raftkv.rules import Rule
 from raftkv.store.index_builds import document_bytes, finish_builds
@@ -21,7 +22,7 @@ def _copy(newer: Rule, catalog: Catalog, context: Context, order: Copy) -> None:
     if not all(isinstance(item, Definition) for item in chain(*indexes)):
         raise CommandError("search indexes need cluster version 8 on every shard; upgrade the nodes of this shard")
     newer(catalog, context, order)
-    for database in context.keyspace.databases[: len(indexes)]:
+    for database in context.keyspace.databases[: len(indexes)]:  # built within the entry that defined them
         finish_builds(database)
 
 
@@ -29,3 +30,11 @@ def _copy(newer: Rule, catalog: Catalog, context: Context, order: Copy) -> None:
 def _index_bytes(_context: Context, database: Database, keys: list[bytes]) -> int:
     finish_builds(database)  # an older entry can follow a newer one, and counts the real size
     return document_bytes(database, keys)
+
+
+@replaces(BlockedClients._command_for)
+def _command_for(
+    _clients: BlockedClients, _context: Context, key: bytes, blocked: BlockedCommand, blocking: Blocking, _value: object
+) -> Argv:
+    """A stream read ran again after every change of a key, and only on that key."""
+    return blocking.for_key(blocked.argv, key)

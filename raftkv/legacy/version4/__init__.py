@@ -1,0 +1,1 @@
+"""The rules that cluster version 5 replaced."""
