@@ -10,8 +10,10 @@ from xxhash import xxh3_64
 from raftkv.errors import BadValue
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.snapshot import StagedSnapshot
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.digest import scan
+from raftkv.store.keyspace import Keyspace
 
 
 def full_digest(machine: StateMachine) -> tuple[int, list[BadValue]]:
@@ -27,5 +29,10 @@ def full_digest(machine: StateMachine) -> tuple[int, list[BadValue]]:
     state = msgspec.structs.replace(header.state, version=0, audit_round=0, parts=parts)
     digest = xxh3_64(encode_msgpack(state))
     bad: list[BadValue] = []
-    digest.update(scan(machine.keyspace, bad, by_value_digests=machine.may_tier))
+    digest.update(_digest_of_keys(machine.keyspace, bad, machine.cluster_version))
     return digest.intdigest(), bad
+
+
+@versioned
+def _digest_of_keys(keyspace: Keyspace, bad: list[BadValue], _version: int) -> bytes:
+    return scan(keyspace, bad, by_value_digests=True)

@@ -5,15 +5,16 @@ from __future__ import annotations
 from itertools import chain
 
 from raftkv.commands.registry import Argv, Blocking, Context
-from raftkv.errors import CommandError
+from raftkv.errors import BadValue, CommandError
 from raftkv.indexes.definitions import Definition
 from raftkv.legacy import amends, replaces
-from raftkv.machine import growth
+from raftkv.machine import full_digest, growth
 from raftkv.machine.blocked_clients import BlockedClients, BlockedCommand
 from raftkv.machine.catalog import Catalog, Copy
 from raftkv.rules import Rule
+from raftkv.store.digest import scan
 from raftkv.store.index_builds import document_bytes, finish_builds
-from raftkv.store.keyspace import Database
+from raftkv.store.keyspace import Database, Keyspace
 
 
 @amends(Catalog._copy)
@@ -38,3 +39,8 @@ def _command_for(
 ) -> Argv:
     """A stream read ran again after every change of a key, and only on that key."""
     return blocking.for_key(blocked.argv, key)
+
+
+@replaces(full_digest._digest_of_keys)
+def _digest_of_keys(keyspace: Keyspace, bad: list[BadValue], _version: int) -> bytes:
+    return scan(keyspace, bad, by_value_digests=False)
