@@ -14,7 +14,7 @@ from raftkv.server.client_state.client import (
 )
 from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL, Consistency, parse_consistency
 from raftkv.server.client_state.observers import ContainedObserver
-from raftkv.server.client_state.refusals import has_refusal, is_stored, slot_of_reply, slot_of_result
+from raftkv.server.client_state.refusals import is_stored, slot_of_reply, slot_of_result
 from raftkv.server.client_state.registry import ClientRegistry, describe_client
 from raftkv.server.client_state.requests import (
     PendingGroup,
@@ -61,7 +61,6 @@ __all__ = [
     "describe_client",
     "encode_groups",
     "error_of",
-    "has_refusal",
     "is_stored",
     "may_hold_errors",
     "parse_consistency",

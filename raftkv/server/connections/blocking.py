@@ -10,7 +10,7 @@ from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import SessionRequest
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.blocking import BlockedRequest, EncodedReply
-from raftkv.server.client_state import Client, ResolvedCommand, error_of, slot_of_result
+from raftkv.server.client_state import Client, ResolvedCommand, error_of
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.redirector import Verdicts
 from raftkv.versions import POP_BATCHES
@@ -65,7 +65,7 @@ def run_blocking(
             client.blocked, client.blocked_command = False, None
             connection.pops_at_once = not request.has_waited and node.machine.cluster_version in POP_BATCHES
             value = error if reply is None else _reply(reply[client.proto - 2])
-            if (slot := slot_of_result(value)) is not None and node.redirector.applies:
+            if (slot := node.redirector.refused_slot(value)) is not None:
                 take_turn = None if turns is None else partial(turns.take, resender=client.address)
                 deadline = node.redirector.deadline()
                 if timeout_ms:

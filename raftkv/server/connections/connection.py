@@ -420,8 +420,8 @@ class Connection(asyncio.Protocol):
             self._set_reading(True)
         self._enable_batching()
 
-    def _hold_replies(self) -> None:
-        if self.replies.held is None and self.node.redirector.applies:
+    def _hold_replies(self, refusal: object) -> None:
+        if self.replies.held is None and self.node.redirector.refused_slot(refusal) is not None:
             HeldReplies(self)
 
     def reply(self, value: Reply) -> None:

@@ -56,7 +56,7 @@ class PipelinedGroup(PendingPipeline):
             # Record first, because the reply starts the connection's next command, which may read the statistics.
             names = _TRANSACTION if self._name is None else (self._name,)
             if slot_of_result(value) is not None:
-                queue.on_refusal()
+                queue.on_refusal(value)
             elif (
                 self._resolved or may_hold_errors(reply) or not account.record_unseen(names, self.count, self._started)
             ):

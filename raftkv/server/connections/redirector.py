@@ -23,6 +23,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.locks import Claim, claim_of_refused
 from raftkv.replicator import ReadReady
+from raftkv.server.client_state import slot_of_result
 from raftkv.server.connections.routing import MovedError, moved_to
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Metrics, Where
@@ -97,10 +98,11 @@ class Redirector(Component):
     def step(self) -> None:
         self._wake()
 
-    @property
-    def applies(self) -> bool:
-        """Whether a reply that looks like a refusal is one. Below version 7 it is the error text of a script."""
-        return self._machine.cluster_version in SHARDING
+    def refused_slot(self, result: object) -> int | None:
+        """Return the slot for which a request was refused, or None. Before sharding, a result that looks like a refusal
+        is the error text of a script.
+        """
+        return slot_of_result(result) if self._machine.cluster_version in SHARDING else None
 
     def deadline(self) -> float:
         """Return the time until which a command that was refused just now may wait."""

@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import Argv, lookup
 from raftkv.machine.results import RowResults
-from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand, has_refusal, slot_of_result
+from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand, slot_of_result
 from raftkv.server.connections.admission import attach_rights
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.reply_writer import ReplyWriter
@@ -28,8 +28,8 @@ class ReplyQueue(deque["PendingPipeline"]):
 
     __slots__ = ("_on_empty", "held", "kind", "on_refusal", "output")
 
-    def __init__(self, output: ReplyWriter, on_empty: Callable[[], None], on_refusal: Callable[[], None]) -> None:
-        """A request calls ``on_refusal`` before it completes with a command that was refused for its slot."""
+    def __init__(self, output: ReplyWriter, on_empty: Callable[[], None], on_refusal: Callable[[object], None]) -> None:
+        """A request passes ``on_refusal`` the error of a command that was refused for its slot, before it completes."""
         super().__init__()
         self.output, self._on_empty, self.on_refusal = output, on_empty, on_refusal
         self.kind = NO_KIND
@@ -119,8 +119,8 @@ class PendingPipeline(PendingRequest):
             except Exception as error:  # noqa: BLE001 -- the client must not cache a key that is not tracked
                 queue.output.abandon("reply", error)
         if type(result) is not bytes:
-            if has_refusal(result):
-                queue.on_refusal()
+            if refusals := [error for _, error in result.errors if slot_of_result(error) is not None]:
+                queue.on_refusal(refusals[0])
                 result = result._replace(errors=[item for item in result.errors if slot_of_result(item[1]) is None])
             result = queue.output.check_replies(result)
         queue.completed(self, result)

@@ -10,7 +10,7 @@ from raftkv.errors import RaftKVError
 from raftkv.fast.plain import WRITE
 from raftkv.machine.batch import WATCH, Group
 from raftkv.replicator import Applied
-from raftkv.server.client_state import PendingGroup, is_stored, slot_of_result
+from raftkv.server.client_state import PendingGroup, is_stored
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.redirector import Verdicts
 
@@ -58,11 +58,10 @@ class SlotFollower:
         self._start(self._finished)
 
     def _finished(self, result: object, error: RaftKVError | None) -> None:
-        slot = slot_of_result(result if error is None else error)
-        if slot is None or not self._connection.node.redirector.applies:
+        redirector = self._connection.node.redirector
+        if (slot := redirector.refused_slot(result if error is None else error)) is None:
             self._done(result, error)
             return
-        redirector = self._connection.node.redirector
         self._deadline = self._deadline or redirector.deadline()
         redirector.resolve(
             self._connection,

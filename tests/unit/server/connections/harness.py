@@ -11,7 +11,7 @@ from raftkv.config import Settings
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.client_state import LINEARIZABLE, Accounting
-from raftkv.server.connections import Connection, Dispatcher, Routing
+from raftkv.server.connections import Connection, Dispatcher, Redirector, Routing
 from raftkv.server.telemetry import Metrics
 from tests.unit.server.commands.conftest import PEERS, FakeNode
 
@@ -104,6 +104,7 @@ class Host(FakeNode):
         self.account.sampler.enable(False)
         self.raft = SimpleNamespace(is_leader=True, leader_id="n1")
         self.routing = Routing(self.settings, self.clock, self.raft, self.machine, self.client_address)
+        self.redirector = Redirector(self.machine, None, None, self.clock.monotonic, None, self.metrics)
         self.requests = self.forwarder = RequestQueue()
         self.readers = SimpleNamespace(linearizable=self.requests)
         self.batch_reader, self.blocked_clients, self.acl_replicator = mock.Mock(), mock.Mock(), mock.Mock()
