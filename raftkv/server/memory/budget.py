@@ -14,7 +14,7 @@ writes are refused only when the memory that cannot move exceeds the limit, or t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from random import Random
 from typing import Final
@@ -33,7 +33,7 @@ from raftkv.store.jobs import JobLimits
 from raftkv.store.keyspace import Database
 from raftkv.store.usage import KeyspaceUsage, MemoryUsage
 from raftkv.util.setting_types import MemoryLimit
-from raftkv.versions import GROWTH_CEILING, JOB_LIMITS, LATEST, REQUEST_BUDGET, TIERING
+from raftkv.versions import GROWTH_CEILING, JOB_LIMITS, LATEST, MAXMEMORY, REQUEST_BUDGET, TIERING
 
 BYTES_PER_STEP: Final = 512 * 1024
 """After ``maxmemory`` is lowered, each log entry evicts this many bytes more than were added, until usage is within the
@@ -161,6 +161,14 @@ class MemoryBudget:
             self._backlog, self._margin = None, 0
         self._peer_limit, self.limit = peer_limit, limit
 
+    def set_peer_limits(self, peers: Collection[tuple[int, bool]]) -> None:
+        """Record each peer's ``maxmemory``, and whether it is set to tier. Until the cluster version allows that, the
+        policy ``tier`` means ``noeviction``.
+        """
+        may_tier = self._machine.cluster_version in TIERING
+        self.set_peer_limit(min((size for size, tiers in peers if size and not (tiers and may_tier)), default=0))
+        self.peer_tier_limit = min((size for size, tiers in peers if size and tiers and may_tier), default=0)
+
     @property
     def accounting_enabled(self) -> bool:
         """Whether key sizes and accesses are tracked. If not, commands pay nothing for memory accounting."""
@@ -169,11 +177,6 @@ class MemoryBudget:
     @property
     def evicts(self) -> bool:
         return self.settings.maxmemory_policy not in {"noeviction", TIER_POLICY}
-
-    @property
-    def cluster_may_tier(self) -> bool:
-        """Whether the cluster version allows tiering. Until it does, the policy ``tier`` means ``noeviction``."""
-        return self._machine.cluster_version in TIERING
 
     @property
     def tiers(self) -> bool:
@@ -405,6 +408,10 @@ class MemoryBudget:
             return not self.peer_is_full
         return self._reclaimable > 0 or (self._may_search and self.victims().possible)
 
+    def needs_entry(self, version: int) -> bool:
+        """Return whether the leader should propose an entry of this cluster version only for its :meth:`directives`."""
+        return version in MAXMEMORY and (self.is_due or self.can_resume_jobs)
+
     def allows(self, in_flight_bytes: int) -> bool:
         """Return whether there is enough free memory to propose another entry while ``in_flight_bytes`` of commands are
         proposed but not applied.
@@ -435,6 +442,8 @@ class MemoryBudget:
         The commands come with a callback, which the caller must call once the entry has been applied or has failed.
         ``version`` is the cluster version of that entry.
         """
+        if version not in MAXMEMORY:
+            return None
         self.refresh(now_ms, (self._unmeasured_bytes + entry_bytes) // BYTES_PER_ELEMENT)
         self._margin = self._unmeasured_bytes = 0
         groups, victims = self._plan_evictions() if self.complete else ([], None)

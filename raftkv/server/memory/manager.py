@@ -22,7 +22,6 @@ from raftkv.server.memory.budget import PROCESS_BYTES, MemoryBudget
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import Preface, Proposer, Ticker
-from raftkv.versions import MAXMEMORY
 
 MEMORY_MARK: Final = b"M"
 """The type prefix of a memory report."""
@@ -74,7 +73,7 @@ class MemoryManager(Component):
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._limits: dict[str, tuple[int, bool]] = {}
-        """The limit of each reachable peer, and whether the peer tiers."""
+        """The limit of each reachable peer, and whether the peer is set to tier."""
         self._full_peers: set[str] = set()
         self._busy = False
         self._is_dormant = False
@@ -94,8 +93,7 @@ class MemoryManager(Component):
     def _on_settings(self) -> None:
         self._is_dormant = False
         self._limits.clear()
-        self._budget.set_peer_limit(0)
-        self._budget.peer_tier_limit = 0
+        self._budget.set_peer_limits(())
         self._full_peers.clear()
         self._budget.peer_is_full = False
         self._budget.read_settings()
@@ -135,7 +133,7 @@ class MemoryManager(Component):
         if not budget.complete:
             self._busy = True
             self._loop.call_soon(self._continue, None, None)
-        elif self._leads and (budget.is_due or budget.can_resume_jobs):
+        elif self._leads and budget.needs_entry(self._proposer.version):
             self._busy = True
             self._ticker.tick(self._continue)  # an empty log entry, to which the evictions are added
 
@@ -151,7 +149,7 @@ class MemoryManager(Component):
         that this node measures is out of date.
         """
         core = self._raft.replica.core
-        return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version in MAXMEMORY
+        return core.is_leader and core.log.term_at(core.applied) == core.term
 
     def preface(self, entry_bytes: int) -> Preface | None:
         now_ms = self._now_ms
@@ -195,10 +193,8 @@ class MemoryManager(Component):
     def _set_peer_limit(self, peer: str, limit: int, *, tiers: bool = False, is_full: bool = False) -> None:
         self._is_dormant = False
         budget = self._budget
-        self._limits[peer] = limit, tiers and budget.cluster_may_tier
-        limits = [item for item in self._limits.values() if item[0]]
-        budget.set_peer_limit(min((size for size, tiered in limits if not tiered), default=0))
-        budget.peer_tier_limit = min((size for size, tiered in limits if tiered), default=0)
+        self._limits[peer] = limit, tiers
+        budget.set_peer_limits(self._limits.values())
         self._full_peers = self._full_peers | {peer} if is_full else self._full_peers - {peer}
         budget.peer_is_full = bool(self._full_peers) and not budget.tiers
 
