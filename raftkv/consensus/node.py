@@ -30,7 +30,7 @@ from raftkv.consensus.timeout_check import TimeoutCheck
 from raftkv.consensus.transport.links import Links, NodeIdentity, PeerInfo
 from raftkv.consensus.transport.messages import Application
 from raftkv.consensus.zones import zone_warning
-from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
+from raftkv.errors import CommandError, NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.replicator import (
     Applied,
     Compacted,
@@ -41,10 +41,11 @@ from raftkv.replicator import (
     ReadReady,
     ReplicationStatus,
     Report,
+    SetDesired,
 )
 from raftkv.util.clock import Clock
 from raftkv.util.secret_files import RotatingSecret
-from raftkv.versions import PEER_MESSAGES, PLACEMENT, REPAIR, RESTRICTED_VOTES
+from raftkv.versions import AUTOPILOT, MEMBER_CALLS, PEER_MESSAGES, PLACEMENT, REPAIR, RESTRICTED_VOTES
 
 TICKS_PER_HEARTBEAT: Final = 5
 """How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
@@ -510,6 +511,10 @@ class RaftNode:
         """Whether ``peer`` can be reached, and handles the messages that begin with ``mark``."""
         return self.supports(peer, PEER_MESSAGES[mark])
 
+    def can_call(self, peer: str) -> bool:
+        """Whether ``peer`` can be reached, and can be asked to enforce an ACL change and to drain its eventual writes."""
+        return self.supports(peer, MEMBER_CALLS)
+
     def supports(self, peer: str, capability: range) -> bool:
         """Whether ``peer`` can be reached, and its release has the capability (:mod:`raftkv.versions`)."""
         return self._has(capability, peer) and self.links.both_ways(peer)
@@ -643,12 +648,26 @@ class RaftNode:
 
     def change_membership(self, change: MembershipChange, done: Applied) -> None:
         """Propose a membership change. ``done`` gets the :class:`Configuration` once it is committed, or an error."""
+        if isinstance(change, SetDesired) and change.members and (refusal := self._autopilot_refusal()):
+            done(None, refusal)
+            return
         self.replica.membership.change(change, done)
         self._schedule_tick()
 
     def request_restart(self, node_id: str, done: Applied) -> None:
+        if refusal := self._autopilot_refusal():
+            done(None, refusal)
+            return
         self.replica.autopilot.request_restart(node_id, done)
         self._schedule_tick()
+
+    def _autopilot_refusal(self) -> CommandError | None:
+        """Return an error if a member may run a release that would drop autopilot's state."""
+        if (version := self.links.cluster_version()) in AUTOPILOT:
+            return None
+        return CommandError(
+            f"autopilot needs cluster version {AUTOPILOT.start}, and this cluster is at {version}: upgrade and start every member"
+        )
 
     def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
         self.replica.apply_recovery.force_abort(index, lambda _result, error: done(error))

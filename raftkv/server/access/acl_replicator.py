@@ -289,7 +289,7 @@ class AclReplicator(Component):
 
     async def _confirmed(self, peer: str, index: int) -> None:
         async with asyncio.timeout(PEER_CONNECT_TIMEOUT_S):
-            while not self._calls.can_call(peer):
+            while not self._raft.can_call(peer):
                 self._linked.clear()
                 await self._linked.wait()
         await completed(partial(self._calls.call, peer, "users", index))

@@ -11,20 +11,10 @@ from raftkv.replicator import SetDesired
 from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help
 from raftkv.server.commands.membership import commit_change, read_members, require_leader
-from raftkv.server.context import Node, ServerContext
-from raftkv.versions import AUTOPILOT
+from raftkv.server.context import ServerContext
 
 _SINCE = "raftkv 0.2.0"
 _autopilot_command = partial(command, group="raft", since=_SINCE, scope="server")
-
-
-def _require_version(node: Node) -> None:
-    """Raise an error unless this node leads, and no member runs a release that would drop autopilot's state."""
-    require_leader(node)
-    if (version := node.machine.cluster_version) not in AUTOPILOT:
-        raise CommandError(
-            f"autopilot needs cluster version {AUTOPILOT.start}, and this cluster is at {version}: upgrade and start every member"
-        )
 
 
 @_autopilot_command(
@@ -39,7 +29,6 @@ async def autopilot_members(context: ServerContext, argv: Argv) -> Reply:
     members = read_members(b",".join(argv[2:]).decode("utf-8", "backslashreplace"))
     if not members:
         raise CommandError("no members are listed; to turn autopilot off, use RAFT.AUTOPILOT OFF")
-    _require_version(context.node)
     return await commit_change(context, SetDesired(tuple(members.items())))
 
 
@@ -62,7 +51,7 @@ async def autopilot_off(context: ServerContext, _argv: Argv) -> Reply:
     "holds it, or if the other voters would have no quorum.",
 )
 async def autopilot_restart(context: ServerContext, argv: Argv) -> Reply:
-    _require_version(context.node)
+    require_leader(context.node)
     member = argv[2].decode("utf-8", "backslashreplace")[:128]
     await completed(partial(context.node.replicator.request_restart, member))
     return OK

@@ -20,7 +20,6 @@ from raftkv.replicator import Compacted
 from raftkv.serialization import encode_msgpack
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.util.clock import Clock
-from raftkv.versions import MEMBER_CALLS
 
 CALL_MARK: Final = b"C"
 """The type prefix of these messages. A forwarding message, which is a MessagePack array, cannot start with it."""
@@ -90,10 +89,6 @@ class PeerCalls(Component):
 
     def apply_settings(self, settings: Settings) -> None:
         self.request_s = settings.request_timeout_ms / 1000
-
-    def can_call(self, peer: str) -> bool:
-        """Return whether ``peer`` can be reached, and knows the tasks ``users`` and ``part``."""
-        return self._raft.supports(peer, MEMBER_CALLS)
 
     def call(self, peer: str, task: Task, index: int, done: CallDone, settings: dict[str, str] | None = None) -> None:
         """Request ``task`` from ``peer``.

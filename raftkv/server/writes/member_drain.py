@@ -31,6 +31,7 @@ class MemberDrain:
 
     def __init__(self, raft: RaftNode, machine: StateMachine, calls: PeerCalls, clock: Clock) -> None:
         self._machine = machine
+        self._raft = raft
         self._calls = calls
         self._clock = clock
         self._drained_at: dict[str, float | None] = {}
@@ -43,7 +44,7 @@ class MemberDrain:
 
         Poll until this method returns True.
         """
-        if not (self._machine.eventual and self._calls.can_call(member)):  # nothing to drain, or no way to ask
+        if not (self._machine.eventual and self._raft.can_call(member)):  # nothing to drain, or no way to ask
             return True
         drained_at = self._drained_at.get(member, -math.inf)
         if drained_at is None:
