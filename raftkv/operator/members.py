@@ -8,12 +8,19 @@ from msgspec.structs import replace
 
 from raftkv.admin.autopilot import ShardState
 from raftkv.operator import traffic, volumes
+from raftkv.operator.admission import new_shard
 from raftkv.operator.observation import Observation, Shard, is_deleted
 from raftkv.operator.record import ShardRecord
 from raftkv.operator.steps import Progress, SetMembers
 
 REMOVED: Final = "this node was removed"
 """How the reason begins for which a removed member halts."""
+
+
+def found(seen: Observation, index: int) -> ShardRecord:
+    """Return the record of an additional shard. It gets the setting ``shard_only`` if shard 0's release knows that."""
+    first = seen.shard(0).led
+    return new_shard(seen, index, shard_only=first is not None and not first.missing_version)
 
 
 def advance(seen: Observation, shard: Shard, record: ShardRecord, progress: Progress) -> ShardRecord:

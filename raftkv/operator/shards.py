@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftkv.admin.shards import Candidate, is_running
-from raftkv.operator import volumes
-from raftkv.operator.admission import earlier_claims, new_shard
+from raftkv.operator import members, volumes
+from raftkv.operator.admission import earlier_claims
 from raftkv.operator.observation import Observation
 from raftkv.operator.record import Record
 from raftkv.operator.spec import Json
@@ -74,7 +74,7 @@ def _add(seen: Observation, record: Record, index: int, progress: Progress) -> N
 
 
 def _found(seen: Observation, record: Record, progress: Progress) -> Record:
-    index, first = len(record.shards), seen.shard(0).led
+    index = len(record.shards)
     name = seen.names(index).name
     if claims := earlier_claims(seen, range(index, index + 1)):
         if index < record.removed_shards:
@@ -83,8 +83,7 @@ def _found(seen: Observation, record: Record, progress: Progress) -> Record:
         return record
     progress.events.append(f"Founding {name}")
     progress.waiting.append(f"{name} is starting")
-    shard_only = first is not None and not first.missing_version
-    return record.with_shard(index, new_shard(seen, index, shard_only=shard_only))
+    return record.with_shard(index, members.found(seen, index))
 
 
 def _drop(seen: Observation, record: Record, progress: Progress) -> Record:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import socket
+from collections.abc import Callable
 from hashlib import blake2b
 from typing import Final
 
@@ -32,10 +33,10 @@ class Epochs:
         self._is_proposing = False
         self._retry_at = 0.0
 
-    def missing_upgrade(self, now: float) -> str:
-        """Return the error for a cluster that is too old to identify its history at all, or an empty string."""
-        is_stuck = self._node.machine.cluster_version not in INCARNATIONS and now > self._node.started + UPGRADE_S
-        return f"it {_UPGRADE.format(INCARNATIONS.start)}" if is_stuck else ""
+    def report_missing_upgrade(self, now: float, report: Callable[[str], None]) -> None:
+        """Report an error if the cluster is too old to identify its history at all."""
+        if self._node.machine.cluster_version not in INCARNATIONS and now > self._node.started + UPGRADE_S:
+            report(f"it {_UPGRADE.format(INCARNATIONS.start)}")
 
     def establish(self) -> Lineage | None:
         """Return the lineage under which this leader may write, or None while its epoch is being committed."""

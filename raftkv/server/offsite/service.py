@@ -138,8 +138,8 @@ class OffsiteCopies(Component):
         """Return whether this node leads, but has to wait before it writes."""
         node = self._node
         if not self._raft.is_leader or not self._raft.replica.membership.incarnation or node.shards.data_refusal():
-            if self._raft.is_leader and (problem := self._epochs.missing_upgrade(now)):
-                self._report(problem)
+            if self._raft.is_leader:
+                self._epochs.report_missing_upgrade(now, self._report)
             self._leads_since = inf
             self._shards.clear()
             self._encryption.reset()

@@ -17,6 +17,7 @@ from typing import Final
 from raftkv.commands.blocking import put_back_command
 from raftkv.commands.registry import Argv
 from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
+from raftkv.machine.required_versions import command_requirement
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import NIL_ARRAY
 from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
@@ -192,8 +193,9 @@ class BlockedCommand:
 
     async def _put_back(self, undo: list[Argv]) -> None:
         """During an upgrade, send the plain commands, which a shard checks like any write."""
-        argv = put_back_command(undo)
-        is_supported = self._router.node.shards.all_accept(argv)
+        argv, view = put_back_command(undo), self._router.node.shards.control.view
+        needed = command_requirement(argv).version
+        is_supported = all(view.cluster_version(shard.number) >= needed for shard in view.shards())
         for step, key in [(argv, undo[0][1])] if is_supported else [(step, step[1]) for step in undo]:
             if not await self._repeat_until_run(step, key_slot(key)):
                 break

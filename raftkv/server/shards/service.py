@@ -18,7 +18,6 @@ from raftkv.consensus.node import RaftNode
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.required_versions import command_requirement
 from raftkv.machine.shards.locks import Claim
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.serialization import encode_json
@@ -73,11 +72,6 @@ class Shards:
     def shards(self) -> list[ShardView]:
         """Return the shards that are not retired, by number. The list is empty if the cluster is not sharded."""
         return self._view.shards()
-
-    def all_accept(self, argv: Argv) -> bool:
-        """Return whether every shard is known to have the cluster version that a command needs."""
-        view, needed = self.control.view, command_requirement(argv).version
-        return all(view.cluster_version(shard.number) >= needed for shard in self.shards())
 
     def client_address(self, shard: int) -> str:
         """Return the client address of a shard's leader, or else of another member. It is empty if none is known."""
