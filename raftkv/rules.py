@@ -8,7 +8,7 @@ Lua interpreter. It states today's behaviour only. If an earlier version behaved
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import WRAPPER_ASSIGNMENTS, cache, update_wrapper
+from functools import WRAPPER_ASSIGNMENTS, cache, partial, update_wrapper
 from importlib import import_module
 from inspect import Signature, signature
 from typing import Any, Final, TypeAlias, TypeVar, cast
@@ -29,9 +29,12 @@ _VERSION_OF: Final = {
 
 
 @cache
-def rules_of(version: int) -> dict[Rule, Rule]:
-    """Return the form that each superseded function has in an earlier cluster version."""
-    rules: dict[Rule, Rule] = import_module("raftkv.legacy").load(version)
+def rules_of(version: int, *, in_server: bool = False) -> dict[Rule, Rule]:
+    """Return the form that each superseded function has in an earlier cluster version.
+
+    The functions of the server have tables of their own, so that an offline replay does not import it.
+    """
+    rules: dict[Rule, Rule] = import_module("raftkv.legacy").load(version, in_server=in_server)
     return rules
 
 
@@ -51,7 +54,11 @@ def versioned(current: F) -> F:
     # Generated with the same parameters, as in dataclasses, because passing on *args costs several times as much.
     source = f"""def rule_{Signature(parameters)}:
         return (current_ if {version} >= {LATEST} else rules_of({version}).get(rule_, current_))({arguments})"""
-    scope: dict[str, Any] = {"current_": current, "rules_of": rules_of}
+    in_server = current.__module__.startswith(("raftkv.server.", "raftkv.consensus."))
+    scope: dict[str, Any] = {
+        "current_": current,
+        "rules_of": partial(rules_of, in_server=True) if in_server else rules_of,
+    }
     exec(compile(source, f"<versioned {current.__qualname__}>", "exec"), scope)  # noqa: S102 -- made of parameter names
     rule = update_wrapper(scope["rule_"], current, (*WRAPPER_ASSIGNMENTS, "__defaults__", "__kwdefaults__"))
     CURRENT[rule] = current

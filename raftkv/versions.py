@@ -96,8 +96,6 @@ ALL_OR_NOTHING_TRANSACTIONS: Final = since(V10)
 """A transaction can ask that none of its writes run if a hook refuses one."""
 EVENTUAL_LIFETIMES: Final = since(V10)
 """Eventual databases use file format 4."""
-CROSS_SHARD: Final = since(V10)
-"""Transactions, scripts, history, search and the proxy's sessions span shards."""
 TIMELINES: Final = since(V11)
 """Leaders commit epochs, so that archives and backups can tell histories apart."""
 TRANSACTION_SUMS: Final = since(V11)

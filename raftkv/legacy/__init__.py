@@ -2,6 +2,7 @@
 
 ``versionN`` holds the rules that were last in force in cluster version N. They apply to earlier versions too, unless
 those override them in turn. :mod:`raftkv.rules` imports this package when it first meets such a version.
+``server/versionN.py`` holds those of the server and of consensus.
 
 A script or a session can store a reply, an error text or the fact that it ran out of steps, so none of these may change.
 Do not improve this code.
@@ -9,6 +10,7 @@ Do not improve this code.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
@@ -21,7 +23,7 @@ from raftkv.rules import CURRENT, F, Rule, rules_of
 from raftkv.versions import LATEST
 
 _OVERRIDES: Final[dict[str, dict[Rule, tuple[Rule, bool]]]] = defaultdict(dict)
-"""By folder and versioned function: the override, and whether it takes the newer rule."""
+"""By version's package and versioned function: the override, and whether it takes the newer rule."""
 
 
 def replaces(*rules: Rule) -> Callable[[F], F]:
@@ -35,7 +37,7 @@ def amends(*rules: Rule) -> Callable[[F], F]:
 
 
 def _override(rules: tuple[Rule, ...], old: F, *, takes_newer: bool) -> F:
-    overrides = _OVERRIDES[old.__module__.split(".")[2]]
+    overrides = _OVERRIDES[re.sub(r"(version\d+).*", r"\1", old.__module__)]
     for rule in rules:
         if rule not in CURRENT:
             raise TypeError(f"{rule.__qualname__} is not marked @versioned")
@@ -45,13 +47,13 @@ def _override(rules: tuple[Rule, ...], old: F, *, takes_newer: bool) -> F:
     return old
 
 
-def load(version: int) -> dict[Rule, Rule]:
+def load(version: int, *, in_server: bool) -> dict[Rule, Rule]:
     """Import the overrides of a cluster version, and return them on top of those of all later versions."""
-    rules = dict(rules_of(version + 1)) if version + 1 < LATEST else {}
-    folder = f"version{version}"
-    if (package := find_spec(f"{__name__}.{folder}")) is not None:
-        for module in iter_modules(package.submodule_search_locations, f"{package.name}."):
+    rules = dict(rules_of(version + 1, in_server=in_server)) if version + 1 < LATEST else {}
+    name = f"{__name__}.server.version{version}" if in_server else f"{__name__}.version{version}"
+    if find_spec(name) is not None:
+        for module in iter_modules(getattr(import_module(name), "__path__", ()), f"{name}."):
             import_module(module.name)
-    for rule, (old, takes_newer) in _OVERRIDES[folder].items():
+    for rule, (old, takes_newer) in _OVERRIDES[name].items():
         rules[rule] = partial(old, rules.get(rule, CURRENT[rule])) if takes_newer else old
     return rules

@@ -90,7 +90,7 @@ from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.extensions import extensions_of, sharding_veto
 from raftkv.store.keyspace import Keyspace
-from raftkv.versions import CROSS_SHARD, EXTENSIONS, LUA_LOCKS, REPAIR, TIERING, TIMED_WAKEUPS, V1
+from raftkv.versions import EXTENSIONS, LUA_LOCKS, REPAIR, TIERING, TIMED_WAKEUPS, V1
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The largest reply that a session stores, as every replica encodes and keeps it. A larger one becomes an error."""
@@ -207,11 +207,6 @@ class StateMachine:
     def may_tier(self) -> bool:
         """Whether every member can handle values on disk, in snapshots and in digests."""
         return self.cluster_version in TIERING
-
-    @property
-    def may_span_shards(self) -> bool:
-        """Whether every member can take part in requests that span shards, and keep the proxy's sessions."""
-        return self.cluster_version in CROSS_SHARD
 
     @property
     def refusal(self) -> CommandError | None:

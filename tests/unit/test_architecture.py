@@ -51,6 +51,7 @@ MAY_IMPORT: Final = {
     "raftkv.hooks": "errors protocol documents scripting store commands access",
     "raftkv.schemas": "errors fast protocol documents store commands hooks",
     "raftkv.machine": "errors fast protocol documents indexes store commands access history branches hooks schemas",
+    "raftkv.legacy.server": "errors protocol commands machine legacy consensus server",
     "raftkv.legacy": "errors util fast protocol vectors geo documents indexes scripting store commands access history branches hooks schemas machine",
     "raftkv.eventual": "errors fast protocol store commands machine",
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
@@ -58,7 +59,7 @@ MAY_IMPORT: Final = {
     "raftkv.operator": "errors util config tls client admin",
     "raftkv.backups": "errors util protocol machine offline admin",
     "raftkv.migration": "errors util fast tls protocol store commands machine offline client admin",
-    "raftkv.server": "errors revision grpc util config tls fast replicator protocol routing vectors indexes store commands access branches hooks machine legacy eventual consensus offline backups",
+    "raftkv.server": "errors revision grpc util config tls fast replicator protocol routing vectors indexes store commands access branches hooks machine eventual consensus offline backups",
     "raftkv.local": "errors util config client admin server",
     "raftkv.cli": "errors revision util config tls protocol store commands access client admin offline backups migration operator server",
     "persistence": "",
@@ -142,7 +143,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
     ),
     "chaos": ("chaos", "raftkv.cli", "tests", "benchmarks"),
     "raftkv.cli": ("raftkv.cli", "raftkv.__main__", "tests"),
-    "raftkv.legacy": ("raftkv.legacy", "raftkv.server.proxy.spanning", "tests"),  # the proxy merges for old shards
+    "raftkv.legacy": ("raftkv.legacy", "tests"),
     "tests": ("tests",),
     "benchmarks": ("benchmarks", "tests"),
     "jsonpath": ("raftkv.documents.syntax", "tests"),
@@ -269,7 +270,7 @@ def layers(source: Source) -> Iterator[str]:
 def server_layers(source: Source) -> Iterator[str]:
     own = source.module.split(".")[2] if source.module.startswith("raftkv.server.") else ""
     for line, name in imports(source):
-        if not name.startswith("raftkv.server.") or within(source.module, "tests"):
+        if not name.startswith("raftkv.server.") or source.module.startswith(("tests.", "raftkv.legacy.server.")):
             continue
         package, *inside = name.split(".")[2:]
         if package == own:
@@ -368,7 +369,10 @@ def test_few_files_ask_for_capabilities_and_each_one_is_used():
 
 def test_every_part_of_raftkv_has_a_row():
     parts = {source.module.split(".")[1] for source in python_files() if source.module.startswith("raftkv.")}
-    assert {f"raftkv.{part}" for part in parts - {"__main__"}} == set(MAY_IMPORT) - {"persistence"}
+    assert {f"raftkv.{part}" for part in parts - {"__main__"}} == set(MAY_IMPORT) - {
+        "persistence",
+        "raftkv.legacy.server",
+    }
 
 
 def cycle(below: dict[str, set[str]]) -> list[str]:
@@ -446,6 +450,7 @@ INJECTED: Final[list[tuple[Rule, str, str, str]]] = [
     (version_numbers, "raftkv/commands/x.py", "new = ctx.version >= V10", "ask for a named capability"),
     (version_numbers, "raftkv/server/x.py", "old = machine.cluster_version < 10", "ask for a named capability"),
     (owners, "raftkv/server/x.py", "from raftkv.legacy import version9", "raftkv.legacy.version9 is imported in"),
+    (layers, "raftkv/legacy/version9/x.py", "import raftkv.server", "raftkv.legacy imports raftkv.server"),
     (stale_secrets, "raftkv/server/x.py", "key = node.settings.peer_secret", "use access.secrets"),
     (reasons, "raftkv/x.py", "x = 1  # no" + "qa", "x.py:1: a lint exception"),
     (reasons, "raftkv/x.py", "x = 1  # no" + "qa: S311", "x.py:1: a lint exception"),

@@ -1,6 +1,7 @@
 """The selection of rules by cluster version."""
 
 from inspect import signature
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -56,12 +57,12 @@ def test_a_hook_that_is_sent_before_the_first_upgrade_needs_no_old_rule(monkeypa
 
 
 def test_every_versioned_function_has_an_override():
-    assert rules_of(V1).keys() == CURRENT.keys()
+    assert rules_of(V1).keys() ^ rules_of(V1, in_server=True).keys() == CURRENT.keys()
 
 
 def test_every_override_takes_the_arguments_of_its_function():
-    for version in range(V1, LATEST):
-        for marked, old in rules_of(version).items():
+    for version, in_server in product(range(V1, LATEST), (False, True)):
+        for marked, old in rules_of(version, in_server=in_server).items():
             parameters = signature(marked).parameters
             keywords = {name: None for name, item in parameters.items() if item.kind is item.KEYWORD_ONLY}
             signature(old).bind(*(parameters.keys() - keywords), **keywords)

@@ -21,6 +21,7 @@ from raftkv.machine.catalog import LOCKS_HELD, AddScripts, Copy, ExtendedCopy, O
 from raftkv.machine.shards.locks import EVERYTHING
 from raftkv.machine.users import UserTable, change_group
 from raftkv.protocol.encoder import encode
+from raftkv.rules import versioned
 from raftkv.server.catalog.publisher import Publisher
 from raftkv.server.shards import DESCRIBE, ELECTION_S, Done, Method, ShardControl, Task, gather
 
@@ -157,12 +158,14 @@ class CatalogControl:
         name = unwrap_script(order.argv or [b""])[0].upper()
         if name.startswith((b"SCHEMA.SET", b"FT.")) and not await self._others_have_version_10():
             order = replace(order, as_version_9=True)
-        if name == b"HISTORY.KEEP" and not (
-            self._replica.machine.may_span_shards and await self._others_have_version_10()
-        ):
+        if name == b"HISTORY.KEEP" and not await self._may_keep_history(self._replica.machine.cluster_version):
             raise CommandError("history needs cluster version 10 on every shard; upgrade or start their nodes")
         reply = await self._commit(order)
         return bytes(encode(reply, 2))  # on a follower it is a Raw, which msgspec cannot encode
+
+    @versioned
+    async def _may_keep_history(self, _version: int) -> bool:
+        return await self._others_have_version_10()
 
     async def _others_have_version_10(self) -> bool:
         """Return whether every other shard is known to have an incarnation, which it gets with that version."""

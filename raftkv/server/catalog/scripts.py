@@ -16,6 +16,7 @@ from raftkv.commands.scripts.runtime import digest_of
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.catalog import CacheScript, catalog_group
 from raftkv.protocol.encoder import encode
+from raftkv.rules import versioned
 from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.shards import Method, ShardControl, gather
 
@@ -112,7 +113,9 @@ class ScriptSharing:
         return text
 
     async def _serve_cache(self, order: CacheScript) -> bool:
-        if not self._replica.machine.may_span_shards:
-            raise CommandError("copying a script needs cluster version 10; upgrade the nodes of this shard")
-        await self._replica.commit_group(catalog_group(order))
+        await self._log_script(order, self._replica.machine.cluster_version)
         return True
+
+    @versioned
+    async def _log_script(self, order: CacheScript, _version: int) -> None:
+        await self._replica.commit_group(catalog_group(order))

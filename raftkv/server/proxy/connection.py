@@ -19,6 +19,7 @@ from raftkv.errors import CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import Raw, Reply
+from raftkv.rules import versioned
 from raftkv.server.client_state import CHANNEL, PATTERN, ResolvedCommand, SubscriptionType
 from raftkv.server.commands.common import while_blocked
 from raftkv.server.commands.connection import leave_transaction
@@ -311,7 +312,8 @@ class ProxyDispatcher(Dispatcher):
 
     def _start_transaction(self, resolved: ResolvedCommand) -> Reply:
         client, queue = self.client, self.client.transaction or []
-        is_coordinated = self._are_watches_coordinated() if client.watches else spans_slots(queue)
+        version = self.node.machine.cluster_version
+        is_coordinated = self._are_watches_coordinated(version) if client.watches else spans_slots(queue)
         transactions, is_once = self._transactions, resolved.command.name != "EXEC"
         if queue or not is_once:
             transactions.was_coordinated = is_coordinated and not client.eventual
@@ -332,17 +334,17 @@ class ProxyDispatcher(Dispatcher):
             leave_transaction(self.client)
         return self._to_completion(prepared.run(self._sender, resolved.argv))
 
-    def _are_watches_coordinated(self) -> bool:
+    @versioned
+    def _are_watches_coordinated(self, _version: int) -> bool:
         """Return whether the coordinator can check the client's watched keys. It can for those from before the cluster
         was sharded, which have an index in this shard's log, but not for those that an upstream connection holds.
         """
-        client = self.client
-        return bool(client.watch_shards) or (self.node.machine.may_span_shards and all(client.watches.values()))
+        return bool(self.client.watch_shards) or all(self.client.watches.values())
 
     async def _watch(self, resolved: ResolvedCommand) -> Reply:
         """Register the keys through the coordinator. A shard below cluster version 10 needs a connection of its own."""
-        client = self.client
-        if not client.eventual and (not client.watches or self._are_watches_coordinated()):
+        client, version = self.client, self.node.machine.cluster_version
+        if not client.eventual and (not client.watches or self._are_watches_coordinated(version)):
             try:
                 return await watch_across_slots(self.connection, resolved)
             except RaftKVError as error:

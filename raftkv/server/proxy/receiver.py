@@ -16,6 +16,7 @@ from raftkv.machine.components import control_group
 from raftkv.machine.sessions import CLOSE, RENEW, SESSIONS, SessionError
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Raw, Reply
+from raftkv.rules import versioned
 from raftkv.server.client_state import LINEARIZABLE, PendingGroup, PendingRequest, ResolvedCommand, atomic_read, resolve
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import (
@@ -168,14 +169,17 @@ class UpstreamReceiver(Dispatcher):
 
     # ------------------------------------------------------------ sessions
     def run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
-        if self._announced.upkeep is not None and self.node.machine.may_span_shards:
-            self._do_upkeep(self._announced.upkeep)
-        elif self._request is None:
+        upkeep = self._announced.upkeep
+        if upkeep is not None and self._start_upkeep(upkeep, self.node.machine.cluster_version):
+            return
+        if self._request is None:
             super().run(commands, raw, first)
         else:
             self._run_in_session(self._request, commands, raw)
 
-    def _do_upkeep(self, upkeep: Upkeep) -> None:
+    @versioned
+    def _start_upkeep(self, upkeep: Upkeep, _version: int) -> bool:
+        """Open, renew or close sessions. Return whether that takes the place of the exchange's commands."""
         if upkeep.open_ttl_ms:
             group = Group(OPEN, 0, 0, b"", numbers=(upkeep.open_ttl_ms,))
         else:
@@ -187,6 +191,7 @@ class UpstreamReceiver(Dispatcher):
 
         self.connection.suspend()
         self.node.forwarder.submit(PendingGroup(group, [], 2, done))
+        return True
 
     def _run_in_session(self, run: SessionRequest, commands: list[Argv], raw: bytes | None) -> None:
         """Start all commands of an exchange as one request, or none of them."""
@@ -243,8 +248,8 @@ class UpstreamReceiver(Dispatcher):
 
     # ------------------------------------------------------------ commands
     def send(self, kind: int, request: PendingRequest) -> None:
-        if self._announced.scripts and self.node.machine.may_span_shards and not self.client.eventual:
-            _mark_scripts(request, restricted=self.client.rights is not None)
+        if self._announced.scripts and not self.client.eventual:
+            _mark_scripts(request, self.node.machine.cluster_version, restricted=self.client.rights is not None)
         super().send(kind, request)
 
     def _is_login_outdated(self) -> bool:
@@ -287,7 +292,8 @@ def _is_failure(command: Command, value: Reply) -> bool:
     return command.blocking is None or not value.definite or value.code in _NEVER_STORED
 
 
-def _mark_scripts(request: PendingRequest, *, restricted: bool) -> None:
+@versioned
+def _mark_scripts(request: PendingRequest, _version: int, *, restricted: bool) -> None:
     """Have apply refuse those calls of the request's scripts that would see only this shard's keys."""
     group = request.group
     if group is None or group.kind in {PLAIN, TXN}:

@@ -16,14 +16,16 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.commands.registry import Argv, Command, all_commands
 from raftkv.commands.routing import Merge, Route, Routing
-from raftkv.commands.search.pipeline.execution import PARTIAL, SHARD_ROWS, Run, merge
+from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
 from raftkv.errors import BusyError, PartialError, RaftKVError, UnknownOutcomeError
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.tokens import format_token, parse_token
+from raftkv.rules import rules_of, versioned
 from raftkv.server.connections import transact
 from raftkv.server.proxy.context import Sender
 from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
 from raftkv.store.slots import SLOTS, key_slot
+from raftkv.versions import V9
 
 Handler: TypeAlias = Callable[[Router, Sender, Argv], Awaitable[Reply]]
 
@@ -57,8 +59,10 @@ def _run(command: Command, router: Router, sender: Sender, argv: Argv) -> Awaita
     match routing.route, routing.merge:
         case Route.CURSOR, _:
             run = _scan
+        case Route.QUERY, _ if command.name == "FT.SEARCH":
+            run = partial(_search, _version=router.node.machine.cluster_version)
         case Route.QUERY, _:
-            run = _query_of_any_version if command.name == "FT.SEARCH" else _query
+            run = _query
         case Route.REPORT, _:
             run = _report
         case Route.SCRIPT_CACHE, _:
@@ -152,19 +156,15 @@ async def _query(routing: Routing, router: Router, sender: Sender, argv: Argv) -
     return merge(request, [*(await _read_all_slots(router, sender, [*argv, SHARD_ROWS])).values()], run)
 
 
-async def _query_of_any_version(routing: Routing, router: Router, sender: Sender, argv: Argv) -> Reply:
-    """Use the protocol of version 9 while any shard may run that release. Each shard is upgraded by itself."""
-    if router.node.machine.may_span_shards:
-        try:
-            return await _query(routing, router, sender, argv)
-        except RaftKVError as error:
-            if SHARD_ROWS.decode() not in error.message:
-                raise
-    from raftkv.legacy.version9.search import request, results
-
-    query, options = request.parse_request(argv)
-    parts = await _read_all_slots(router, sender, [*argv, PARTIAL])
-    return results.merge([*parts.values()], query, options)
+@versioned
+async def _search(routing: Routing, router: Router, sender: Sender, argv: Argv, _version: int) -> Reply:
+    """Run FT.SEARCH. Each shard is upgraded by itself, so another one may still need the protocol of version 9."""
+    try:
+        return await _query(routing, router, sender, argv)
+    except RaftKVError as error:
+        if SHARD_ROWS.decode() not in error.message:
+            raise
+    return await rules_of(V9, in_server=True)[_search](routing, router, sender, argv, V9)
 
 
 # ------------------------------------------------------------------ scripts

@@ -18,12 +18,12 @@ from msgspec.structs import replace
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember
 from raftkv.machine.shards.orders import Enlist, SetDirectory
+from raftkv.rules import versioned
 from raftkv.server.shards.identity import LostMove
 from raftkv.server.shards.messages import ORDER, ShardReport
 from raftkv.server.shards.replica import MemberView, Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.view import ClusterView
-from raftkv.versions import INCARNATIONS
 
 RETRY_S: Final = 0.25
 IDLE_S: Final = 1.0
@@ -96,7 +96,7 @@ class Coordinator:
         newest = max((report.revision for report in self._view.reports.values()), default=0)
         if newest > before.revision:
             self._foreign_revision = newest
-        after = self._with_incarnations(self._with_members(before))
+        after = self._with_incarnations(self._with_members(before), self._replica.machine.cluster_version)
         if after == before:
             after = await self._with_enlisted(before)
         if after == before and before.revision > self._foreign_revision:
@@ -113,8 +113,9 @@ class Coordinator:
                 directory = with_shard(directory, replace(shard, members=members))
         return directory
 
-    def _with_incarnations(self, directory: Directory) -> Directory:
-        for shard in directory.live_shards if self._replica.machine.cluster_version in INCARNATIONS else ():
+    @versioned
+    def _with_incarnations(self, directory: Directory, _version: int) -> Directory:
+        for shard in directory.live_shards:
             report = self._view.reports.get(shard.number)
             if shard.state != "joining" and not shard.incarnation and report is not None and report.incarnation:
                 directory = with_shard(directory, replace(shard, incarnation=report.incarnation))

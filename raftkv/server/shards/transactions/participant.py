@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from raftkv.errors import AbortedError, CommandError, RaftKVError
-from raftkv.machine.batch import TICK, WATCH, Group
+from raftkv.machine.batch import WATCH, Group
 from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.transaction_orders import Outcome, TransactionId, transaction_group
@@ -18,6 +18,7 @@ from raftkv.machine.stepper import QUARANTINED
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode_command
 from raftkv.protocol.replies import Raw
+from raftkv.rules import versioned
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import Rpc
 from raftkv.server.shards.tasks import gather
@@ -29,7 +30,6 @@ from raftkv.server.shards.transactions.messages import (
     Answer,
     Registration,
     Submission,
-    too_old,
 )
 from raftkv.server.shards.transactions.reads import read_last, read_prepared
 from raftkv.server.shards.transactions.request import Caller
@@ -55,7 +55,7 @@ class Participant:
         order, machine = submission.order, self._replica.machine
         if not isinstance(order, orders.Prepare | orders.Decide):
             return Answer(await self._commit(order))
-        await self._check_version()
+        await self._check_version(machine.cluster_version)
         if submission.caller is not None:
             self.check_caller(submission.caller)
         if machine.quarantine.strikes and any(map(machine.quarantine.refuses, order.part.commands)):
@@ -86,12 +86,9 @@ class Participant:
             return await self._read(order.id, submission.query, outcome)
         return Answer(outcome)
 
-    async def _check_version(self) -> None:
-        replica = self._replica
-        if not replica.machine.may_span_shards:
-            await replica.commit_group(Group(TICK, 0, 0, b""))  # an entry raises the version if the members allow
-            if not replica.machine.may_span_shards:
-                raise too_old(replica.state.number or 0)
+    @versioned
+    async def _check_version(self, _version: int) -> None:
+        """Raise CommandError if this shard is too old to take part in transactions."""
 
     async def _commit(self, order: orders.TransactionOrder) -> Outcome:
         return _OUTCOME.decode(_decoded(await self._replica.commit_group(transaction_group(order))))
@@ -108,7 +105,7 @@ class Participant:
     # ------------------------------------------------------------ WATCH
     async def _watch(self, registrations: list[Registration]) -> list[Outcome]:
         if registrations:
-            await self._check_version()
+            await self._check_version(self._replica.machine.cluster_version)
         found = await gather(self._replica.call_later, map(self._watch_slot, registrations))
         if errors := [item for item in found if isinstance(item, RaftKVError)]:
             raise errors[0]
