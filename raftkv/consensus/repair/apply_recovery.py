@@ -48,8 +48,8 @@ from raftkv.consensus.snapshots.receiver import Staged
 from raftkv.consensus.transport.messages import ApplyStatus
 from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, ApplyFailedError, CommandError, InvariantError, Position
 from raftkv.replicator import Applied
+from raftkv.rules import versioned
 from raftkv.util.callbacks import ignore
-from raftkv.versions import REPAIR
 
 RELEASE_UNITS: Final = 512
 """How many hash slots of the keyspace discarded after a failed apply are freed per tick."""
@@ -241,8 +241,12 @@ class ApplyRecovery:
             return "this replica has applied it before"
         if index <= self._last_index_at_start and index not in self._first_tried:
             ((entry, _, _),) = self._core.log.entries(index, 1)
-            if entry[1] not in REPAIR:
-                return "an older release may have applied it"
+            return self._unrecorded_apply(entry[1])
+        return ""
+
+    @versioned
+    def _unrecorded_apply(self, _version: int) -> str:
+        """Return why an earlier process may have applied an entry of this cluster version without recording that."""
         return ""
 
     def _pause(self, index: int, reason: str) -> None:

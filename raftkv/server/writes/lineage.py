@@ -19,10 +19,10 @@ from persistence.directory import write_file
 from persistence.files import OsFiles
 from raftkv.consensus.node import RaftNode
 from raftkv.machine.machine import StateMachine
+from raftkv.rules import versioned
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.util.paths import exists
-from raftkv.versions import LUA_LOCKS
 
 MARKER: Final = "from-version-1"
 """The name of the empty file in the data directory whose presence records that the flag is set."""
@@ -51,15 +51,18 @@ class Lineage(Component):
 
         This runs before any message of the new link is handled.
         """
-        links, voters = self._raft.links, self._raft.replica.membership.latest.voters
+        links = self._raft.links
         info = links.info.get(peer)
         if not up or info is None or links.from_version_1:
             return
-        # Only an old voter counts, because a learner cannot have written the log. A joining node knows no voters yet,
-        # so it counts any old peer.
-        if info.from_version_1 or (0 < info.version < LUA_LOCKS.start and (peer in voters or not voters)):
+        if self._shows_version_1(peer, info.version):
             self._machine.native_locks = links.from_version_1 = True
             try:
                 write_file(self._directory, MARKER, b"", OsFiles())
             except OSError as error:
                 self._log.warning("cannot record that the cluster ran version 1", file=MARKER, error=str(error))
+
+    @versioned
+    def _shows_version_1(self, peer: str, _version: int) -> bool:
+        """Return whether the handshake of a peer that supports this cluster version sets the flag."""
+        return self._raft.links.info[peer].from_version_1
