@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import importlib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -190,8 +190,38 @@ _COMPARES: Final = r" (?:[<>]=?|[=!]=) "
 VERSION_COMPARISON: Final = re.compile(
     rf"{_COMPARES}V\d+\b|\bV\d+{_COMPARES}|\bsince\(V?\d|(?:cluster_|ctx\.|context\.)version{_COMPARES}\d"
 )
-FILES_WITH_CAPABILITIES_MAX: Final = 30
-"""How many other files may ask for a capability. Only ever lower it."""
+VERSION_GATES: Final = frozenset(
+    {
+        "raftkv.commands.cluster_wide",
+        "raftkv.commands.dump_restore",
+        "raftkv.commands.slots",
+        "raftkv.hooks.commands",
+        "raftkv.machine.catalog",
+        "raftkv.machine.required_versions",
+        "raftkv.machine.shards.transfer",
+        "raftkv.server.writes.proposer",
+        "raftkv.server.writes.screening",
+        "raftkv.server.writes.version_barrier",
+    }
+)
+"""What compares the cluster version with the one that a command, a value or an entry needs, whatever the feature. These
+may not name a capability. Only ever shorten the list.
+"""
+FILES_THAT_BRANCH_MAX: Final = 30
+"""How many other files may branch on the cluster version (:func:`branching`). Only ever lower it."""
+CAPABILITIES: Final = frozenset(name for name, value in vars(versions).items() if isinstance(value, range))
+VERSION_OPERAND: Final = re.compile(
+    r"(?:.*\.)?(?:_?version|cluster_version|supported_version|LATEST)|.*cluster_version\b.*\)"
+)
+OTHER_VERSIONS: Final = (
+    "raftkv.machine.batch",
+    "raftkv.store.loader",
+    "raftkv.store.rdb",
+    "raftkv.server.http_api.parsing",
+    "raftkv.operator.lease",
+    "raftkv.operator.rotation",
+)
+"""Where ``version`` is that of a format, of HTTP or of a Kubernetes object."""
 
 _MACHINE_ROOTS: Final = ("wo" + "rk", "ro" + "ot", r"home/\w+", "Us" + "ers", "tmp" + "/v")
 MACHINE_PATH: Final = re.compile(rf"(?<![\w./-])/(?:{'|'.join(_MACHINE_ROOTS)})/[\w.]")
@@ -335,6 +365,59 @@ def version_numbers(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{number}: move the old rule to raftkv.legacy, or ask for a named capability"
 
 
+def capabilities_in(source: Source) -> frozenset[str]:
+    return CAPABILITIES.intersection(name.removeprefix("raftkv.versions.") for _, name in imports(source))
+
+
+def is_version_test(node: ast.AST) -> bool:
+    """Return whether ``node`` asks for a capability, or compares a version."""
+    if not isinstance(node, ast.Compare) or isinstance(node.ops[0], ast.Is | ast.IsNot):
+        return False
+    if isinstance(node.ops[0], ast.In | ast.NotIn):
+        return ast.unparse(node.comparators[0]) in CAPABILITIES
+    return any(VERSION_OPERAND.fullmatch(ast.unparse(item)) for item in (node.left, *node.comparators))
+
+
+def current_nodes(node: ast.AST) -> Iterator[ast.AST]:
+    """Like ``ast.walk``, but skips versioned functions, which state only today's rule."""
+    pending = [node]
+    while pending:
+        node = pending.pop()
+        if not any(getattr(item, "id", "") == "versioned" for item in getattr(node, "decorator_list", ())):
+            pending += ast.iter_child_nodes(node)
+            yield node
+
+
+def is_wrapper(node: ast.AST) -> bool:
+    """Return whether ``node`` is a function or property whose result is only the outcome of a version test."""
+    if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) or not isinstance(node.body[-1], ast.Return):
+        return False
+    match value := node.body[-1].value:
+        case ast.IfExp(test=value, body=ast.Constant()) | ast.UnaryOp(operand=value):
+            pass
+        case ast.Call(func=ast.Name(id="all" | "any" | "bool"), args=[ast.GeneratorExp(elt=value) | value]):
+            pass
+    return value is not None and is_version_test(value)
+
+
+def branching(sources: Iterable[Source]) -> set[str]:
+    """Return the modules that name a capability, compare a version, or use a wrapper of either."""
+    sources = [source for source in sources if is_current_code(source) and not source.module.startswith(OTHER_VERSIONS)]
+    found, wrappers = set(), set()
+    for source in sources:
+        if "version" in source.text:
+            nodes = [*current_nodes(source.tree)]
+            wrappers.update(node.name for node in nodes if is_wrapper(node))
+            if capabilities_in(source) or any(map(is_version_test, nodes)):
+                found.add(source.module)
+    for source in sources:
+        if any(name in source.text for name in wrappers) and any(
+            getattr(node, "attr", getattr(node, "id", "")) in wrappers for node in current_nodes(source.tree)
+        ):
+            found.add(source.module)
+    return found
+
+
 RULES: Final = (layers, server_layers, owners, purity, paths, reasons, stale_secrets, version_numbers)
 
 
@@ -359,12 +442,32 @@ def test_no_file_breaks_the_rule(rule: Rule):
     assert not violations, "\n" + "\n".join(violations)
 
 
-def test_few_files_ask_for_capabilities_and_each_one_is_used():
-    capabilities = {f"raftkv.versions.{name}" for name, value in vars(versions).items() if isinstance(value, range)}
-    asked = {source: capabilities.intersection(name for _, name in imports(source)) for source in python_files()}
-    assert set().union(*asked.values()) == capabilities
-    asking = [source.path for source, names in asked.items() if names and is_current_code(source)]
-    assert len(asking) <= FILES_WITH_CAPABILITIES_MAX, asking
+def test_each_capability_is_used():
+    assert set().union(*map(capabilities_in, python_files())) == CAPABILITIES
+
+
+def test_few_files_branch_on_the_cluster_version():
+    found = branching(python_files())
+    counted = sorted(found - VERSION_GATES)
+    print(*counted, sep="\n")  # pytest -rP shows them
+    assert found >= VERSION_GATES
+    assert not any(capabilities_in(source) for source in python_files() if source.module in VERSION_GATES)
+    assert len(counted) <= FILES_THAT_BRANCH_MAX
+
+
+@pytest.mark.parametrize(
+    ("result", "counts"),
+    [
+        ("self.cluster_version in TIERING", True),
+        ("0 if self.cluster_version in TIERING else 8", True),
+        ("all(view.cluster_version(shard) >= needed for shard in shards)", True),
+        ("self.limit > 0 and self.cluster_version in TIERING", False),  # its callers would branch in any version
+        ("self.cluster_version", False),
+    ],
+)
+def test_the_user_of_a_wrapper_branches(result: str, counts: bool):
+    owner = Source("raftkv/owner.py", f"def may_tier(self):\n    return {result}")
+    assert ("raftkv.user" in branching([owner, Source("raftkv/user.py", "x = machine.may_tier")])) == counts
 
 
 def test_every_part_of_raftkv_has_a_row():
