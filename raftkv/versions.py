@@ -64,8 +64,6 @@ LOGGED_PUBLISH: Final = since(V4)
 """A transaction's PUBLISH is part of its entry."""
 EVENTUAL_CHUNKS: Final = since(V4)
 """Eventual databases have chunked files, evict keys, and are included in backups."""
-EXACTLY_ONCE_POPS: Final = since(V5)
-"""All attempts of a retried blocking command stay registered, and its session keeps a reply whose effect remains."""
 SHARDING: Final = since(V7)
 """A group can be a shard. Before, a reply that looks like a slot's refusal is the error text of a script."""
 TIERING: Final = since(V8)
@@ -98,8 +96,6 @@ ALL_OR_NOTHING_TRANSACTIONS: Final = since(V10)
 """A transaction can ask that none of its writes run if a hook refuses one."""
 EVENTUAL_LIFETIMES: Final = since(V10)
 """Eventual databases use file format 4."""
-CROSS_SHARD: Final = since(V10)
-"""Transactions, scripts, history, search and the proxy's sessions span shards."""
 TIMELINES: Final = since(V11)
 """Leaders commit epochs, so that archives and backups can tell histories apart."""
 TRANSACTION_SUMS: Final = since(V11)
