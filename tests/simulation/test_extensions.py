@@ -5,7 +5,6 @@ test_fuzz.py and test_simulation.py show that the mode and the profile `extensio
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -65,8 +64,9 @@ def forgets_the_written_keys_in_snapshots(records, branches):
 
 
 # ------------------------------------------------------------------ hooks and schemas
-def checks_no_command_of_a_script(dry_run, ctx, *args):
-    return nullcontext() if ctx.in_script else dry_run(ctx, *args)
+def checks_no_command_of_a_script(check, hooks, ctx, outcome):
+    if not ctx.in_script:
+        check(hooks, ctx, outcome)
 
 
 def checks_no_merge_or_revert(*_):
@@ -74,7 +74,7 @@ def checks_no_merge_or_revert(*_):
 
 
 def reacts_twice(react, hooks, ctx, reactions):
-    react(hooks, ctx, reactions * 2)
+    return react(hooks, ctx, reactions * 2)
 
 
 def leaves_hooked_keys_on_the_fast_path(filter_keys, keyspace, owner, *args):
@@ -88,7 +88,7 @@ FUZZER_BUGS = [
     ("replicated", Rule, "all_versions", loses_the_newest_versions_in_snapshots, "snapshot round trip differs"),
     ("extensions", SharingTables, "_own_value", edits_shared_containers, "a write changed another database"),
     ("extensions", merge, "_copy_of", merges_no_deadline, "a merge wrote what the branch does not hold"),
-    ("extensions", gate, "dry_run", checks_no_command_of_a_script, "a value bypassed a CHECK hook"),
+    ("extensions", gate.HookGate, "_check", checks_no_command_of_a_script, "a value bypassed a CHECK hook"),
     ("extensions", gate.HookGate, "check_writes", checks_no_merge_or_revert, "a value bypassed a schema"),
     ("extensions", gate.HookGate, "_react", reacts_twice, "a hook did not run once for a record"),
 ]
@@ -97,7 +97,7 @@ SIMULATOR_BUGS = [
     (History, "_key_changed", misses_writes_of_scripts, "wrong history"),
     (SharingTables, "_own_value", edits_shared_containers, "wrong branch"),
     (Branches, "records", forgets_the_written_keys_in_snapshots, "wrong branch"),
-    (gate, "dry_run", checks_no_command_of_a_script, "wrong hook results"),
+    (gate.HookGate, "_check", checks_no_command_of_a_script, "wrong hook results"),
     (Keyspace, "filter_keys", leaves_hooked_keys_on_the_fast_path, "wrong hook results"),
 ]
 

@@ -7,32 +7,33 @@ from dataclasses import replace
 from typing import Any, Final
 
 from chaos.run.injected_bugs.bug import InjectedBug, Replacement
-from raftkv.commands.registry import Argv, Command, Context
+from raftkv.commands.registry import Context
 from raftkv.history.rule import Rule
 from raftkv.history.versions import Point, Version
 from raftkv.hooks.gate import HookGate
+from raftkv.hooks.outcomes import Outcome
 from raftkv.indexes.collection import Collection
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.store.loader import _FrameLoader
 
 _react = HookGate._react
-_check_command = HookGate._check_command
+_check = HookGate._check
 _version_at = Rule.version_at
 _update_key = SearchIndex.update_key
 _defer_key = Collection.defer_key
 
 
-def _sometimes_react_twice(self: HookGate, ctx: Context, reactions: Sequence[Any]) -> None:
-    _react(self, ctx, reactions if ctx.index % 20 else [*reactions, *reactions])
+def _sometimes_react_twice(self: HookGate, ctx: Context, reactions: Sequence[Any]) -> object:
+    return _react(self, ctx, reactions if ctx.index % 20 else [*reactions, *reactions])
 
 
-def _sometimes_skip_reactions(self: HookGate, ctx: Context, reactions: Sequence[Any]) -> None:
-    _react(self, ctx, reactions if ctx.index % 20 else [])
+def _sometimes_skip_reactions(self: HookGate, ctx: Context, reactions: Sequence[Any]) -> object:
+    return _react(self, ctx, reactions if ctx.index % 20 else [])
 
 
-def _check_outside_scripts(self: HookGate, ctx: Context, command: Command, argv: Argv) -> None:
+def _check_outside_scripts(self: HookGate, ctx: Context, outcome: Outcome) -> None:
     if not ctx.in_script:
-        _check_command(self, ctx, command, argv)
+        _check(self, ctx, outcome)
 
 
 def _version_before(self: Rule, key: bytes, point: Point) -> Version | None:
@@ -81,7 +82,7 @@ BUGS: Final = {
         "hooks",
     ),
     "scripts-bypass-checks": _bug(
-        "CHECK hooks do not see the writes of scripts", (HookGate, "_check_command", _check_outside_scripts), "hooks"
+        "CHECK hooks do not see the writes of scripts", (HookGate, "_check", _check_outside_scripts), "hooks"
     ),
     "refuses-too-late": _bug(
         "a transaction keeps the writes before the one that a hook refuses",
