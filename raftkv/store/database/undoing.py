@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raftkv.fast import ColdValue
+from raftkv.fast import ColdValue, KeyTable
 from raftkv.store.cold import matches
 from raftkv.store.database.savepoint import Savepoint, StringEdits
 from raftkv.store.database.tiering import TieredTables

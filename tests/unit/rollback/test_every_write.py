@@ -1,0 +1,91 @@
+"""A refused request changes nothing, and one that is not refused does what its commands do one by one.
+
+The tests walk the command table, so they cover new commands.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.fuzz.checks import check_equal
+from chaos.fuzz.fixtures import HISTORY
+from raftkv.commands.registry import lookup
+from raftkv.commands.scripts import runtime
+from raftkv.machine.batch import PLAIN, TXN
+from tests.repetition import each_once, in_soak, scaled
+from tests.unit.rollback.cases import (
+    EVERYTHING,
+    GROUPS,
+    PROFILES,
+    SEQUENCES,
+    refuse_group,
+    refuse_sequence,
+    requests_of,
+    retract_reactions,
+    run_random,
+    veto_group,
+)
+from tests.unit.rollback.twins import Profile, Twins, script
+
+QUICK = ("fast", "observed")
+EACH_PROFILE = [name if name in QUICK else pytest.param(name, marks=pytest.mark.extended) for name in PROFILES]
+
+
+@pytest.mark.parametrize("group", GROUPS)
+def test_every_write_command_has_a_case(group):
+    """A command that is listed needs an entry in RARE_CALLS."""
+    assert [name for name, calls in requests_of(group).items() if calls is None] == []
+
+
+@pytest.mark.parametrize("profile", EACH_PROFILE)
+def test_every_write_is_rolled_back(profile):
+    twins = Twins(PROFILES[profile])
+    for group in GROUPS:
+        refuse_group(twins, group)
+    for group in sorted(GROUPS, key=lambda group: group == "server"):  # which flushes
+        twins.commit(TXN, [argv for calls in requests_of(group).values() for argv in calls])
+    twins.compare("later writes")
+
+
+@pytest.mark.extended
+@each_once(name=SEQUENCES, profile=PROFILES)
+def test_a_sequence_is_rolled_back_after_each_step(name, profile):
+    refuse_sequence(Twins(PROFILES[profile]), name)
+
+
+@pytest.mark.parametrize("name", SEQUENCES)
+def test_a_sequence_is_rolled_back_on_the_fast_path(name):
+    refuse_sequence(Twins(PROFILES["fast"]), name)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("group", [group for group in GROUPS if any(item.keys[0] for item in GROUPS[group])])
+def test_a_script_can_catch_the_refusal_of_a_hook(group):
+    veto_group(Twins(EVERYTHING), group)
+
+
+def test_a_write_that_is_rolled_back_sets_off_no_hook():
+    retract_reactions(Twins(EVERYTHING))
+
+
+@pytest.mark.parametrize("as_script", [False, True], ids=["transaction", "script"])
+def test_a_request_that_commits_does_what_a_pipeline_does(as_script):
+    subject, twin = (twins := Twins(Profile(has_listeners=False, is_observed=True, has_search=True))).both
+    groups = [group for group in GROUPS if group not in {"history", "hooks", "schemas", "scripting", "server"}]
+    calls = [argv for group in groups for calls in requests_of(group).values() for argv in calls]
+    calls = [
+        argv for argv in calls if not (as_script and (argv[0] in runtime._REFUSED or "noscript" in lookup(argv).flags))
+    ]
+    twins.prepare([[b"HISTORY.DROP", prefix] for _, prefix in HISTORY[0]])  # it would record EVAL as the cause
+    subject.send(*((PLAIN, [script(calls)]) if as_script else (TXN, calls)))
+    twin.send(PLAIN, calls)
+    check_equal("the events differ", twin.take_told(), subject.take_told())
+    twins.compare()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize("rounds", [2, in_soak(scaled(600))])
+def test_random_requests_are_rolled_back_after_each_step(profile, rounds):
+    for seed in range(0, rounds, 12):
+        run_random(PROFILES[profile], f"{profile}/{seed}", min(rounds, 12))

@@ -1,0 +1,161 @@
+"""The tests of rollback notice when any one undo is removed."""
+
+from __future__ import annotations
+
+import ast
+import sys
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from chaos.fuzz.checks import CheckError, check_equal
+from raftkv.branches.table import Branches
+from raftkv.commands import atomicity
+from raftkv.errors import ApplyFailedError
+from raftkv.machine.batch import TXN
+from raftkv.store.database import Database
+from raftkv.store.database.context import KeyspaceContext
+from raftkv.store.database.savepoint import Savepoint
+from raftkv.store.value_types.registry import BY_NUMBER
+from tests.unit.rollback.cases import PROFILES, refuse_group, refuse_sequence, requests_of, retract_reactions
+from tests.unit.rollback.twins import BEGIN, ROLL_BACK, Twins, commands, in_transaction, savepoint_commands, script
+
+pytestmark = pytest.mark.extended
+
+
+@cache
+def sequence(name, profile="observed"):
+    return lambda: refuse_sequence(Twins(PROFILES[profile]), name)
+
+
+def retraction():
+    retract_reactions(Twins(PROFILES["observed"]))
+
+
+def group(name):
+    return lambda: refuse_group(Twins(PROFILES["observed, large"]), name)
+
+
+def between(before, calls, after="DBSIZE"):
+    """Return a check in which a savepoint is rolled back between writes of the same entry."""
+
+    def check():
+        twins = Twins(PROFILES["observed"])
+        with savepoint_commands():
+            first, last = commands(before), commands(after)
+            twins.commit(TXN, [*first, script([BEGIN, *commands(calls), ROLL_BACK]), *last], instead=first + last)
+        twins.compare()
+
+    return check
+
+
+def restarted_branch():
+    """After a restart, the view of a branch has keys that its base has not."""
+    twins = Twins(PROFILES["branch"])
+    for node in twins.both:
+        node.machine.load([*node.machine.dump()])
+    twins.refuse(in_transaction, commands("DEL added"))
+    bases = [Branches.find(node.machine.keyspace).by_name[b"b"].base for node in twins.both]
+    check_equal("keys that are not in the base", *(base._not_in_base for base in bases))
+
+
+CALL_SITES = {
+    "branches/base.py self._not_in_base.remove": restarted_branch,
+    "branches/base.py self.add": sequence("changes to a branch", "branch"),
+    "branches/base.py self.remove": sequence("changes to a branch", "branch"),
+    "history/state.py history.drop": sequence("history"),
+    "history/state.py rule.changed.__setitem__": between("SET string 1", "APPEND string 2"),
+    "history/state.py rule.changed.pop": sequence("history"),
+    "history/state.py rule.release": sequence("history"),
+    "history/state.py rule.restore_limits": sequence("history"),
+    "history/state.py self._put_back": sequence("history"),
+    "hooks/failures.py self._remove_latest": between("HOOK.ADD a s* AFTER fail", "SET string 1"),
+    "hooks/gate.py _truncate": retraction,
+    "hooks/table.py self._restore": sequence("hooks"),
+    "machine/blocked_clients.py self._ready.pop": between(
+        "DBSIZE", "RPUSH awaited a", "ZADD {t}cuckoo 1 a; RPUSH awaited b"
+    ),
+    "machine/changes.py self._append": sequence("moves"),
+    "machine/events.py self.notify": sequence("moves"),
+    "machine/machine.py self.publish": sequence("messages and blocked clients"),
+    "machine/watches.py self._notify": sequence("moves"),
+    "machine/watches.py setattr": sequence("moves"),
+    "store/database/writes.py PROCESS_QUEUE.add": sequence("flushes"),
+    "store/database/writes.py self.collections.saved()": sequence("search indexes"),
+    "store/database/writes.py setattr": between("SELECT 1", "JSON.INDEX ADD c $.n"),
+    "store/database_use.py self._restore": sequence("swaps", "fast"),
+    "store/keyspace.py self._exchange": sequence("swaps", "fast"),
+    "store/keyspace.py self.library.restore": sequence("libraries"),
+}
+"""The check that needs each call of ``on_rollback`` or ``after_commit``."""
+METHODS = {
+    (atomicity, "_restore_counts"): sequence("moves"),
+    (Savepoint, "_merge_into"): sequence("moves"),
+    (Database, "_save_key"): sequence("moves"),
+    (Database, "_save_position"): sequence("order of keys"),
+    (Database, "_save_parts"): sequence("long string"),
+    (Database, "restore_string"): sequence("long string"),
+    (Database, "_account_again"): sequence("moves"),
+    (Database, "reindex_key"): sequence("labels"),
+    (Database, "_restore_tables"): sequence("flushes"),
+    (Database, "_rejoin"): sequence("flushes", "parent"),
+}
+CAUGHT = (CheckError, ApplyFailedError)
+
+
+@cache
+def call_sites():
+    """Return the file and line of each call of ``on_rollback`` and ``after_commit``, by its module and first argument."""
+    root, found = Path(raftkv.__file__).parent, {}
+    for path in sorted(root.rglob("*.py")):
+        if "on_rollback(" in (text := path.read_text()) or "after_commit(" in text:
+            for node in ast.walk(ast.parse(text)):
+                if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("on_rollback", "after_commit")):
+                    name = f"{path.relative_to(root)} {ast.unparse(node.args[0])}"
+                    found.setdefault(name, []).append((str(path), node.lineno))
+    return found
+
+
+@pytest.mark.parametrize("check", dict.fromkeys([*CALL_SITES.values(), *METHODS.values()]))
+def test_a_check_passes_while_nothing_is_removed(check):
+    check()
+
+
+def test_every_call_site_has_a_check():
+    assert sorted(call_sites()) == sorted(CALL_SITES)
+
+
+@pytest.mark.parametrize("name", CALL_SITES)
+def test_each_call_site_is_needed(monkeypatch, name):
+    on_rollback, after_commit = KeyspaceContext.on_rollback, KeyspaceContext.after_commit
+    for site in call_sites()[name]:
+
+        def is_removed(site=site):
+            caller = sys._getframe(2)
+            return (caller.f_code.co_filename, caller.f_lineno) == site
+
+        monkeypatch.setattr(KeyspaceContext, "on_rollback", lambda *args: is_removed() or on_rollback(*args))
+        monkeypatch.setattr(
+            KeyspaceContext, "after_commit", lambda *args: args[1](*args[2:]) if is_removed() else after_commit(*args)
+        )
+        with pytest.raises(CAUGHT):
+            CALL_SITES[name]()
+
+
+@pytest.mark.parametrize(("owner", "name"), METHODS, ids=[name for _, name in METHODS])
+def test_each_step_of_the_store_is_needed(monkeypatch, owner, name):
+    monkeypatch.setattr(owner, name, lambda *_: None)
+    with pytest.raises(CAUGHT):
+        METHODS[owner, name]()
+
+
+@pytest.mark.parametrize(
+    "kind", [kind for kind in BY_NUMBER.values() if kind.name != "string"], ids=lambda kind: type(kind).__name__
+)
+def test_each_type_must_save_its_values(monkeypatch, kind):
+    requests_of(kind.command_group)
+    monkeypatch.setattr(type(kind), "save", lambda *_: False)
+    with pytest.raises(CAUGHT):
+        group(kind.command_group)()
