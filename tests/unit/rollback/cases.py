@@ -130,7 +130,7 @@ SEQUENCES = {
     "expired keys": "APPEND {t}sketch a; DEL {t}json; HSET {t}vset b 1; SADD {t}stream a; HSET {t}hash d 5; "
     "HPERSIST {t}hash FIELDS 3 a b c; PEXPIRE list 0; RPUSH list a",
     "flushes": "HSET hash a 9; DEL list; FLUSHDB; HSET hash a 8; TS.CREATE s LABELS a x; FLUSHDB; SET list 1; FLUSHALL",
-    "swaps": "MOVE int 4; HSET hash a 9; SWAPDB 0 1; HSET hash a 8; DEL hash; SWAPDB 0 2; SET a 1; MOVE a 3; SWAPDB 0 3; FLUSHDB",
+    "swaps": "HSET hash a 9; SWAPDB 0 1; HSET hash a 8; DEL hash; SWAPDB 0 2; SET a 1; MOVE a 3; SWAPDB 0 3; FLUSHDB",
     "labels": "TS.ALTER {t}series LABELS b y; TS.ALTER fresh LABELS a x; DEL {t}rollup; SET {t}series 1; TS.ALTER series LABELS a x",
     "search indexes": "HSET hash a 9; FT.DROPINDEX idx; HSET place a 8; FT.CREATE idx SCHEMA b TEXT; "
     "FT.ALTER full SCHEMA ADD z TAG; HSET hash z 1; FT.SYNUPDATE full h run text; FT.ALIASDEL a; FT.DROPINDEX jdx DD",

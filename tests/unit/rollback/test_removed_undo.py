@@ -19,13 +19,13 @@ from raftkv.store.database import Database
 from raftkv.store.database.context import KeyspaceContext
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.value_types.registry import BY_NUMBER
+from tests.repetition import in_soak
 from tests.unit.rollback.cases import PROFILES, refuse_group, refuse_sequence, requests_of, retract_reactions
 from tests.unit.rollback.twins import BEGIN, ROLL_BACK, Twins, commands, in_transaction, savepoint_commands, script
 
 pytestmark = pytest.mark.extended
 
 
-@cache
 def sequence(name, profile="observed"):
     return lambda: refuse_sequence(Twins(PROFILES[profile]), name)
 
@@ -49,6 +49,14 @@ def between(before, calls, after="DBSIZE"):
         twins.compare()
 
     return check
+
+
+def first_use():
+    """The requests are separate, because the undo of either would cover the other."""
+    twins = Twins(PROFILES["bare"])
+    for calls in ("SWAPDB 0 2", "MOVE int 3"):
+        twins.refuse(in_transaction, commands(calls))
+    twins.compare()
 
 
 def restarted_branch():
@@ -85,7 +93,7 @@ CALL_SITES = {
     "store/database/writes.py PROCESS_QUEUE.add": sequence("flushes"),
     "store/database/writes.py self.collections.saved()": sequence("search indexes"),
     "store/database/writes.py setattr": between("SELECT 1", "JSON.INDEX ADD c $.n"),
-    "store/database_use.py self._restore": sequence("swaps", "fast"),
+    "store/database_use.py self._restore": first_use,
     "store/keyspace.py self._exchange": sequence("swaps", "fast"),
     "store/keyspace.py self.library.restore": sequence("libraries"),
 }
@@ -118,8 +126,11 @@ def call_sites():
     return found
 
 
-@pytest.mark.parametrize("check", dict.fromkeys([*CALL_SITES.values(), *METHODS.values()]))
+@pytest.mark.parametrize(
+    "check", [check if check.__name__ != "<lambda>" else in_soak(check) for check in {**CALL_SITES, **METHODS}.values()]
+)
 def test_a_check_passes_while_nothing_is_removed(check):
+    """The sequences have tests of their own."""
     check()
 
 
