@@ -28,7 +28,7 @@ def fuzz(
             "tiered: every value spilled after every command; "
             "extensions: what history, branches, hooks and schemas promise; "
             "permissions: what a restricted user can read and change; "
-            "resources: the memory and CPU time of a real node with tiering, for --seeds only; "
+            "resources: the memory, CPU time and refusals of real nodes with tiering, for --seeds only; "
             "process: against a process without the C extension; release: against --release.",
         ),
     ] = "mixed",

@@ -1,8 +1,8 @@
-"""Runs random combinations of features on a real node with ten times ``maxmemory`` of data.
+"""Runs random combinations of features on real nodes with ten times ``maxmemory`` of data.
 
-Any reply is acceptable, including a refusal. The oracles are the node's peak memory and its CPU time for each request,
-and that it serves the same keys after ``kill -9``. The memory checks that background jobs depend on are the server's, so
-unlike the other modes this one cannot run on a bare state machine.
+Any reply is acceptable, including a refusal. The oracles are each node's peak memory and its CPU time for each request,
+that a definite refusal leaves the data as it was, and that the same keys are served after ``kill -9``. The memory checks
+that background jobs depend on are the server's, so unlike the other modes this one cannot run on a bare state machine.
 """
 
 from __future__ import annotations
@@ -11,17 +11,21 @@ import os
 import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from operator import sub
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import Final, TypeAlias
 
-from chaos.cluster import Cluster
+from chaos.cluster import wait_until
 from chaos.fuzz.checks import CheckError, check_equal
+from chaos.fuzz.resources_target import TIMEOUT_S, Target
 from chaos.patches import Patch
+from chaos.shards import ShardedCluster
 from chaos.trouble import limit_memory
-from raftkv.admin.connection import Connection
-from raftkv.admin.topology import free_layout
+from raftkv.admin.connection import Connection, ReplyError
+from raftkv.admin.topology import free_ports, shuffled_ports
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.typed import ErrorText, Value
 
@@ -35,10 +39,11 @@ CPU_S_MAX: Final = 10.0
 SETTINGS: Final = {"maxmemory": MAXMEMORY, "maxmemory_policy": "tier", "fsync": "no", "request_timeout_ms": 120_000}
 AS_IF_CAPPED: Final = Patch.of(limit_memory, RAM)
 """A patch with which a node sizes its limits as under a memory cap, which only root can set."""
+TOPOLOGIES: Final = ((1, 1), (1, 3), (2, 1))
+"""The numbers of shards and of nodes in each, which the seeds take in turn."""
 _DIMENSIONS: Final = 12_000
 _KEYS: Final = 10 * MAXMEMORY // (4 * _DIMENSIONS) // 2
 """The number of hashes, and also of strings."""
-_TIMEOUT_S: Final = 180.0
 _LOG_DELAY_S: Final = 10.0
 
 Command: TypeAlias = Sequence[str | bytes]
@@ -49,6 +54,14 @@ redis.register_function('accept', function(keys) return redis.call('HLEN', keys[
 redis.register_function('visit', function(keys) redis.call('STRLEN', 's' .. keys[1]:sub(2)) end)"""
 
 _EXPIRE_FIELD: Final = "return redis.call('HEXPIRE', KEYS[1], 9999, 'FIELDS', 1, 'v')"
+_COPY_HOT: Final = """redis.call('SETRANGE', KEYS[1], 1048575, 'x')
+for i = 1, 400 do
+    redis.call('COPY', KEYS[1], KEYS[1] .. i, 'REPLACE')
+    redis.call('SETRANGE', KEYS[1] .. i, 0, i)
+end"""
+"""No value is loaded from the tier, and no two copies can share their memory."""
+_TAKE_AND_READ: Final = "redis.call('GETDEL', KEYS[1]) return redis.call('BITOP', 'OR', 'bits', unpack(ARGV))"
+_APPEND_TO_KEYS: Final = "for _, key in ipairs(KEYS) do redis.call('APPEND', key, 'x') end"
 
 
 def _lines(*lines: str) -> Request:
@@ -92,6 +105,10 @@ REQUESTS: Final[dict[str, Callable[[], Request]]] = {
     "script writes": lambda: _loop("'HINCRBY', 'h:' .. i, 'n', 1"),
     "script appends": lambda: _loop("'APPEND', 's:' .. i, 'x'"),
     "script copies": lambda: _loop("'COPY', 'h:' .. i, 'r:' .. i"),
+    "script copies a hot value": lambda: [["EVAL", _COPY_HOT, "1", "{hot}"]],
+    "script declares its keys": lambda: [["EVAL", _APPEND_TO_KEYS, str(_KEYS), *_each("s:{}")]],
+    "script takes, then is wide": lambda: [["EVAL", _TAKE_AND_READ, "1", "s:0", *_each("s:{}")]],
+    "script pins all": lambda: _loop("'HEXPIRE', 'h:' .. i, 9999, 'FIELDS', 1, 'v'"),
     "scripts pin": lambda: [["EVAL", _EXPIRE_FIELD, "1", key] for key in _each("h:{}")],
     "transaction copies": lambda: _lines(_index("j", "r:"), "MULTI", *_each("COPY h:{0} r:{0}"), "EXEC"),
     "small elements": _small_elements,
@@ -119,6 +136,11 @@ def requests_of(seed: int) -> list[str]:
     return Random(seed).sample(sorted(REQUESTS), 10)  # noqa: S311 -- seeded on purpose
 
 
+def topology_of(seed: int) -> tuple[int, int]:
+    """Return the numbers of shards and of nodes in each for one case."""
+    return TOPOLOGIES[(seed - 1) % len(TOPOLOGIES)]
+
+
 def _send(connection: Connection, request: Request) -> list[Value]:
     connection.send(encode_commands([[*map(os.fsencode, command)] for command in request]))
     return [connection.read() for _ in request]
@@ -131,79 +153,118 @@ def _data() -> Iterator[Request]:
         yield [["HSET", f"h:{number}", "v", value], ["SET", f"s:{number}", value]]
 
 
-def _cpu_s(cluster: Cluster) -> float:
-    fields = Path(f"/proc/{cluster.pids[0]}/stat").read_bytes().rpartition(b")")[2].split()
+def _cpu_s(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-def _check_peak(cluster: Cluster, name: str) -> None:
+def _check_peaks(target: Target, name: str) -> None:
     """Mapped files do not count, because the kernel drops them before it kills a process."""
-    status = dict(line.split(":", 1) for line in Path(f"/proc/{cluster.pids[0]}/status").read_text().splitlines())
-    peak = 1024 * (int(status["VmHWM"].split()[0]) - int(status["RssFile"].split()[0]))
-    if peak > RAM:
-        raise CheckError("the node needs too much memory", f"{peak // MIB} of {RAM // MIB} MiB after {name!r}")
+    for pid in target.pids:
+        status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+        if "VmHWM" not in status:
+            raise CheckError("a node has died", f"after {name!r}\n{target.logs()}")
+        peak = 1024 * (int(status["VmHWM"].split()[0]) - int(status["RssFile"].split()[0]))
+        if peak > RAM:
+            raise CheckError("the node needs too much memory", f"{peak // MIB} of {RAM // MIB} MiB after {name!r}")
 
 
-def _closed_clients(cluster: Cluster) -> int:
-    return cluster.log(0, sys.maxsize).count("its unread replies are above")
+def _closed_clients(target: Target) -> int:
+    return target.logs(sys.maxsize).count("its unread replies are above")
 
 
-def _request(cluster: Cluster, name: str) -> None:
-    """The node may close the connection, but only because the replies are too long."""
-    closed = _closed_clients(cluster)
+# ------------------------------------------------------------------ refusals
+def _stages(request: Request) -> Iterator[Request]:
+    """Split a request into transactions and pipelines, between which the data can be inspected."""
+    start = 0
+    for at, command in enumerate(request):
+        if (end := at + (command[0] == "EXEC")) > start and command[0] in {"MULTI", "EXEC"}:
+            yield request[start:end]
+            start = end
+    if start < len(request):
+        yield request[start:]
+
+
+def _is_refusal(reply: Value) -> bool:
+    """WRONGTYPE is the only error of these requests after which Redis too keeps earlier writes."""
+    return isinstance(reply, ErrorText) and ReplyError(reply).definite and not reply.startswith("WRONGTYPE")
+
+
+def _run_stage(target: Target, connection: Connection, stage: Request, name: str) -> None:
+    """Send a transaction or a pipeline, and check that what is refused changes nothing."""
+    for script in {command[1] for command in stage if command[0] in {"EVAL", "EVAL_RO"}}:
+        connection.call("SCRIPT", "LOAD", script)  # as in Redis, even a refused call would cache it
+    before, spent = target.fingerprint(), [*map(_cpu_s, target.pids)]
+    replies = _send(connection, stage)
+    if (most := max(map(sub, map(_cpu_s, target.pids), spent))) > CPU_S_MAX:
+        raise CheckError("a request takes too long", f"{most:.1f} CPU seconds in {name!r}")
+    if stage[0][0] == "MULTI":
+        stage, replies = stage[-1:], replies[-1:]
+        if isinstance(replies[0], list) and (refusal := next(filter(_is_refusal, replies[0]), None)):
+            raise CheckError("a transaction commits in spite of a refusal", f"{refusal} in {name!r}")
+    refused = [command for command, reply in zip(stage, replies, strict=True) if _is_refusal(reply)]
+    if len(refused) == len(stage):
+        target.refusals += 1
+        if not target.has_fingerprint(before):
+            raise CheckError("a refused request has changed the data", f"{replies[0]} in {name!r}")
+    else:  # the other commands hide what these have done, so some are repeated alone
+        for command in refused[:1] + refused[1:][-1:]:
+            _run_stage(target, connection, [command], name)
+
+
+def _request(target: Target, name: str) -> None:
+    """A node may close the connection, but only because the replies are too long."""
+    closed = _closed_clients(target)
     try:
-        with cluster.connect(0, _TIMEOUT_S) as connection:
-            _send(connection, REQUESTS[name]())
+        with target.connect() as connection:
+            for stage in _stages(REQUESTS[name]()):
+                _run_stage(target, connection, stage, name)
     except OSError as error:
         try:
-            cluster.wait_until(lambda: _closed_clients(cluster) > closed, "the reason in the log", _LOG_DELAY_S)
+            wait_until(lambda: _closed_clients(target) > closed, "the reason in the log", _LOG_DELAY_S)
         except AssertionError:
-            raise CheckError("the node does not reply", f"{error} in {name!r}\n{cluster.log(0)}") from None
+            raise CheckError("the node does not reply", f"{error} in {name!r}\n{target.logs()}") from None
 
 
-def run(cluster: Cluster, names: Sequence[str]) -> None:
-    """Start a stopped single-node cluster with SETTINGS, fill it, and send the requests. Raises CheckError."""
-    cluster.start(0)
-    cluster.wait_ready()
-    with cluster.connect(0, _TIMEOUT_S) as connection:
+# ------------------------------------------------------------------ cases
+def run(target: Target, names: Sequence[str]) -> None:
+    """Start a stopped cluster with SETTINGS, fill it, and send the requests. Raises CheckError."""
+    target.start()
+    with target.connect() as connection:
         errors = [reply for request in _data() for reply in _send(connection, request) if isinstance(reply, ErrorText)]
-        check_equal("the data cannot be stored", [], errors[:1])
-        for name in names:
-            before = _cpu_s(cluster)
-            _request(cluster, name)
-            if (spent := _cpu_s(cluster) - before) > CPU_S_MAX:
-                raise CheckError("a request takes too long", f"{spent:.1f} CPU seconds in {name!r}")
-            cluster.wait_until(lambda: not _records_baseline(connection), "the baseline", _TIMEOUT_S)
-            _check_peak(cluster, name)
-        connection.request("DEL", "absent")  # follows the writes of a client that was disconnected
-        keys = connection.request("DBSIZE")
-    cluster.kill(0)
-    cluster.start(0)
-    cluster.wait_ready(_TIMEOUT_S)
-    with cluster.connect(0, _TIMEOUT_S) as connection:
-        check_equal("the restart changes the number of keys", keys, connection.request("DBSIZE"))
-    _check_peak(cluster, "the restart")
+    check_equal("the data cannot be stored", [], errors[:1])
+    for name in names:
+        _request(target, name)
+        wait_until(lambda: not target.records_baseline(), "the baseline", TIMEOUT_S)
+        _check_peaks(target, name)
+    keys = target.fingerprint().keys
+    target.restart()
+    check_equal("the restart changes the number of keys", keys, target.fingerprint().keys)
+    _check_peaks(target, "the restart")
 
 
-def _records_baseline(connection: Connection) -> bool:
-    rules = connection.request("HISTORY.INFO")
-    return isinstance(rules, list) and any(isinstance(rule, list) and b"baseline" in rule for rule in rules)
+def _target_of(seed: int, directory: Path) -> Target:
+    shards, nodes = topology_of(seed)
+    ports = iter(shuffled_ports())
+    cluster = ShardedCluster(directory, nodes, ports=partial(free_ports, among=ports), proxy=shards > 1, **SETTINGS)
+    return Target(cluster, shards, AS_IF_CAPPED)
 
 
 def search(seeds: Sequence[int]) -> int:
     """Run one case for each seed, print the results, and return the number of failed cases."""
-    failed = 0
+    failed = refusals = 0
     for seed in seeds:
-        print(f"seed {seed}: {', '.join(requests_of(seed))}", flush=True)
+        shards, nodes = topology_of(seed)
+        print(f"seed {seed}, shards {shards}, nodes {nodes}: {', '.join(requests_of(seed))}", flush=True)
         with TemporaryDirectory() as folder:
-            cluster = Cluster(free_layout(1, Path(folder)), 0, **SETTINGS)
-            cluster.patches[0] = AS_IF_CAPPED
+            target = _target_of(seed, Path(folder))
             try:
-                run(cluster, requests_of(seed))
+                run(target, requests_of(seed))
             except CheckError as error:
                 failed += 1
                 print(f"{error}\nreplay: raftkv fuzz --mode {MODE} --seeds {seed}", flush=True)
             finally:
-                cluster.close()
-    print(f"{len(seeds)} cases: {failed or 'none'} failed")
+                target.cluster.close()
+        refusals += target.refusals
+    print(f"{len(seeds)} cases with {refusals} checked refusals: {failed or 'none'} failed")
     return failed

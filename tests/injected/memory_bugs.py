@@ -1,6 +1,7 @@
-"""Bugs that let a tiered node outgrow its RAM. Apply one with ``Patch.of(function)``.
+"""Bugs that let a tiered node outgrow its RAM, or keep a part of a refused request.
 
-Each imports only its own target, because the tests measure the node's memory.
+Apply one with ``Patch.of(function)``. Each imports only its own target, because the tests measure the node's
+memory.
 """
 
 from __future__ import annotations
@@ -38,8 +39,22 @@ def keep_default_output_limit():
     inject(node, "with_tiered_output_limit", lambda settings, _available: settings)
 
 
-def copy_cold_values_in_dry_runs():
-    from raftkv.hooks.dry_run import Copies
+def keep_loaded_values_in_savepoints():
+    from raftkv.store.database.undoing import UndoableTables
 
-    kept = []
-    inject(Copies, "add", lambda self, keys: kept.extend(self._source[db].raw(key) for (db, key), _ in keys))
+    def save_loaded(self, savepoint, key):
+        savepoint.images.setdefault((self, key), (self.raw(key), self.expiries.get(key)))
+
+    inject(UndoableTables, "_save_key", save_loaded)
+
+
+def keep_what_scripts_write():
+    from raftkv.machine.machine import StateMachine
+
+    inject(StateMachine, "_limit_writes", lambda _self: None)
+
+
+def commit_refused_requests():
+    from raftkv.store.database.savepoint import Savepoint
+
+    inject(Savepoint, "roll_back", Savepoint.commit)

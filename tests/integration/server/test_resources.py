@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import ExitStack
 
 import pytest
 import redis
@@ -10,13 +11,16 @@ import redis
 from benchmarks.cgroup import MemoryGroup
 from chaos.fuzz import resources
 from chaos.fuzz.checks import CheckError
+from chaos.fuzz.resources_target import Target
 from chaos.patches import Patch
+from chaos.shards import ShardedCluster
 from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from tests.forks import NEW_INTERPRETER
 from tests.injected import memory_bugs
-from tests.integration.conftest import wait_for_version
-from tests.repetition import scaled
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster, wait_for_version
+from tests.ports import free_ports
+from tests.repetition import in_soak, scaled
 
 AS_IF_CAPPED = NEW_INTERPRETER + resources.AS_IF_CAPPED
 BUGS = {
@@ -25,9 +29,11 @@ BUGS = {
     memory_bugs.keep_loaded_values: ["script appends"],
     memory_bugs.log_every_command: ["wide write"],
     memory_bugs.keep_default_output_limit: ["pipeline reads"],
-    memory_bugs.copy_cold_values_in_dry_runs: ["schema", "transaction expires"],
+    memory_bugs.keep_loaded_values_in_savepoints: ["schema", "transaction expires"],
+    memory_bugs.keep_what_scripts_write: ["script copies a hot value"],
 }
 """The requests that expose each bug."""
+REFUSED_MIDWAY = ["script takes, then is wide", "script pins all"]
 
 
 @pytest.fixture
@@ -37,10 +43,25 @@ def node(make_cluster):
     return cluster
 
 
-def test_requests_and_background_jobs_stay_within_the_memory(node):
+@pytest.fixture
+def make_target(tmp_path):
+    made = []
+
+    def make(shards=1, nodes=1, patch=AS_IF_CAPPED):
+        settings = SHORT_SEGMENTS | resources.SETTINGS
+        made.append(ShardedCluster(tmp_path, nodes, ports=free_ports, proxy=shards > 1, **settings))
+        return Target(made[-1], shards, patch)
+
+    yield make
+    for cluster in made:
+        for shard in cluster.shards:
+            kill_cluster(shard)
+
+
+def test_requests_and_background_jobs_stay_within_the_memory(make_target):
     requests = "schema, script appends, sort, wide read, index, logged search, drop jobs, history"
     resources.run(
-        node,
+        make_target(),
         [
             "pipeline reads",
             "wide script",
@@ -53,38 +74,62 @@ def test_requests_and_background_jobs_stay_within_the_memory(node):
     )
 
 
-def test_writes_that_keep_or_expand_cold_values_stay_within_the_memory(node):
+def test_writes_that_keep_or_expand_cold_values_stay_within_the_memory(make_target):
     resources.run(
-        node, ["transaction takes", "pipeline takes", "small elements", "script copies", "renames into an index"]
+        make_target(),
+        [
+            "script copies a hot value",
+            "transaction takes",
+            "pipeline takes",
+            "small elements",
+            "script copies",
+            "renames into an index",
+        ],
     )
+
+
+@pytest.mark.parametrize("topology", [resources.TOPOLOGIES[0], *map(in_soak, resources.TOPOLOGIES[1:])], ids=str)
+def test_a_request_that_is_refused_midway_changes_nothing(make_target, topology):
+    resources.run(target := make_target(*topology), REFUSED_MIDWAY)
+    assert target.refusals >= len(REFUSED_MIDWAY)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("topology", resources.TOPOLOGIES, ids=str)
+def test_the_oracles_detect_a_missing_rollback(make_target, topology):
+    target = make_target(*topology, AS_IF_CAPPED + Patch.of(memory_bugs.commit_refused_requests))
+    with pytest.raises(CheckError, match="has changed the data"):
+        resources.run(target, REFUSED_MIDWAY)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", resources.REQUESTS)
-def test_each_request_stays_within_the_memory(node, name):
-    resources.run(node, [name])
+def test_each_request_stays_within_the_memory(make_target, name):
+    resources.run(make_target(), [name])
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("bug", BUGS)
-def test_the_oracles_detect_an_injected_bug(node, bug):
-    node.patches[0] += Patch.of(bug)
+def test_the_oracles_detect_an_injected_bug(make_target, bug):
     with pytest.raises(CheckError, match="too much memory"):
-        resources.run(node, BUGS[bug])
+        resources.run(make_target(patch=AS_IF_CAPPED + Patch.of(bug)), BUGS[bug])
 
 
 @pytest.mark.soak
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a control group")
-@pytest.mark.parametrize("seed", range(1, 1 + scaled(4)))
-def test_random_combinations_under_a_memory_cap(node, monkeypatch, seed):
-    node.patches[0] = NEW_INTERPRETER  # the node is then a child of this process, and so inherits its group
-    with MemoryGroup("fuzz") as group:
-        group.limit(resources.RAM)
-        monkeypatch.setattr(node, "start", group.entered()(node.start))
-        try:
-            resources.run(node, resources.requests_of(seed))
-        finally:
-            node.close()
+@pytest.mark.parametrize("seed", range(1, 1 + scaled(6)))
+def test_random_combinations_under_a_memory_cap(make_target, monkeypatch, seed):
+    # Each node is then a child of this process, and so inherits its group.
+    target = make_target(*resources.topology_of(seed), NEW_INTERPRETER)
+    with ExitStack() as stack:
+        for number, shard in enumerate(target.cluster.shards):
+            groups = [stack.enter_context(MemoryGroup(f"fuzz-{number}-{node}")) for node in range(len(shard.members))]
+            for group in groups:
+                group.limit(resources.RAM)
+            starts = [group.entered()(shard.start) for group in groups]
+            monkeypatch.setattr(shard, "start", lambda node, starts=starts: starts[node](node))
+        stack.callback(target.cluster.close)
+        resources.run(target, resources.requests_of(seed))
 
 
 def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
