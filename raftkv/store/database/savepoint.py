@@ -133,6 +133,15 @@ class Savepoint:
             self._release()
             for function, *args in self.effects:
                 function(*args)
+        self._forget()
+
+    def _forget(self) -> None:
+        """Free the old values now. An error in a reply can keep the savepoint alive, through the frames of its cause."""
+        self.images.clear()
+        self.unsaved.clear()
+        if self.outer is None:
+            self.log.clear()
+            self.effects.clear()
 
     def _merge_into(self, outer: Savepoint) -> None:
         if self._has_flushed:
@@ -164,6 +173,7 @@ class Savepoint:
         for database, key in changed:
             database.reindex_key(key)
         keyspace.savepoint, keyspace.snapshot_version = self.outer, self._snapshot_version
+        self._forget()
 
     def _release(self) -> None:
         while self.held:

@@ -59,6 +59,7 @@ PROFILES = {
     "tiered, large": Profile(is_tiered=True, is_large=True, is_observed=True, has_search=True),
     "branch": Profile(has_branch=True, database=BRANCH),
     "parent": Profile(has_branch=True, is_large=True),
+    "tiered parent": Profile(has_branch=True, is_tiered=True),
     "tiered branch": Profile(has_branch=True, database=BRANCH, is_tiered=True, is_observed=True),
 }
 _ATTEMPTS_MAX = 500

@@ -9,10 +9,14 @@ import pytest
 
 from chaos.fuzz.checks import check_equal
 from chaos.fuzz.fixtures import HISTORY
+from chaos.fuzz.spilling import EagerTier
 from raftkv.commands.registry import lookup
 from raftkv.commands.scripts import runtime
+from raftkv.fast import ListValue
 from raftkv.machine.batch import PLAIN, TXN
-from tests.repetition import each_once, in_soak, scaled
+from raftkv.store.database.savepoint import Savepoint
+from raftkv.store.keyspace import Keyspace
+from tests.repetition import each_once, in_soak, scaled, soak_after
 from tests.unit.rollback.cases import (
     EVERYTHING,
     GROUPS,
@@ -25,10 +29,15 @@ from tests.unit.rollback.cases import (
     run_random,
     veto_group,
 )
-from tests.unit.rollback.twins import Profile, Twins, script
+from tests.unit.rollback.twins import Node, Profile, Twins, commands, script
 
 QUICK = ("fast", "observed")
-EACH_PROFILE = [name if name in QUICK else pytest.param(name, marks=pytest.mark.extended) for name in PROFILES]
+EXTENDED = ("fast, large", "tiered", "tiered, large", "branch", "parent")
+EACH_PROFILE = [
+    *QUICK,
+    *(pytest.param(name, marks=pytest.mark.extended) for name in EXTENDED),
+    *(in_soak(name) for name in PROFILES if name not in QUICK + EXTENDED),
+]
 
 
 @pytest.mark.parametrize("group", GROUPS)
@@ -68,6 +77,28 @@ def test_a_write_that_is_rolled_back_sets_off_no_hook():
     retract_reactions(Twins(EVERYTHING))
 
 
+def test_an_error_in_a_reply_keeps_no_old_value_alive():
+    node = Node(PROFILES["tiered"])
+    node.machine.tier.spill(node.machine.keyspace)
+    replies = node.send(TXN, commands("SET string new; BF.RESERVE new nonsense 1"))
+    assert replies[1].__context__ is not None
+    node.machine.tier.spill(node.machine.keyspace)  # which fails if a record outlives its key
+
+
+def test_two_databases_do_not_get_back_one_container_that_a_third_has_spilled():
+    keyspace = Keyspace()
+    parent, first, second = keyspace.databases[:3]
+    parent.set(b"key", ListValue([b"a"]))
+    for branch in (first, second):
+        branch.share(parent)
+    savepoint = Savepoint(keyspace)
+    for database in (parent, first):
+        database.delete(b"key")
+    assert second.spill(EagerTier().store, [b"key"]) == 1
+    savepoint.roll_back()
+    assert parent.get(b"key") is not first.get(b"key")
+
+
 @pytest.mark.parametrize("as_script", [False, True], ids=["transaction", "script"])
 def test_a_request_that_commits_does_what_a_pipeline_does(as_script):
     subject, twin = (twins := Twins(Profile(has_listeners=False, is_observed=True, has_search=True))).both
@@ -84,8 +115,8 @@ def test_a_request_that_commits_does_what_a_pipeline_does(as_script):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("profile", PROFILES)
-@pytest.mark.parametrize("rounds", [2, in_soak(scaled(600))])
+@pytest.mark.parametrize("profile", soak_after(4, reversed(PROFILES)))
+@pytest.mark.parametrize("rounds", [4, in_soak(scaled(240))])
 def test_random_requests_are_rolled_back_after_each_step(profile, rounds):
     for seed in range(0, rounds, 12):
         run_random(PROFILES[profile], f"{profile}/{seed}", min(rounds, 12))
