@@ -1,4 +1,4 @@
-"""The undo log of a savepoint (:mod:`raftkv.store.savepoints`), to which values append the inverse of their changes."""
+"""The undo log of a savepoint (:mod:`raftkv.store.database.savepoint`), to which values append the inverse of their changes."""
 
 from __future__ import annotations
 

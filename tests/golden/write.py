@@ -671,7 +671,7 @@ def read_snapshot(path: Path) -> Any:
         "users": _users(machine.users.table),
         "memory": {name.decode(): value.decode() for name, value in machine.memory.settings.items()},
         "full": machine.memory.full,
-        "job_limits": msgspec.to_builtins(machine.memory.job_limits),
+        "job_limits": msgspec.to_builtins(machine.memory.job_limits and machine.memory.job_limits.fields),
         "written_databases": sorted(machine.keyspace.use.written),
         "claimed_databases": {node.decode(): numbers for node, numbers in machine.keyspace.use.claims.items()},
         "indexes": [b" ".join(argv).decode() for argv in index_commands(machine.keyspace[0])],

@@ -6,6 +6,9 @@ import logging
 import pytest
 from hypothesis import is_hypothesis_test, settings
 
+from raftkv.commands import atomicity
+from raftkv.rules import rules_of
+from raftkv.versions import V10
 from tests.forks import FORKS
 from tests.unit.examples import SOAKING, examples
 
@@ -43,3 +46,10 @@ def _logs_unconfigured():
     root = logging.getLogger("raftkv")
     root.handlers[:], root.propagate = [], True
     root.setLevel(logging.NOTSET)
+
+
+@pytest.fixture
+def without_rollback(monkeypatch):
+    """Open no savepoints, so that the writes of a stopped script show how far it has got."""
+    rules_of(V10)  # they must find the real function
+    monkeypatch.setattr(atomicity, "begin", lambda _ctx: None)

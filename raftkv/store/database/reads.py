@@ -63,6 +63,8 @@ class ReadableDatabase(UndoableTables):
 
     def unshared(self, key: bytes) -> Any:
         """Like :meth:`raw`, but return the object that :meth:`get` would give to a write command."""
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_key(savepoint, key)  # before a stub is replaced
         value = self.raw(key)
         return value if value is None or type(value) is bytes else self._editable(key, value)
 

@@ -91,7 +91,8 @@ def test_nothing_else_changes_what_the_shards_share():
     home, other = ShardMachine(0), ShardMachine(1)
     before = content(home)
     for shard in (home, other):
-        assert shard.run("SCRIPT LOAD return", "JSON.INDEX ADD people $.age", kind=TXN) == ["ERR", "ERR"]
+        assert shard.run("SCRIPT LOAD return", "JSON.INDEX ADD people $.age", kind=TXN) == "EXECABORT"
+        assert shard.run("SCRIPT LOAD return", "JSON.INDEX ADD people $.age") == ["ERR", "ERR"]
         assert shard.run("EVAL return(redis.call('JSON.INDEX','ADD','people','$.age')) 0") == ["ERR"]
     assert change(other, "SCRIPT", "FLUSH") == "ERR"
     assert other.apply(change_group(UserTable(), "test", {"ada": User()})) == 0

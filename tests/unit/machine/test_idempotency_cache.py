@@ -17,6 +17,7 @@ from raftkv.machine.idempotency import AGE_MS_MAX, OVERHEAD_BYTES, RECEIPTS, ide
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command
+from raftkv.versions import V10
 
 WINDOW_MS = 1000
 
@@ -28,9 +29,9 @@ def named(name, row="INCR n", *, user=b"ada", fingerprint=b"", room=3 * OVERHEAD
     )
 
 
-def apply(machine, group, at=0):
+def apply(machine, group, at=0, version=VERSION):
     """Apply a group and return the reply as a client decodes it, or the code of an error."""
-    (result,) = machine.apply(machine.index + 1, header(at, VERSION) + encode_group(group))
+    (result,) = machine.apply(machine.index + 1, header(at, version) + encode_group(group))
     return result.code if isinstance(result, CommandError) else ReplyParser().feed(encode(result, 2))[0]
 
 
@@ -84,11 +85,11 @@ def test_request_refused_by_an_alarm_may_be_retried():
     assert apply(machine, named(b"k"))[1:] == [0, [1]]
 
 
-def test_oversized_replies_still_leave_a_record(monkeypatch):
+def test_in_version_10_oversized_replies_still_leave_a_record(monkeypatch):
     monkeypatch.setattr(idempotency, "REPLY_BYTES_MAX", 3)
     machine = StateMachine()
     for repeated in (0, 1):
-        _, replayed, error = apply(machine, named(b"k", "APPEND k long;GET k"))
+        _, replayed, error = apply(machine, named(b"k", "APPEND k long;GET k"), version=V10)
         assert (replayed, error.code) == (repeated, "UNKNOWN")
 
 

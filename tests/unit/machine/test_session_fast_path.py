@@ -41,9 +41,9 @@ def test_an_eventual_database_overrides_every_entry_to_the_fast_path():
     [((b"SET", b"k"), (b"GETDEL", b"k")), ((b"RPUSH", b"k"), (b"LPOP", b"k"))],
     ids=["string", "list"],
 )
-def test_a_reply_above_the_limit_is_not_stored(write, read):
+def test_a_reply_above_the_limit_refuses_its_command(write, read):
     machine = StateMachine()
     value = bytes(machine_module.SESSION_REPLY_BYTES_MAX + 1)
     apply(machine, Group(PLAIN, 0, 1, encode_command([*write, value])))
-    assert in_session(machine, 0, *read)[:40] == b"-ERR the command was applied, but a sess"
-    assert machine.keyspace.databases[0].size == 0
+    assert in_session(machine, 0, *read).startswith(b"-ERR the reply would exceed")
+    assert machine.keyspace.databases[0].size == 1

@@ -313,7 +313,7 @@ def scripted(request, source, target):
 def test_a_script_stays_in_one_slot(scripted, keys, call):
     error = scripted.error(f""" EVAL "redis.call('INCR','c') redis.call('SET','{{c}}2',1) redis.call({call})" {keys}""")
     assert error.startswith("ERR Script attempted to access keys that do not hash to the same slot")
-    assert scripted.run("GET c", """EVAL "return redis.call('INCR','d')" 0""") == [b"2", 2]
+    assert scripted.run("GET c", """EVAL "return redis.call('INCR','d')" 0""") == [b"1", 2]
 
 
 @pytest.mark.parametrize("key", "ab")

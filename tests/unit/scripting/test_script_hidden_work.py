@@ -50,6 +50,7 @@ def test_work_within_an_instruction_is_charged(script: str) -> None:
 
 
 @pytest.mark.parametrize(("version", "rounds"), [(V4, b"973"), (V5, b"973"), (V6, b"1565")])
+@pytest.mark.usefixtures("without_rollback")
 def test_the_costs_of_a_cluster_version_never_change(version: int, rounds: bytes) -> None:
     script = """while true do
           local n = redis.call('INCR', 'n')
@@ -103,6 +104,7 @@ def test_an_edit_near_the_head_of_a_long_list_is_cheap() -> None:
     assert replica.eval(script + " return 1") == 1
 
 
+@pytest.mark.usefixtures("without_rollback")
 def test_charges_do_not_depend_on_earlier_scripts_or_on_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     script = """
         local function count(...) return select('#', ...) end

@@ -128,13 +128,14 @@ def used_replica() -> Replica:
         "setmetatable({}, {__index = function(t, k) while true do end end}).x = nil return setmetatable({}, {__index = function() while true do end end}).y",
     ],
 )
+@pytest.mark.usefixtures("without_rollback")
 def test_endless_script_is_stopped_at_the_same_step(monkeypatch: pytest.MonkeyPatch, script: str) -> None:
     monkeypatch.setattr(engine, "LIMITS", STEPS)
     fresh, used = Replica(LATEST), used_replica()
     replies = [replica.eval("redis.call('SET', 'before', 1) " + script) for replica in (fresh, used)]
     assert "stopped after 200000 steps" in message(replies[0]) == message(replies[1])
     assert fresh.run("MGET", "before", "n") == used.run("MGET", "before", "n")
-    assert fresh.run("GET", "before") == b"1"  # as in Redis, earlier writes are kept
+    assert fresh.run("GET", "before") == b"1"
 
 
 @pytest.mark.extended
@@ -154,6 +155,7 @@ def test_endless_script_is_stopped_at_the_same_step(monkeypatch: pytest.MonkeyPa
         "return #string.gsub(string.rep('x', 4000), 'x', function() return string.rep('y', 50000) end)",
     ],
 )
+@pytest.mark.usefixtures("without_rollback")
 def test_script_over_the_memory_limit_is_stopped_at_the_same_command(
     monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
@@ -389,6 +391,7 @@ def test_every_command_has_a_cost() -> None:
         "'JSON.GET', 'doc', '$..none'",
     ],
 )
+@pytest.mark.usefixtures("without_rollback")
 def test_command_cost_grows_with_the_data_it_scans(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=1_000_000))
     replica = Replica(LATEST)
@@ -538,7 +541,7 @@ def test_eval_scripts_are_evicted_when_the_cache_is_full() -> None:
 def test_full_disk_rejects_script_writes(replica: Replica) -> None:
     replica.machine.alarms.raise_("n1", "NOSPACE", "full", 0)
     replica.machine._alarms_changed()
-    assert replica.eval("return redis.pcall('SET', 'a', 1).err").startswith(b"NOSPACE")
+    assert str(replica.eval("return redis.pcall('SET', 'a', 1).err")).startswith("NOSPACE")
     assert replica.eval("return redis.call('DEL', 'a')") == 0
 
 

@@ -7,9 +7,11 @@ import pytest
 from chaos.fuzz.indexes import advance_builds, contents, restart_builds
 from chaos.tier import MemoryEngine
 from raftkv.commands.search import lookup
+from raftkv.errors import module_error
 from raftkv.history import state
 from raftkv.machine.components import control_group
 from raftkv.machine.memory import MEMORY, settings_group
+from raftkv.machine.transactions import DISCARDED
 from raftkv.store import index_builds
 from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.dump import dump
@@ -42,7 +44,9 @@ class Pair:
         return ours
 
     def run(self, *lines):
-        return self.apply(transaction(*lines))[-1]
+        """Return the last reply of a transaction, or the error that has discarded it."""
+        replies = self.apply(transaction(*lines))
+        return replies[-1] if type(replies) is list else module_error(replies.message.removeprefix(DISCARDED))
 
     def restart_follower(self):
         self.follower = Node(quick=False)
@@ -62,6 +66,9 @@ def test_a_logged_command_builds_an_index_only_as_far_as_it_fits(query):
     pair = Pair(maxmemory=LIMIT)
     pair.run(*HASHES)
     assert code(pair.run(CREATE, query)) == "OOM"
+    assert not all_indexes(pair.leader.machine.keyspace)
+    pair.run(CREATE)
+    assert code(pair.run(query)) == "OOM"
     pair.restart_follower()
     finish_builds(pair.follower.machine.keyspace[0])
     for _ in range(5):

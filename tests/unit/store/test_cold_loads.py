@@ -14,6 +14,7 @@ from raftkv.store.cold import ColdStore, is_cold
 from raftkv.store.database.loads import LOADS_PER_KEY_MAX
 from raftkv.store.index_builds import all_indexes
 from raftkv.store.jobs import JobLimits
+from raftkv.versions import V10
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node
 
@@ -227,7 +228,10 @@ def test_the_index_limit_applies_to_each_script_and_transaction_alone():
     node = limited(*HASHES, "FT.CREATE i PREFIX 1 new SCHEMA f TAG", held=20_000)
     script = "redis.call('DEL', 'job') return redis.call('COPY', KEYS[1], KEYS[2])"
     assert node.apply(*[["EVAL", script, 2, key, b"new" + key] for key in KEYS]) == [1] * len(KEYS)
-    replies = node.apply(*[["COPY", key, b"newer" + key] for key in KEYS], kind=TXN)
+    copies = [["COPY", key, b"newer" + key] for key in KEYS]
+    assert "more than 10000 bytes to indexes" in error_of(node.apply(*copies, kind=TXN))
+    assert node.read("KEYS newer*") == []
+    replies = node.apply(*copies, kind=TXN, version=V10)
     assert replies[0] == 1
     assert "more than 10000 bytes to indexes" in error_of(replies[-1])
     assert node.write("COPY k59 newest") == 1

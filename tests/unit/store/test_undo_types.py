@@ -95,6 +95,7 @@ def calls_of(group, rng):
 
 @pytest.mark.parametrize("seed", soak_after(3, range(scaled(40))))
 @pytest.mark.parametrize("group", EDITS)
+@pytest.mark.usefixtures("without_rollback")  # the test keeps the log itself
 def test_a_value_is_as_if_never_edited(group, seed, monkeypatch):
     """``twin`` runs the same commands, but rolls back by loading what was packed at the savepoint."""
     monkeypatch.setattr(samples, "CHUNK_SAMPLES", 4 if seed % 2 else samples.CHUNK_SAMPLES)
@@ -191,6 +192,7 @@ def memory_kept_by_edits(fill, edits):
 
 
 @pytest.mark.parametrize("group", LARGE)
+@pytest.mark.usefixtures("without_rollback")
 def test_a_small_edit_does_not_copy_a_large_value(group):
     fill, edits = LARGE[group]
     assert memory_kept_by_edits(fill(), edits) < 60_000

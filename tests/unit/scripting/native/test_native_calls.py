@@ -15,6 +15,7 @@ from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import ANY, NONE
 from raftkv.scripting import engine, native
+from raftkv.store.stream import BLOCK_ENTRIES
 from raftkv.versions import LATEST
 from tests.repetition import in_soak, scaled
 from tests.unit.scripting.native.pair import Pair, needs_extension
@@ -162,7 +163,7 @@ def test_nested_results(pair: Pair, item: str, count: int) -> None:
 def test_trimming_a_stream_costs_the_same_in_c(pair: Pair) -> None:
     for most in (1000, 150, 100):
         pair.eval("for i = 1, 400 do redis.call('XADD', 'x', 'MAXLEN', '~', ARGV[1], '*', 'n', i) end", most)
-    assert pair.fast.python_commands.count(b"XADD") < 10
+    assert pair.fast.python_commands.count(b"XADD") <= 3 * 400 // BLOCK_ENTRIES  # only Python saves a trimmed block
     pair.check_state()
 
 
@@ -182,6 +183,7 @@ def test_a_script_cannot_catch_an_exception_of_a_handler(pair: Pair) -> None:
 
 
 @needs_extension
+@pytest.mark.usefixtures("without_rollback")
 def test_an_endless_script_stops_after_the_same_command(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=5_000_000))
     script = """while true do
@@ -194,6 +196,7 @@ def test_an_endless_script_stops_after_the_same_command(monkeypatch: pytest.Monk
 
 
 @needs_extension
+@pytest.mark.usefixtures("without_rollback")
 def test_a_reply_of_many_short_items_does_not_move_the_point_where_a_script_stops(
     monkeypatch: pytest.MonkeyPatch, pair: Pair
 ) -> None:

@@ -197,6 +197,7 @@ def pair() -> Pair:
         "for i = 1, 50 do math.floor(tonumber('1.5')) end cjson.encode(1)",
     ],
 )
+@pytest.mark.usefixtures("without_rollback")
 def test_an_endless_script_stops_after_the_same_command(monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=1_500_000))
     pair = Pair()
