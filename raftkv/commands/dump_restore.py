@@ -89,6 +89,7 @@ def _read_payload(ctx: Context, payload: bytes) -> Any:
     return payloads.decode_payload(payload, newer=True, charge=charge)
 
 
+@versioned
 def _decode(ctx: Context, payload: bytes) -> Any:
     try:
         value = _read_payload(ctx, payload)
@@ -133,10 +134,6 @@ def restore(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("DUMP payload version or checksum are wrong")
     value = _decode(ctx, payload)
     value_type = value_type_of(value)
-    # Logs of older releases may restore a type in an entry below its ``restore_version``, if the keyspace may already
-    # hold that type (see raftkv.legacy.version3.json).
-    if ctx.version < value_type.restore_version and not ctx.keyspace.may_hold(value_type):
-        raise CommandError("Bad data format")
     if ctx.db.eventual and value_type.eventual_refusal is not None:
         raise value_type.eventual_error(ctx.db_index, restore=True)
     if at_ms and not absolute:

@@ -401,9 +401,9 @@ class Command:
         return self
 
     @versioned
-    def is_unknown_in(self, version: int) -> bool:
-        """Return whether a log entry of cluster version ``version`` treats the command as unknown."""
-        return self.version > version
+    def is_unknown_in(self, _version: int) -> bool:
+        """Return whether a log entry of a cluster version treats the command as unknown."""
+        return False
 
     def check_arity(self, argv: Sequence[bytes]) -> None:
         """Raise the Redis arity error if ``argv``, which includes the name, has the wrong length."""

@@ -27,8 +27,9 @@ def is_served(keyspace: Keyspace, slot: int) -> bool:
     return state == OWNED or (state != FOREIGN and keyspace.local)
 
 
-def data_command(argv: Argv, version: int = LATEST) -> Command | None:
-    """Return the data command that ``argv`` calls in cluster version ``version``, or None if it is malformed or calls
+@versioned
+def data_command(argv: Argv, _version: int = LATEST) -> Command | None:
+    """Return the data command that ``argv`` calls in a cluster version, or None if it is malformed or calls
     something else.
 
     Other commands are not registered during offline replay, so nothing replicated may depend on their declarations.
@@ -38,10 +39,6 @@ def data_command(argv: Argv, version: int = LATEST) -> Command | None:
         try:
             command = lookup(argv)
         except CommandError:
-            return None
-    if version < LATEST:
-        command = command.as_of(version)
-        if command.is_unknown_in(version) or 0 < command.arity != len(argv):
             return None
     return command if command.scope == "data" else None
 

@@ -45,7 +45,7 @@ def _parse_commands(ctx: Context, words: Argv, phase: Phase) -> tuple[str, ...]:
     names = set()
     for word in words[1:]:
         found = TABLE.get(word.upper())
-        is_known = found is not None and found.scope == "data" and found.version <= ctx.version
+        is_known = found is not None and found.scope == "data" and not found.is_unknown_in(ctx.version)
         if found is None or not is_known or not found.write or "logged" in found.flags:
             raise CommandError(f"ON takes the names of write commands, which '{printable_arg(word)}' is not")
         names.add(found.name)

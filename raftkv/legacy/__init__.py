@@ -2,7 +2,7 @@
 
 ``versionN`` holds the rules that were last in force in cluster version N. They apply to earlier versions too, unless
 those override them in turn. :mod:`raftkv.rules` imports this package when it first meets such a version.
-``server/versionN.py`` holds those of the server and of consensus.
+``server/versionN.py`` holds those of the server and of consensus, and ``too_new.py`` those of every earlier version.
 
 A script or a session can store a reply, an error text or the fact that it ran out of steps, so none of these may change.
 Do not improve this code.
@@ -49,8 +49,9 @@ def _override(rules: tuple[Rule, ...], old: F, *, takes_newer: bool) -> F:
 
 def load(version: int, *, in_server: bool) -> dict[Rule, Rule]:
     """Import the overrides of a cluster version, and return them on top of those of all later versions."""
-    rules = dict(rules_of(version + 1, in_server=in_server)) if version + 1 < LATEST else {}
-    name = f"{__name__}.server.version{version}" if in_server else f"{__name__}.version{version}"
+    rules = dict(rules_of(version + 1, in_server=in_server)) if version < LATEST else {}
+    part = f"version{version}" if version < LATEST else "too_new"  # the table that all others build on
+    name = f"{__name__}.server.{part}" if in_server else f"{__name__}.{part}"
     if find_spec(name) is not None:
         for module in iter_modules(getattr(import_module(name), "__path__", ()), f"{name}."):
             import_module(module.name)

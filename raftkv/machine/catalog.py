@@ -22,7 +22,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.access.scripts import RestrictedCaller, unwrap_script
 from raftkv.access.users import User
 from raftkv.commands.cluster_wide import cluster_wide_handler
-from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.commands.scripts.runtime import digest_of, get_runtime
 from raftkv.documents.paths import parse_path
 from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError
@@ -45,7 +45,7 @@ from raftkv.store.extensions import set_shared_definitions, shared_definitions
 from raftkv.store.index_builds import add_index, redefine_index
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.rdb.functions import load_functions
-from raftkv.versions import LATEST, V9
+from raftkv.versions import V9
 
 CATALOG: Final = b"catalog"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
@@ -67,11 +67,6 @@ class Run(Struct, frozen=True, tag=True, omit_defaults=True):
     argv: list[bytes]
     as_version_9: bool = False
     """Whether to run it as under cluster version 9, so that a shard of that version can copy the result."""
-
-    @property
-    def version_max(self) -> int:
-        """The highest cluster version under which the command may run."""
-        return V9 if self.as_version_9 else LATEST
 
 
 class AddScripts(Struct, frozen=True, tag=True):
@@ -166,6 +161,11 @@ class Content(NamedTuple):
             None if self.functions == base.functions else self.functions,
             None if self.indexes == base.indexes and len(self.indexes) <= DATABASES else self.indexes,
         )
+
+
+@versioned
+def _check_command(_command: Command, _entry_version: int, _version: int) -> None:
+    """Refuse a command that is newer than the version under which it would run. None is newer than the latest."""
 
 
 def _changes_verdicts(order: Order) -> bool:
@@ -281,15 +281,8 @@ class Catalog:
         handler = cluster_wide_handler(command)
         if handler is None:
             raise CommandError(f"{command.full_name} is not a cluster-wide command")
-        if context.version < command.version:
-            raise LimitError(
-                f"{command.full_name} needs cluster version {command.version}; upgrade the nodes of shard 0"
-            )
-        if command.version > order.version_max:
-            raise LimitError(
-                f"{command.full_name} needs cluster version {command.version} on every shard; upgrade or start the "
-                "nodes of the other shards"
-            )
+        version = min(context.version, V9) if order.as_version_9 else context.version
+        _check_command(command, context.version, version)
         context.keyspace[order.database]  # raises for an invalid number
         if (reply := self._reply_to_repetition(command.full_name, argv, library.functions)) is not None:
             return reply
@@ -301,12 +294,11 @@ class Catalog:
         context.db_index = order.database
         if argv is not order.argv:
             context.caller = RestrictedCaller.of(order.argv[1], order.argv[2])
-        version = context.version
-        context.version = min(version, order.version_max)
+        entry_version, context.version = context.version, version
         try:
             reply = handler(context, argv)
         finally:
-            context.caller, context.version = None, version
+            context.caller, context.version = None, entry_version
         state.changes += 1
         if command.full_name == "SCRIPT FLUSH":
             state.generation += 1

@@ -19,14 +19,14 @@ from raftkv.fast import ColdValue
 from raftkv.machine.expiry import OnExpired
 from raftkv.machine.idempotency import IdempotencyCache, belongs_to
 from raftkv.machine.modes import EventualPlaceholder
+from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.extensions import EXTENSION_TYPES, extensions_of
 from raftkv.store.index_builds import deferred_indexing
-from raftkv.store.keyspace import DATABASES, DATABASES_MAX, Database, Keyspace
+from raftkv.store.keyspace import DATABASES_MAX, Database, Keyspace
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.base import ContainerType
 from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
-from raftkv.versions import V10
 
 PART_BYTES: Final = 256 * 1024
 PART_KEYS: Final = 4096
@@ -174,14 +174,7 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
     except _UNREADABLE:
         raise CommandError("the staged keys cannot be read") from None
     others = [value for value in values if type(value) is not bytes]
-    needed = max((value_type_of(value).cluster_version_of(value) for value in others), default=version)
-    if extensions or any(table.database >= DATABASES for table in part.tables):
-        needed = max(needed, V10)
-    if needed > version:
-        raise CommandError(
-            f"the keys need cluster version {needed}, and the target is at version {version}. Upgrade all its members, "
-            "and raise their max_cluster_version if it is set"
-        )
+    _check_content(part, others, extensions, version)
     if any(isinstance(value_type_of(value), ContainerType) and not len(value) for value in others):
         raise CommandError("a staged key is an empty container")
     if not (
@@ -192,6 +185,11 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range, version: int) -> N
     eventual = {number for number, item in enumerate(keyspace.databases) if isinstance(item, EventualPlaceholder)}
     if any(table.database in eventual for table in part.tables):
         raise CommandError("the staged keys belong to an eventual database")
+
+
+@versioned
+def _check_content(_part: _Part, _values: list[Any], _extensions: list[Any], _version: int) -> None:
+    """Refuse a part that holds anything newer than the target's cluster version. Nothing is newer than the latest."""
 
 
 def extension_records(parts: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
