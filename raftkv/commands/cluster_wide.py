@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.errors import LimitError
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 
 Handler: TypeAlias = Callable[[Any, list[bytes]], Reply]
 _UNGUARDED: Final[dict[Handler, Handler]] = {}
@@ -27,19 +28,24 @@ class _Declared(Protocol):
     def function(self) -> Handler: ...
 
 
-def guarded_handler(command: _Declared, version: int) -> Handler:
-    """Return the handler of a command routed to the catalog, which a shard refuses from cluster version ``version``."""
+def guarded_handler(command: _Declared) -> Handler:
+    """Return the handler of a command routed to the catalog, which a shard refuses."""
     handler = command.function
 
     @wraps(handler)
     def guarded(ctx: Any, argv: list[bytes]) -> Reply:
-        if ctx.keyspace.slot_states is not None and ctx.version >= version:
-            raise not_alone_error(command)
+        if ctx.keyspace.slot_states is not None:
+            _refuse_on_shard(ctx, command)
         ctx.keyspace.save_catalog(ctx.db_index)
         return handler(ctx, argv)
 
     _UNGUARDED[guarded] = handler
     return guarded
+
+
+@versioned
+def _refuse_on_shard(_ctx: Any, command: _Declared) -> None:
+    raise not_alone_error(command)
 
 
 def cluster_wide_handler(command: _Declared) -> Handler | None:

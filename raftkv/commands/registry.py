@@ -533,7 +533,7 @@ def command(
             msg = f"command {name} has no keys, so it must declare its routing"
             raise ValueError(msg)
         if routing is not None and routing.route is Route.CATALOG:
-            declared = replace(declared, function=guarded_handler(declared, routing.version))
+            declared = replace(declared, function=guarded_handler(declared))
         table = container.subcommands if container else TABLE
         for spelling in (last.upper().encode(), last.lower().encode()):
             if spelling in table and table[spelling] is not declared:

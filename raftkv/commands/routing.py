@@ -88,8 +88,6 @@ class Routing(NamedTuple):
     """Whether a call asks about the receiving node alone."""
     remedy: str = ""
     """What to do instead of sending a refused command."""
-    version: int = 0
-    """The cluster version from which a command changes the catalog. Its handler refuses a shard's earlier entries."""
 
     @property
     def spans_shards(self) -> bool:

@@ -12,7 +12,7 @@ from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.routing import Route, Routing, all_shards
+from raftkv.commands.routing import CATALOG, all_shards
 from raftkv.commands.traits import KeyPrefix, always
 from raftkv.errors import OutOfMemoryError
 from raftkv.history.lookup import covering_rule, find_history, refuse_log_index
@@ -20,7 +20,7 @@ from raftkv.history.rule import DEFAULT_AGE_MS, DEFAULT_BYTES, Rule
 from raftkv.history.state import AGE_MS_MAX, BYTES_MAX, BYTES_MIN, History
 from raftkv.history.versions import Point, Version
 from raftkv.protocol.replies import OK, Reply
-from raftkv.versions import V9, V10
+from raftkv.versions import V9
 
 LIST_COUNT_DEFAULT: Final = 100
 LIST_COUNT_MAX: Final = 10_000
@@ -57,7 +57,7 @@ def _keep_access(argv: Argv) -> list[KeyPrefix]:
     acl_categories="admin",
     key_prefixes=_keep_access,
     events=no_events,
-    routing=Routing(Route.CATALOG, version=V10),
+    routing=CATALOG,
 )
 def keep(ctx: Context, argv: Argv) -> Reply:
     history, prefix = find_history(ctx), argv[1]
@@ -83,7 +83,7 @@ def keep(ctx: Context, argv: Argv) -> Reply:
     acl_categories="admin",
     key_prefixes=lambda argv: [KeyPrefix(argv[1], "access delete")],
     events=no_events,
-    routing=Routing(Route.CATALOG, version=V10),
+    routing=CATALOG,
 )
 def drop(ctx: Context, argv: Argv) -> Reply:
     history = find_history(ctx)

@@ -8,7 +8,8 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from raftkv.commands.registry import Argv, Context
+from raftkv.commands import cluster_wide
+from raftkv.commands.registry import Argv, Command, Context
 from raftkv.errors import CommandError
 from raftkv.history.lookup import find_history
 from raftkv.history.state import History
@@ -28,6 +29,13 @@ def _find_history(newer: Rule, ctx: Context) -> Any:
     if ctx.keyspace.slot_states is not None:
         raise CommandError("a sharded cluster keeps no history, because each shard has its own log")
     return newer(ctx)
+
+
+@amends(cluster_wide._refuse_on_shard)
+def _refuse_on_shard(newer: Rule, ctx: Context, command: Command) -> None:
+    """The rules of history were not in the catalog, so a shard gave the errors of their handlers."""
+    if command.name not in {"HISTORY.KEEP", "HISTORY.DROP"}:
+        newer(ctx, command)
 
 
 @amends(extensions._veto_of)
