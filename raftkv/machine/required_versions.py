@@ -110,10 +110,8 @@ def _control_requirement(order: Argv) -> VersionRequirement:
             return _POLICIES[policy]
     if order[0] not in V3_COMPONENTS:
         return VersionRequirement(V4, "this request")
-    needs = [VersionRequirement(V3, V3_COMPONENTS[order[0]])]
+    own, inner = VersionRequirement(V3, V3_COMPONENTS[order[0]]), NO_REQUIREMENT
     if order[0] == RECEIPTS:
         with suppress(ProtocolError):  # apply replies to malformed commands with an error
-            needs += [
-                need for need in map(command_requirement, parse_commands(order[-1])) if need.version > needs[0].version
-            ]
-    return max(needs)
+            inner = max(map(command_requirement, parse_commands(order[-1])), default=inner)
+    return max(own, inner, key=lambda need: need.version)  # a tie names the record, not its command
