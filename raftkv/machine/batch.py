@@ -135,6 +135,13 @@ def header(stamp_ms: int, version: int = 1) -> bytes:
     return _ENTRY.pack(0, version, stamp_ms)
 
 
+def tick_group() -> Group:
+    """Return the content of a log entry without commands. The entry's only effect is to advance the state machine's
+    time to the entry's timestamp.
+    """
+    return Group(TICK, 0, 0, b"")
+
+
 def plain(database: int, commands: int, chunks: Sequence[bytes]) -> list[bytes]:
     """Encode independent commands, given as RESP bytes in ``chunks``, for a log entry. Return buffers to be joined."""
     return [plain_head(database, commands, sum(map(len, chunks))), *chunks]

@@ -9,12 +9,12 @@ from typing import Any, Final, cast
 
 from chaos.sim.cluster.node import Done, Node
 from raftkv.errors import RaftKVError
-from raftkv.machine.batch import encode_group
+from raftkv.machine.batch import encode_group, tick_group
 from raftkv.replicator import Applied, Replicator
 from raftkv.server.client_state import Accounting, Consistency, atomic_read
 from raftkv.server.reads import Readers
 from raftkv.server.tier import Prefetcher
-from raftkv.server.writes import LeaderTime, tick_group
+from raftkv.server.writes import LeaderTime
 
 FORWARD_S: Final = 0.001
 """The delay for forwarding a request to the leader, and between retries."""

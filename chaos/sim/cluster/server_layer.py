@@ -11,7 +11,7 @@ from chaos.sim.cluster.network import Network
 from chaos.sim.cluster.node import Node
 from raftkv.consensus.transport.messages import Application, Message
 from raftkv.fast.plain import ClientSocket, CommandBatch, CommandTable, join_batch
-from raftkv.machine.batch import Group, commands_in, encode_group, header
+from raftkv.machine.batch import Group, commands_in, encode_group, header, tick_group
 from raftkv.machine.blocked_clients import OVER
 from raftkv.replicator import Applied
 from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, OriginState, ReplyDispatcher
@@ -19,7 +19,6 @@ from raftkv.server.client_state import PendingGroup, SharedBatch
 from raftkv.server.pubsub import PeerSubscriptions, PubSub
 from raftkv.server.runtime import GroupEvents
 from raftkv.server.telemetry import Metrics
-from raftkv.server.writes import tick_group
 from raftkv.util.callbacks import ignore
 from raftkv.versions import LATEST
 

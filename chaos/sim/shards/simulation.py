@@ -36,11 +36,11 @@ from chaos.sim.shards.tunnels import Tunnels
 from chaos.sim.shards.workloads import HOT_SLOTS, Workloads
 from chaos.sim.simulation import Result, limits_of, run_checked
 from raftkv.errors import RaftKVError
-from raftkv.machine.batch import encode_group
+from raftkv.machine.batch import encode_group, tick_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import transfer
 from raftkv.server.shards import mover
-from raftkv.server.writes import JUMP_MS, tick_group
+from raftkv.server.writes import JUMP_MS
 from raftkv.store.slots import key_slot
 
 POLL_S: Final = 0.1

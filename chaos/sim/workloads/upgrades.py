@@ -24,11 +24,11 @@ from chaos.sim.cluster.sim_cluster import SimCluster
 from chaos.sim.workloads.sequential import SequentialClient
 from raftkv.consensus.transport.links import PeerInfo
 from raftkv.errors import CommandError, NoLeaderError, RaftKVError
-from raftkv.machine.batch import PLAIN, Group, commands_in, encode_group, groups, header
+from raftkv.machine.batch import PLAIN, Group, commands_in, encode_group, groups, header, tick_group
 from raftkv.protocol.encoder import encode_command
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, PendingRequest
-from raftkv.server.writes import ClusterVersion, Proposer, tick_group
+from raftkv.server.writes import ClusterVersion, Proposer
 from raftkv.versions import LATEST, V1, V2, V3
 
 COMMANDS: Final = {V2: (b"SETBIT", b"bits", b"7", b"1"), V3: (b"JSON.SET", b"document", b"$", b"1")}

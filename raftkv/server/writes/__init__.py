@@ -1,16 +1,15 @@
 """The write path: turns client writes into log entries, on the leader or by forwarding to it."""
 
 from raftkv.server.writes.calls import CALL_MARK, EVENTUAL_MARK, PeerCalls
-from raftkv.server.writes.cluster_version import ClusterVersion
+from raftkv.server.writes.cluster_version import ClusterVersion, version_barrier
 from raftkv.server.writes.digests import DigestProposer
 from raftkv.server.writes.forwarding import Forwarder
 from raftkv.server.writes.leader_time import JUMP_MS, SLEW, LeaderTime
 from raftkv.server.writes.lineage import Lineage
 from raftkv.server.writes.member_drain import DRAIN_HOLD_S, MemberDrain
-from raftkv.server.writes.proposer import Governor, Preface, Proposer, tick_group
+from raftkv.server.writes.proposer import Governor, Preface, Proposer
 from raftkv.server.writes.screening import RETURNING_WRITES
 from raftkv.server.writes.ticking import Ticker
-from raftkv.server.writes.version_barrier import version_barrier
 
 __all__ = [
     "CALL_MARK",
@@ -30,6 +29,5 @@ __all__ = [
     "Preface",
     "Proposer",
     "Ticker",
-    "tick_group",
     "version_barrier",
 ]

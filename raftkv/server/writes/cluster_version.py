@@ -1,4 +1,4 @@
-"""Decides which cluster version new log entries carry, and raises that version when all members allow it.
+"""Decides which cluster version new log entries carry, raises it when all members allow, and refuses newer requests.
 
 The *cluster version* determines which commands exist and how they behave (:mod:`raftkv.versions`). It is the highest
 version of any applied entry. It is thus replicated with the log, and stays in effect even if members go down. In the
@@ -16,14 +16,19 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
 
+from raftkv.access.scripts import AS
+from raftkv.commands.registry import TABLE, Command
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import CommandError, RaftKVError
+from raftkv.errors import BusyError, CommandError, RaftKVError
+from raftkv.fast import scan
+from raftkv.machine.batch import MODES, WAITING, Group, commands_in, tick_group
+from raftkv.machine.blocked_clients import ASK
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.required_versions import VersionRequirement
-from raftkv.replicator import Applied
+from raftkv.machine.required_versions import VersionRequirement, command_requirement, group_requirement
+from raftkv.replicator import Applied, ReadReady
 from raftkv.server.client_state import PendingRequest
 from raftkv.server.telemetry import Logger
-from raftkv.server.writes.screening import screen
+from raftkv.server.writes.screening import without_refused
 from raftkv.versions import FORWARDING_SESSIONS, LATEST, V1, V3, since
 
 UNKNOWN: Final = 0
@@ -170,6 +175,12 @@ class ClusterVersion:
     def _ticked(self, _result: object, _error: RaftKVError | None) -> None:
         self._raising = False
 
+    def allowed(self, requests: list[PendingRequest]) -> list[PendingRequest]:
+        """Reject the commands that need a version above :attr:`current`, and return the requests that remain."""
+        if (version := self.current) == LATEST:
+            return requests
+        return [kept for request in requests for kept in screen(request, version, self.refusal)]
+
     def refusal(self, need: VersionRequirement) -> CommandError:
         """Return the error for a request that needs a version above :attr:`current`."""
         return _refusal(need, [version for version in self._members() if version.accepted < need.version])
@@ -198,6 +209,97 @@ class ClusterVersion:
             return _refusal(need, [version for version in known if version.limit < need.version])
 
         return _screened(held, version, refusal)
+
+
+def version_barrier(
+    machine: StateMachine,
+    wanted: int,
+    read_barrier: Callable[[ReadReady], None],
+    submit: Callable[[Group, Applied], None],
+    done: ReadReady,
+) -> None:
+    """Run a read barrier. If the version is then below ``wanted``, commit a tick, which the leader stamps with the
+    highest version that the members allow, and wait until it is applied here. The version may still be lower.
+
+    The leader raises the version in a periodic step. A new cluster therefore serves for a moment at version 1, and a
+    plain read barrier cannot tell that from a cluster that an old member holds back.
+    """
+
+    def caught_up(now_ms: int, error: RaftKVError | None) -> None:
+        if error is None and machine.cluster_version < wanted:
+            submit(tick_group(), ticked)
+        else:
+            done(now_ms, error)
+
+    def ticked(_index: object, error: RaftKVError | None) -> None:
+        if error is None:
+            read_barrier(done)
+        else:
+            done(0, error)
+
+    read_barrier(caught_up)
+
+
+def screen(
+    request: PendingRequest, version: int, refusal: Callable[[VersionRequirement], RaftKVError]
+) -> list[PendingRequest]:
+    """Return what may enter the log of ``request`` at cluster version ``version``, and refuse the rest. A shared batch
+    is split if any of its commands may be too new.
+    """
+    if version == LATEST or (request.group is None and _names_suffice(request, version)):
+        return [request]
+    return [kept for part in request.split() if (kept := _screen_one(part, version, refusal)) is not None]
+
+
+def _screen_one(
+    request: PendingRequest, version: int, refusal: Callable[[VersionRequirement], RaftKVError]
+) -> PendingRequest | None:
+    """Return ``request`` without the commands that are too new for cluster version ``version``. The client gets an
+    error reply for each removed command.
+
+    A transaction is allowed or refused as a whole. If no command is allowed, complete the request with errors and
+    return None.
+    """
+    if request.group is not None:
+        need = group_requirement(request.group, request.parsed or ())
+        if need.version <= version:
+            return request
+        _refuse_group(request, request.group, refusal(need))
+        return None
+    needs = map(command_requirement, request.commands)
+    refused = {index: refusal(need) for index, need in enumerate(needs) if need.version > version}
+    return without_refused(request, refused)
+
+
+def _names_suffice(request: PendingRequest, version: int) -> bool:
+    """Return whether the command names and a search for new options show that cluster version ``version`` allows every
+    command of the request. If so, the request need not be parsed.
+    """
+    if request.parsed is not None or request.raw is None:
+        return False
+    if version < TABLE[AS].version and AS in bytes(request.raw):  # the counts do not show this wrapper
+        return False
+    names = request.counts
+    if names is None and (found := scan(request.raw, len(request.raw))) is not None:
+        names = found[2]
+    return names is not None and all(_allows(version, TABLE[name.upper()], request.raw) for name in names)
+
+
+def _allows(version: int, command: Command, raw: bytes) -> bool:
+    """Return whether cluster version ``version`` certainly allows every call of ``command`` in ``raw``."""
+    new = command.new_options
+    return command.version <= version and (new is None or new.version <= version or not new.may_be_in(bytes(raw)))
+
+
+def _refuse_group(request: PendingRequest, group: Group, error: RaftKVError) -> None:
+    if group.kind == WAITING and commands_in(group)[0][0] != ASK:
+        # Report that no clients were affected. None can be blocked at this cluster version, and a failed cleanup of
+        # blocked clients would be retried until it succeeds.
+        request.complete([0])
+    elif group.kind == MODES:
+        request.fail(BusyError(error.message))  # the node retries, and succeeds after the upgrade
+    else:
+        request.fail(error)
 
 
 def _screened(held: Held, version: int, refusal: Callable[[VersionRequirement], CommandError]) -> Held:

@@ -17,14 +17,14 @@ from raftkv.consensus.pacing import pause_s
 from raftkv.consensus.replication import TIMER_SLACK_S
 from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
-from raftkv.machine.batch import ALARM, DIGEST, TICK, Group, header
+from raftkv.machine.batch import ALARM, DIGEST, Group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
 from raftkv.server.client_state import Accounting, PendingGroup, PendingRequest, by_group, complete_entry, encode_groups
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes.cluster_version import ClusterVersion
-from raftkv.server.writes.screening import screen, unscreened
+from raftkv.server.writes.screening import unscreened
 from raftkv.util.clock import Clock
 from raftkv.versions import LATEST, V1
 
@@ -105,7 +105,7 @@ class Proposer:
         self.governor: Governor | None = None
         self.versions = versions
         """Decides the cluster version of new entries. If None, entries carry the latest version and no request is
-        refused as too new. It becomes None once the cluster has reached that version, which it never leaves.
+        refused as too new.
         """
 
     def add(self, request: PendingRequest) -> None:
@@ -154,18 +154,14 @@ class Proposer:
     def _flush(self) -> None:
         if self._gathering and (not self._in_flight or self._may_overlap()):
             self._end_gathering()
-        if self.versions is not None:
-            if self._machine.cluster_version == LATEST:
-                self.versions = None
-            elif self._waiting and not self.versions.is_settled:
-                self.versions.settle(self._settled)
-                return
+        if self.versions is not None and self._waiting and not self.versions.is_settled:
+            self.versions.settle(self._settled)
+            return
         self._scheduled = False
         while self._waiting and (not self._in_flight or self._may_overlap()):
             requests, commands, size = self._take()
-            if self.versions is not None:
-                requests = self._allowed(requests, self.versions)
-                commands = sum([request.count for request in requests])
+            if self.versions is not None and (allowed := self.versions.allowed(requests)) is not requests:
+                requests, commands = allowed, sum([request.count for request in allowed])
             if requests:
                 self._propose(requests, commands, None if self.governor is None else self.governor.preface(size))
 
@@ -203,14 +199,6 @@ class Proposer:
             for request in self.take_back():
                 request.fail(error)
         self._call_soon(self._flush)
-
-    @staticmethod
-    def _allowed(requests: list[PendingRequest], versions: ClusterVersion) -> list[PendingRequest]:
-        """Reject the commands that need a higher cluster version than the current one, and return the requests that
-        remain.
-        """
-        version = versions.current
-        return [kept for request in requests for kept in screen(request, version, versions.refusal)]
 
     def _take(self) -> tuple[list[PendingRequest], int, int]:
         """Take as many requests as fit into one entry, and at least one. Return them with their commands and bytes."""
@@ -313,13 +301,6 @@ def joins_previous(request: PendingRequest, size: int, machine: StateMachine) ->
 def too_large(size: int) -> RaftKVError:
     """Return the error for commands too large to replicate in one entry."""
     return RaftKVError(f"commands of {size} bytes exceed the log entry limit of {ENTRY_BYTES_MAX}; send less at once")
-
-
-def tick_group() -> Group:
-    """Return the content of a log entry without commands. The entry's only effect is to advance the state machine's
-    time to the entry's timestamp.
-    """
-    return Group(TICK, 0, 0, b"")
 
 
 def digest_group(index: int, digest: int) -> Group:

@@ -1,4 +1,4 @@
-"""Refuses commands that are too new for the cluster version, or need too many cold values, before they reach the log.
+"""Refuses commands that need too many cold values before they reach the log, and removes refused ones from pipelines.
 
 A transaction with such a command is refused as a whole. In a pipeline only those commands get the error;
 the others run. Other requests are not affected.
@@ -6,26 +6,23 @@ the others run. Other requests are not affected.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
-from raftkv.access.scripts import AS, unwrap_script
-from raftkv.commands.registry import TABLE, Argv, Command
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import TABLE, Argv
 from raftkv.errors import BusyError, RaftKVError
-from raftkv.fast import scan, split_replies
-from raftkv.machine.batch import MODES, ORDER, PLAIN, RUN, TXN, WAITING, Group, commands_in, groups
-from raftkv.machine.blocked_clients import ASK
+from raftkv.fast import split_replies
+from raftkv.machine.batch import ORDER, PLAIN, RUN, TXN, Group, commands_in, groups
 from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.required_versions import VersionRequirement, command_requirement, group_requirement
 from raftkv.machine.results import EncodedReplies, RowResults
 from raftkv.machine.shards.transaction_orders import TRANSACTIONS, Decide, Prepare, decode_order
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.parser import parse_commands
 from raftkv.server.client_state import PendingRequest, unreadable_response
 from raftkv.store.database.loads import too_much_cold_data
-from raftkv.versions import LATEST
 
 _RETURNING_NAMES: Final = """
     GETDEL GETEX GETSET SET HGETDEL HGETEX SPOP JSON.ARRPOP SORT GEORADIUS GEORADIUSBYMEMBER PFDEBUG
@@ -34,37 +31,6 @@ _RETURNING_NAMES: Final = """
 """
 RETURNING_WRITES: Final = frozenset(_RETURNING_NAMES.split())
 """The writes that can reply with stored data, except scripts. A test calls every write to check this."""
-
-
-def screen(
-    request: PendingRequest, version: int, refusal: Callable[[VersionRequirement], RaftKVError]
-) -> list[PendingRequest]:
-    """Return what may enter the log of ``request`` at cluster version ``version``, and refuse the rest. A shared batch
-    is split if any of its commands may be too new.
-    """
-    if version == LATEST or (request.group is None and _names_suffice(request, version)):
-        return [request]
-    return [kept for part in request.split() if (kept := _screen_one(part, version, refusal)) is not None]
-
-
-def _screen_one(
-    request: PendingRequest, version: int, refusal: Callable[[VersionRequirement], RaftKVError]
-) -> PendingRequest | None:
-    """Return ``request`` without the commands that are too new for cluster version ``version``. The client gets an
-    error reply for each removed command.
-
-    A transaction is allowed or refused as a whole. If no command is allowed, complete the request with errors and
-    return None.
-    """
-    if request.group is not None:
-        need = group_requirement(request.group, request.parsed or ())
-        if need.version <= version:
-            return request
-        _refuse_group(request, request.group, refusal(need))
-        return None
-    needs = map(command_requirement, request.commands)
-    refused = {index: refusal(need) for index, need in enumerate(needs) if need.version > version}
-    return _without(request, refused)
 
 
 def screen_cold_values(request: PendingRequest, machine: StateMachine) -> list[PendingRequest]:
@@ -106,7 +72,7 @@ def _screen_cold_one(request: PendingRequest, machine: StateMachine) -> PendingR
     if group is not None and not refused and (limit := _exceeded_limit(machine, database, encode_commands(reads))):
         refused[0] = too_much_cold_data(limit)
     if group is None or not refused:
-        return _without(request, refused)
+        return without_refused(request, refused)
     error = refused[min(refused)]
     # An earlier attempt of a session's request or of RAFT.ONCE may have been applied. Only TRYAGAIN leaves that open.
     request.fail(error if group.run is None and group.kind != ORDER else BusyError(error.message))
@@ -144,7 +110,7 @@ def _exceeded_limit(machine: StateMachine, database: int, commands: bytes) -> in
     return keys.exceeded_limit()
 
 
-def _without(request: PendingRequest, refused: dict[int, RaftKVError]) -> PendingRequest | None:
+def without_refused(request: PendingRequest, refused: dict[int, RaftKVError]) -> PendingRequest | None:
     """Return the rest of a pipeline whose commands at the given positions get errors, or None if nothing is left."""
     if not refused:
         return request
@@ -155,41 +121,10 @@ def _without(request: PendingRequest, refused: dict[int, RaftKVError]) -> Pendin
 
 
 def unscreened(request: PendingRequest) -> PendingRequest:
-    """Return the original request, including any commands that :func:`screen` removed as too new for the cluster
+    """Return the original request, including any commands that were removed as too new for the cluster
     version. Used to retry the request with another leader.
     """
     return request.whole if isinstance(request, _Remainder) else request
-
-
-def _names_suffice(request: PendingRequest, version: int) -> bool:
-    """Return whether the command names and a search for new options show that cluster version ``version`` allows every
-    command of the request. If so, the request need not be parsed.
-    """
-    if request.parsed is not None or request.raw is None:
-        return False
-    if version < TABLE[AS].version and AS in bytes(request.raw):  # the counts do not show this wrapper
-        return False
-    names = request.counts
-    if names is None and (found := scan(request.raw, len(request.raw))) is not None:
-        names = found[2]
-    return names is not None and all(_allows(version, TABLE[name.upper()], request.raw) for name in names)
-
-
-def _allows(version: int, command: Command, raw: bytes) -> bool:
-    """Return whether cluster version ``version`` certainly allows every call of ``command`` in ``raw``."""
-    new = command.new_options
-    return command.version <= version and (new is None or new.version <= version or not new.may_be_in(bytes(raw)))
-
-
-def _refuse_group(request: PendingRequest, group: Group, error: RaftKVError) -> None:
-    if group.kind == WAITING and commands_in(group)[0][0] != ASK:
-        # Report that no clients were affected. None can be blocked at this cluster version, and a failed cleanup of
-        # blocked clients would be retried until it succeeds.
-        request.complete([0])
-    elif group.kind == MODES:
-        request.fail(BusyError(error.message))  # the node retries, and succeeds after the upgrade
-    else:
-        request.fail(error)
 
 
 class _Remainder(PendingRequest):

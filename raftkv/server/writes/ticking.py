@@ -6,12 +6,12 @@ from collections.abc import Callable
 
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
+from raftkv.machine.batch import tick_group
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.runtime import Component
 from raftkv.server.writes.leader_time import LeaderTime
-from raftkv.server.writes.proposer import tick_group
 
 
 class Ticker(Component):

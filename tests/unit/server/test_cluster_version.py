@@ -21,7 +21,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.client_state import PendingGroup
 from raftkv.server.disk.logged_version import version_at
 from raftkv.server.writes import ClusterVersion, Lineage
-from raftkv.server.writes.screening import screen
+from raftkv.server.writes.cluster_version import screen
 from raftkv.versions import LATEST, V7
 from tests.unit.commands.json_nodes import Node, to_argv
 from tests.unit.consensus.linked import Dialler, acceptor, members, on_loop, pair

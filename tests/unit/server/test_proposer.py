@@ -12,7 +12,19 @@ from hypothesis import strategies as st
 
 from raftkv.consensus.pacing import DEPTH_MAX
 from raftkv.errors import BusyError, NoLeaderError, UnknownOutcomeError
-from raftkv.machine.batch import ALARM, DIGEST, OPEN, PLAIN, TICK, TXN, Group, commands_in, groups, timestamp_of
+from raftkv.machine.batch import (
+    ALARM,
+    DIGEST,
+    OPEN,
+    PLAIN,
+    TICK,
+    TXN,
+    Group,
+    commands_in,
+    groups,
+    tick_group,
+    timestamp_of,
+)
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import full_group
@@ -26,7 +38,6 @@ from raftkv.server.writes.proposer import (
     FULL_ENTRIES_IN_FLIGHT,
     Proposer,
     digest_group,
-    tick_group,
 )
 from raftkv.versions import LATEST
 from tests.unit.fake_requests import values_of

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import raftkv.server.commands  # noqa: F401 -- adds the server commands to the table
 from raftkv.errors import NoLeaderError, WrongTypeError
 from raftkv.fast import ClientSocket
-from raftkv.machine.batch import encode_group, header, plain
+from raftkv.machine.batch import encode_group, header, plain, tick_group
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL
@@ -18,7 +18,6 @@ from raftkv.server.client_state.shared_batch import SharedBatch
 from raftkv.server.reads.gates import Gates
 from raftkv.server.reads.reader import Reader
 from raftkv.server.telemetry import Metrics
-from raftkv.server.writes.proposer import tick_group
 from tests.unit.fake_requests import values_of
 
 START_MS = 1_700_000_000_000

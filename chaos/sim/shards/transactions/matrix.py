@@ -36,13 +36,12 @@ from chaos.sim.shards.transactions.workloads import (
 from chaos.sim.simulation import Result, run_checked
 from raftkv.commands.registry import Argv
 from raftkv.machine.alarms import NOSPACE, clear_command, raise_command
-from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.machine.batch import PLAIN, Group, encode_group, tick_group
 from raftkv.machine.memory import evict_group
 from raftkv.machine.shards.transaction_orders import Confirm, TransactionId, TransactionOrder, transaction_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.disk import alarm_group
 from raftkv.server.shards import Change, MoveSlots, Transaction
-from raftkv.server.writes import tick_group
 from raftkv.store.slots import key_slot
 
 SHARDS: Final = 3

@@ -11,7 +11,7 @@ from raftkv.machine.batch import groups
 from raftkv.server.client_state import SharedBatch
 from raftkv.server.connections.state import BATCHED, CLOSED, FAST
 from raftkv.server.writes import forward_receiver
-from raftkv.server.writes.screening import screen
+from raftkv.server.writes.cluster_version import screen
 from raftkv.versions import V1, V3
 from tests.unit.server.connections.harness import Host, resp
 from tests.unit.server.test_forward_session import Cluster
