@@ -190,23 +190,6 @@ _COMPARES: Final = r" (?:[<>]=?|[=!]=) "
 VERSION_COMPARISON: Final = re.compile(
     rf"{_COMPARES}V\d+\b|\bV\d+{_COMPARES}|\bsince\(V?\d|(?:cluster_|ctx\.|context\.)version{_COMPARES}\d"
 )
-VERSION_GATES: Final = frozenset(
-    {
-        "raftkv.commands.cluster_wide",
-        "raftkv.commands.dump_restore",
-        "raftkv.commands.slots",
-        "raftkv.hooks.commands",
-        "raftkv.machine.catalog",
-        "raftkv.machine.required_versions",
-        "raftkv.machine.shards.transfer",
-        "raftkv.server.writes.proposer",
-        "raftkv.server.writes.screening",
-        "raftkv.server.writes.version_barrier",
-    }
-)
-"""What compares the cluster version with the one that a command, a value or an entry needs, whatever the feature. These
-may not name a capability. Only ever shorten the list.
-"""
 FILES_THAT_BRANCH_MAX: Final = 30
 """How many other files may branch on the cluster version (:func:`branching`). Only ever lower it."""
 CAPABILITIES: Final = frozenset(name for name, value in vars(versions).items() if isinstance(value, range))
@@ -448,11 +431,8 @@ def test_each_capability_is_used():
 
 def test_few_files_branch_on_the_cluster_version():
     found = branching(python_files())
-    counted = sorted(found - VERSION_GATES)
-    print(*counted, sep="\n")  # pytest -rP shows them
-    assert found >= VERSION_GATES
-    assert not any(capabilities_in(source) for source in python_files() if source.module in VERSION_GATES)
-    assert len(counted) <= FILES_THAT_BRANCH_MAX
+    print(*sorted(found), sep="\n")  # pytest -rP shows them
+    assert len(found) <= FILES_THAT_BRANCH_MAX
 
 
 @pytest.mark.parametrize(

@@ -56,6 +56,11 @@ def test_a_hook_that_is_sent_before_the_first_upgrade_needs_no_old_rule(monkeypa
     assert scripts.as_unrestricted(argv, version) == scripts.as_unrestricted(argv)
 
 
+@pytest.mark.parametrize("version", range(V7, LATEST + 1))
+def test_a_command_is_unknown_in_every_version_before_its_own(version):
+    assert all(command.is_unknown_in(version) == (command.version > version) for command in all_commands())
+
+
 def test_every_versioned_function_has_an_override():
     assert rules_of(V1).keys() ^ rules_of(V1, in_server=True).keys() == CURRENT.keys()
 
