@@ -401,9 +401,9 @@ class Command:
         return self
 
     @versioned
-    def is_unknown_in(self, version: int) -> bool:
-        """Return whether a log entry of cluster version ``version`` treats the command as unknown."""
-        return self.version > version
+    def is_unknown_in(self, _version: int) -> bool:
+        """Return whether a log entry of a cluster version treats the command as unknown."""
+        return False
 
     def check_arity(self, argv: Sequence[bytes]) -> None:
         """Raise the Redis arity error if ``argv``, which includes the name, has the wrong length."""
@@ -533,7 +533,7 @@ def command(
             msg = f"command {name} has no keys, so it must declare its routing"
             raise ValueError(msg)
         if routing is not None and routing.route is Route.CATALOG:
-            declared = replace(declared, function=guarded_handler(declared, routing.version))
+            declared = replace(declared, function=guarded_handler(declared))
         table = container.subcommands if container else TABLE
         for spelling in (last.upper().encode(), last.lower().encode()):
             if spelling in table and table[spelling] is not declared:
