@@ -147,7 +147,19 @@ class ColdKeys:
         """Add the keys of a log entry, up to about ENTRY_BYTES_MAX, or fewer if their values might take more than
         ``memory_bytes`` once loaded. Raise InvariantError if the entry is damaged.
         """
-        self._add_groups(groups(memoryview(entry)), min(ENTRY_BYTES_MAX, memory_bytes // EXPANSION_MAX))
+        before, room = self.size, min(ENTRY_BYTES_MAX, memory_bytes // EXPANSION_MAX)
+        self._add_groups(groups(memoryview(entry)), room)
+        if self.size > max(before, room) and sum(map(loaded_bytes, self.stubs())) > memory_bytes:
+            self._keep_first(room)  # only a script may name that much in one command
+
+    def _keep_first(self, room: int) -> None:
+        """Drop the keys that follow the first ``room`` bytes."""
+        size = 0
+        for found in self._by_database.values():
+            for key, stub in [*found.items()]:
+                if size > room:
+                    del found[key]
+                size += stub.size
 
     def _add_groups(self, found: Iterable[Group], room: int) -> None:
         for group in found:

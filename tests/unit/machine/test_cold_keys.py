@@ -16,6 +16,7 @@ from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.cold import ColdStore
+from raftkv.store.cold_memory import loaded_bytes
 from raftkv.store.slots import SLOTS
 
 KEYS = [b"a", b"b", b"{tag}c"]
@@ -101,6 +102,12 @@ def test_every_kind_of_group_declares_its_keys(machine, monkeypatch, group):
     keys = ColdKeys(machine)
     keys.add_entry(header(1) + encode_group(group))
     assert names(machine, keys) == "1a"
+
+
+def test_a_script_that_declares_more_than_fits_into_memory_gets_only_its_first_keys(machine):
+    keys, size = ColdKeys(machine), loaded_bytes(machine.keyspace[0].stored(b"a"))
+    keys.add_entry(header(1) + encode_group(Group(PLAIN, 0, 1, resp("EVAL script 3 a b {tag}c"))), size)
+    assert names(machine, keys) == "0a"
 
 
 def test_both_implementations_agree_on_random_and_damaged_input(machine, monkeypatch):
