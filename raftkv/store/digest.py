@@ -28,7 +28,7 @@ from typing import Any, Final, TypeAlias
 from xxhash import xxh3_64_intdigest, xxh3_128_digest, xxh3_128_hexdigest
 
 from raftkv.errors import BAD_VALUES_MAX, BadValue, ColdReadError
-from raftkv.fast import ColdValue, KeyTable
+from raftkv.fast import KeyTable
 from raftkv.indexes.definitions import Definition, definitions_of
 from raftkv.store.cold import read_through, value_digest
 from raftkv.store.extensions import copied_databases, extensions_of
@@ -95,12 +95,11 @@ def _bucket_digest(bucket: dict[bytes, Any], deadlines: dict[bytes, int]) -> int
         return 0
     keys = sorted(bucket)
     values = [bucket[key] for key in keys]
-    if ColdValue in map(type, values):
-        values = [value for _, value in read_through(enumerate(values))]
     kinds = b""
     if set(map(type, values)) != {bytes} or max(map(len, values)) >= _LONG_BYTES:
-        tagged = [_kind_and_payload(value) for value in values]
-        kinds = bytes(kind for kind, _ in tagged)
+        # Cold values are hashed as they are read, because one slot may hold more than fits into memory.
+        tagged = [_kind_and_payload(value) for _, value in read_through(enumerate(values))]
+        kinds = bytes(kind for kind, _ in tagged) if any(kind for kind, _ in tagged) else b""
         values = [payload for _, payload in tagged]
     count = len(keys)
     head = struct.pack(f"<IB{2 * count}I", count, len(kinds) > 0, *map(len, keys), *map(len, values))
