@@ -160,10 +160,10 @@ def _cpu_s(pid: int) -> float:
 
 def _check_peaks(target: Target, name: str) -> None:
     """Mapped files do not count, because the kernel drops them before it kills a process."""
+    if any(len(shard.running) < len(shard.members) for shard in target.cluster.shards):
+        raise CheckError("a node has died", f"after {name!r}\n{target.logs()}")
     for pid in target.pids:
         status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-        if "VmHWM" not in status:
-            raise CheckError("a node has died", f"after {name!r}\n{target.logs()}")
         peak = 1024 * (int(status["VmHWM"].split()[0]) - int(status["RssFile"].split()[0]))
         if peak > RAM:
             raise CheckError("the node needs too much memory", f"{peak // MIB} of {RAM // MIB} MiB after {name!r}")

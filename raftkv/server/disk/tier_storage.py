@@ -15,7 +15,8 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.tier import FixedTier
 from raftkv.server.disk.failure import exit_at_once, exit_for_damaged_tier
 from raftkv.server.disk.tier_sharing import share_with_children
-from raftkv.server.memory import effective_settings, memory_available, tier_limit
+from raftkv.server.memory import HeapTrimmer, effective_settings, memory_available, tier_limit
+from raftkv.server.telemetry import read_process_usage
 from raftkv.store.cold import ColdStore, Placement
 from raftkv.store.database.loads import REQUEST_SHARE
 from raftkv.util.callbacks import ignore
@@ -47,6 +48,7 @@ class TierStorage:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.available = memory_available()
+        self._trimmer = HeapTrimmer(lambda: read_process_usage().rss_bytes)
         self.store: ColdStore | None = None
         self.engine: RocksEngine | None = None
         self.live_bytes: Callable[[], int] = int
@@ -138,6 +140,8 @@ class TierStorage:
         try:
             if tier is not None:
                 tier.after_entry(machine)
+                if machine.is_applying:  # as for the live state
+                    self._trimmer.check(tier.resident_bytes, tier.resident_bytes * REBUILD_SHARE)
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 exit_for_damaged_tier(error)

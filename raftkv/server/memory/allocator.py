@@ -47,9 +47,12 @@ class HeapTrimmer:
         """The lowest difference between resident and used memory since the last release."""
 
     def step(self, now_s: float, used: int, limit: int) -> None:
-        if now_s < self._due_s:
-            return
-        self._due_s = now_s + TRIM_INTERVAL_S
+        if now_s >= self._due_s:
+            self._due_s = now_s + TRIM_INTERVAL_S
+            self.check(used, limit)
+
+    def check(self, used: int, limit: int) -> None:
+        """Like :meth:`step`, but at once."""
         overhead = self._resident_bytes() - used
         if self._least_overhead is None or overhead < self._least_overhead:
             self._least_overhead = overhead

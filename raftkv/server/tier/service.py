@@ -126,6 +126,8 @@ class TierService:
                 time.sleep(STALL_RETRY_S)
                 self._is_stalled = False
                 self.make_room()
+            if machine.is_applying and self.enabled:  # one script can move many times the RAM through the heap
+                self._trimmer.check(self._budget.used, self._budget.tier_limit)
         else:
             self.storage.after_entry(machine)
 

@@ -78,7 +78,6 @@ def test_writes_that_keep_or_expand_cold_values_stay_within_the_memory(make_targ
     resources.run(
         make_target(),
         [
-            "script copies a hot value",
             "transaction takes",
             "pipeline takes",
             "small elements",
@@ -86,6 +85,10 @@ def test_writes_that_keep_or_expand_cold_values_stay_within_the_memory(make_targ
             "renames into an index",
         ],
     )
+
+
+def test_scripts_that_move_much_data_stay_within_the_memory(make_target):
+    resources.run(make_target(), ["script declares its keys", "script copies a hot value"])
 
 
 @pytest.mark.parametrize("topology", [resources.TOPOLOGIES[0], *map(in_soak, resources.TOPOLOGIES[1:])], ids=str)
