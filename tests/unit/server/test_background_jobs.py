@@ -84,7 +84,7 @@ def test_json_indexes_share_one_limit():
     pair = Pair(maxmemory=LIMIT)
     pair.run(*(f"JSON.SET d:{n} $ [{WORDS}]" for n in range(20)))
     lines = [line for n in range(8) for line in (f"JSON.INDEX ADD {n} $[*] PREFIX d:", f"JSON.INDEX LIST {n}")]
-    replies = pair.apply(transaction(*lines))
+    replies = pair.apply(commands(*lines))
     assert (code(replies[1]), code(replies[-1])) == (None, "OOM")
     assert pair.leader.machine.keyspace[0].collections.memory < 1.5 * LIMIT
 
