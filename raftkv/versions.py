@@ -72,8 +72,6 @@ TIMED_WAKEUPS: Final = since(V8)
 """The passing of time can serve a blocked command, as it does XREADGROUP with CLAIM. A stream read runs again only
 once it can be served, and then on all its keys.
 """
-STRICT_JSON_PATHS: Final = since(V8)
-"""Commands refuse the paths that RedisJSON refuses. Index definitions keep the earlier syntax in every version."""
 SNAPSHOT_CODECS: Final = since(V8)
 """Members read snapshots in other codecs than zstd."""
 EXTENSIONS: Final = since(V9)

@@ -10,7 +10,7 @@ from raftkv.documents.budget import WorkBudget
 from raftkv.documents.evaluator import Expression, Location, Operation, PathEvaluator, Query, Segment, Segments
 from raftkv.documents.patterns import COMPILE_STEPS
 from raftkv.errors import CommandError, LimitError
-from raftkv.versions import STRICT_JSON_PATHS, V3
+from raftkv.rules import versioned
 
 PATH_BYTES_MAX: Final = 4096
 _CACHED_BYTES_MAX: Final = 256
@@ -52,16 +52,16 @@ def _decoded(raw: bytes) -> str:
         raise CommandError("a path or query must be UTF-8") from None
 
 
-def _parse(text: str, given: str, version: int) -> Segments:
+def _parse(text: str, given: str, *, strict: bool) -> Segments:
     from raftkv.documents import syntax  # the library takes a while to import
 
-    return syntax.parse(text, given, strict=version in STRICT_JSON_PATHS)
+    return syntax.parse(text, given, strict=strict)
 
 
-def _path(raw: bytes, version: int) -> Path:
+def _path(raw: bytes, *, strict: bool) -> Path:
     text = given = _decoded(raw)
     legacy = given[:2] not in ("$", "$.", "$[")
-    if version in STRICT_JSON_PATHS and given[:2] in ("$\t", "$\n", "$\r"):
+    if strict and given[:2] in ("$\t", "$\n", "$\r"):
         legacy = False  # RedisJSON reads "$ " as a legacy path, and rejects these
     if legacy:
         text = "$" if given == "." else f"${given}" if given.startswith(".") else f"$.{given}"
@@ -69,18 +69,29 @@ def _path(raw: bytes, version: int) -> Path:
         segments = tuple([Segment((name or int(index),)) for name, index in _STEP.findall(text)])
         return Path(given, text, legacy, segments, len(segments))
     expressions = text.count("=~") + text.count("match(") + text.count("search(")
-    return Path(given, text, legacy, _parse(text, given, version), 4 * len(text) + COMPILE_STEPS * expressions)
+    return Path(given, text, legacy, _parse(text, given, strict=strict), 4 * len(text) + COMPILE_STEPS * expressions)
 
 
-_cached_path: Final = lru_cache(maxsize=1024)(_path)
+@versioned
+def _is_strict(_version: int) -> bool:
+    """Return whether commands refuse the paths that RedisJSON refuses."""
+    return True
 
 
-def parse_path(raw: bytes, version: int = V3) -> Path:
-    """Parse a path argument, caching short paths. Raises CommandError.
+@lru_cache(maxsize=1024)
+def _cached_path(raw: bytes, version: int) -> Path:
+    return _path(raw, strict=_is_strict(version))
 
-    ``version`` is the cluster version. The default is for index definitions, whose meaning must never change.
-    """
-    return _cached_path(raw, version) if len(raw) <= _CACHED_BYTES_MAX else _path(raw, version)
+
+def parse_path(raw: bytes, version: int) -> Path:
+    """Parse a path argument in a cluster version, caching short paths. Raises CommandError."""
+    return _cached_path(raw, version) if len(raw) <= _CACHED_BYTES_MAX else _path(raw, strict=_is_strict(version))
+
+
+@lru_cache(maxsize=128)
+def parse_index_path(raw: bytes, *, strict: bool = False) -> Path:
+    """Parse a path of an index or a search, whose meaning is the same in every version. Raises CommandError."""
+    return _path(raw, strict=strict)
 
 
 def parse_paths(args: list[bytes], work: WorkBudget, version: int) -> list[Path]:
@@ -93,10 +104,10 @@ def parse_paths(args: list[bytes], work: WorkBudget, version: int) -> list[Path]
 
 
 @lru_cache(maxsize=128)
-def parse_condition(raw: bytes, version: int = V3) -> Expression:
+def parse_condition(raw: bytes, version: int) -> Expression:
     """Parse a JSONPath filter expression that is tested against a whole document. Raises CommandError."""
     given = _decoded(raw)
-    match _parse(f"$[?{given}]", given, version):
+    match _parse(f"$[?{given}]", given, strict=_is_strict(version)):
         case (Segment((Query() | Operation() as test,)),):
             return test
     raise CommandError(f"invalid query '{given[:128]}': expected one condition, such as $.age > 30")

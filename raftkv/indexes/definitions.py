@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.evaluator import Segments, is_definite
-from raftkv.documents.paths import Path, parse_path
+from raftkv.documents.paths import Path, parse_index_path
 from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.collection import NAME_BYTES_MAX, RANKS, Build, Collection, SortedIndex, is_indexable
 from raftkv.indexes.search_definition import SearchDefinition
@@ -191,7 +191,7 @@ class Collections:
         return True
 
     def _add_path(self, definition: Definition) -> Collection | None:
-        path = parse_path(definition.path)
+        path = parse_index_path(definition.path)
         if not is_indexable(path.segments):
             raise CommandError("the path of an index has only names, positions and *, as in $.orders[*].total")
         if max(len(definition.collection), len(definition.prefix)) > NAME_BYTES_MAX:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftkv.documents.evaluator import is_definite
-from raftkv.documents.paths import Path, parse_path
+from raftkv.documents.paths import Path, parse_index_path
 from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.indexes.collection import NAME_BYTES_MAX, is_indexable
 from raftkv.indexes.schema import (
@@ -147,7 +147,7 @@ def _field(words: _Arguments, *, on_json: bool) -> Field:
 
 
 def _path(identifier: bytes, kind: str) -> Path:
-    path = parse_path(identifier)
+    path = parse_index_path(identifier)
     if not is_indexable(path.segments):
         raise RefusedError(
             f"the path '{_shown(identifier)}' is not supported; use only names, positions and *, as in $.tags[*]"

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 
-from raftkv.documents.paths import Path, parse_path
+from raftkv.documents.paths import Path, parse_index_path
 from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.indexes.collection import NAME_BYTES_MAX
 from raftkv.indexes.expressions.document_filter import parse_filter
@@ -235,7 +235,7 @@ def _with_options(field: Field, words: _Arguments) -> Field:
 
 def _path(identifier: bytes) -> Path:
     """Parse a path whose work is linear in the size of a document, because updating an index cannot fail."""
-    path = parse_path(identifier)
+    path = parse_index_path(identifier)
     is_simple = all(len(all_) == 1 and isinstance(all_[0], str | int | slice | None) for all_, _ in path.segments)
     if not is_simple or sum([descends for _, descends in path.segments]) > 1:
         raise RefusedError(

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Self
 
 from raftkv.documents.budget import WorkBudget
-from raftkv.documents.paths import parse_path
+from raftkv.documents.paths import parse_index_path
 from raftkv.indexes.collection import Collection
 from raftkv.indexes.expressions.document_filter import DocumentFilter
 from raftkv.indexes.fields import field_index
@@ -74,7 +74,7 @@ class SearchIndex(Collection):
         """The TEXT fields that can be searched."""
         self._filter = None if schema.filter is None else DocumentFilter(schema.filter, schema)
         special = (schema.language_field, schema.score_field, schema.payload_field)
-        self._paths = {name: parse_path(name) for name in special if name is not None and schema.on_json}
+        self._paths = {name: parse_index_path(name) for name in special if name is not None and schema.on_json}
         others = [*(name for name in special if name is not None), *(self._filter.properties if self._filter else ())]
         self.hash_fields = frozenset([*(field.identifier for field in schema.fields), *others])
         """The fields of a hash on which its entries depend."""

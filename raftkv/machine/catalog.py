@@ -24,7 +24,7 @@ from raftkv.access.users import User
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.commands.scripts.runtime import digest_of, get_runtime
-from raftkv.documents.paths import parse_path
+from raftkv.documents.paths import parse_index_path
 from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError
 from raftkv.history.state import History
 from raftkv.indexes.definitions import AnyDefinition, Definition, definitions_of
@@ -371,7 +371,7 @@ def _set_indexes(keyspace: Keyspace, database: Database, wanted: list[AnyDefinit
             if definition in wanted:
                 continue
             if isinstance(definition, Definition):
-                collections.remove(definition.collection, parse_path(definition.path))
+                collections.remove(definition.collection, parse_index_path(definition.path))
             elif (successor := searches.get(definition.name)) is not None:
                 redefine_index(keyspace, database, successor)
             else:

@@ -190,7 +190,7 @@ _COMPARES: Final = r" (?:[<>]=?|[=!]=) "
 VERSION_COMPARISON: Final = re.compile(
     rf"{_COMPARES}V\d+\b|\bV\d+{_COMPARES}|\bsince\(V?\d|(?:cluster_|ctx\.|context\.)version{_COMPARES}\d"
 )
-FILES_THAT_BRANCH_MAX: Final = 30
+FILES_THAT_BRANCH_MAX: Final = 29
 """How many other files may branch on the cluster version (:func:`branching`). Only ever lower it."""
 CAPABILITIES: Final = frozenset(name for name, value in vars(versions).items() if isinstance(value, range))
 VERSION_OPERAND: Final = re.compile(

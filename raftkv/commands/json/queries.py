@@ -21,7 +21,7 @@ from raftkv.commands.routing import ANY_SHARD, CATALOG, add_up, all_shards
 from raftkv.commands.traits import Growth, always
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.evaluator import PathEvaluator
-from raftkv.documents.paths import Path, parse_condition, parse_path
+from raftkv.documents.paths import Path, parse_condition, parse_index_path, parse_path
 from raftkv.errors import CommandError
 from raftkv.indexes.definitions import Collections, Definition
 from raftkv.indexes.planner import candidates, plan
@@ -75,7 +75,7 @@ def json_index_del(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4:
         raise syntax_error()
     collections = _collections(ctx)
-    removed = collections.remove(argv[2], parse_path(argv[3]) if len(argv) > 3 else None)
+    removed = collections.remove(argv[2], parse_index_path(argv[3]) if len(argv) > 3 else None)
     if not collections.all:
         ctx.db.collections = None
     return removed
@@ -139,7 +139,7 @@ class _FindOptions:
 
 
 def _parse_find(args: Argv, version: int) -> _FindOptions:
-    opts, tokens = _FindOptions(parse_path(b".")), iter(args)
+    opts, tokens = _FindOptions(parse_path(b".", version)), iter(args)
     for word in tokens:
         name = word.upper()
         if name in (b"NOCONTENT", b"COUNT", b"EXPLAIN") and not opts.form:

@@ -13,7 +13,7 @@ from raftkv.commands.search.pipeline.rows import Row
 from raftkv.documents import text
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
-from raftkv.documents.paths import Path, parse_paths
+from raftkv.documents.paths import Path, parse_index_path
 from raftkv.errors import LimitError, module_error
 from raftkv.fast import HashValue
 from raftkv.indexes.expressions.values import Value, format_number, from_json, size_of, to_number
@@ -25,7 +25,6 @@ from raftkv.store.keyspace import Database
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.json import JSON
-from raftkv.versions import V8
 
 KEY: Final = b"__key"
 _LOAD_STEPS: Final = 2
@@ -200,7 +199,9 @@ class Documents:
                 return self._hash_reader(source, walk, is_numeric=False)
             if not source.startswith(b"$"):
                 return lambda _key: None
-            return self._json_reader(parse_paths([source], walk.work, V8)[0], walk, in_arrays=self._in_arrays)
+            path = parse_index_path(source, strict=True)
+            walk.work.spend(path.steps)
+            return self._json_reader(path, walk, in_arrays=self._in_arrays)
         attribute = indexed.field
         is_sortable = "SORTABLE" in attribute.flags
         if column.error is not None and (is_sortable or (attribute.kind == NUMERIC and attribute.path is None)):

@@ -10,6 +10,7 @@ from raftkv.commands.json.queries import json_index_add
 from raftkv.commands.registry import Argv, Command, Context
 from raftkv.commands.streams import reads
 from raftkv.commands.zsets import algebra, members
+from raftkv.documents import paths
 from raftkv.errors import CommandError
 from raftkv.legacy import amends, replaces
 from raftkv.protocol.replies import Reply
@@ -98,6 +99,11 @@ def _read_payload(_ctx: Context, payload: bytes) -> Any:
 @replaces(refuse_format)
 def _skip(*_: object) -> None:
     """FORMAT was always a path."""
+
+
+@replaces(paths._is_strict)
+def _is_strict(_version: int) -> bool:
+    return False
 
 
 @amends(json_index_add)

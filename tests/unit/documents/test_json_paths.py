@@ -17,16 +17,17 @@ from hypothesis import strategies as st
 from raftkv.documents import syntax
 from raftkv.documents.budget import WorkBudget
 from raftkv.documents.evaluator import PathEvaluator
-from raftkv.documents.paths import parse_condition, parse_path
+from raftkv.documents.paths import parse_condition, parse_index_path
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
+from raftkv.versions import V7
 from tests.repetition import in_soak, scaled
 from tests.unit.commands.json_nodes import NAMES, Node, values_of
 from tests.unit.examples import examples
 
 
 def found(path, value, steps=100_000):
-    return [location.value for location in parse_path(path.encode()).find([value], WorkBudget(steps))]
+    return [location.value for location in parse_index_path(path.encode()).find([value], WorkBudget(steps))]
 
 
 SEGMENTS = (
@@ -49,7 +50,7 @@ def test_matches_agree_with_python_jsonpath(value, first):
 
 @pytest.mark.parametrize("path", ["$", "$.a.b", "$.1.5", "$.-", "$._id[0][-12].in.true"])
 def test_simple_path_shortcut_agrees_with_the_parser(path):
-    assert parse_path(path.encode()).segments == syntax.parse(path, path)
+    assert parse_index_path(path.encode()).segments == syntax.parse(path, path)
 
 
 ODD = {
@@ -166,7 +167,7 @@ def test_malformed_paths_raise_only_command_errors(count):
             encode(error, 2)
         with suppress(CommandError):
             walk = PathEvaluator([ODD], WorkBudget())
-            walk.satisfies(parse_condition(path[2:-1].encode()), walk.root)
+            walk.satisfies(parse_condition(path[2:-1].encode(), V7), walk.root)
     assert accepted > count / 20
 
 
@@ -175,7 +176,7 @@ def test_malformed_paths_raise_only_command_errors(count):
 )
 def test_an_error_does_not_depend_on_the_unicode_version(letter, quoted):
     with pytest.raises(CommandError, match=f"unexpected '{quoted}'"):
-        parse_path(f"$[?@.a==true{letter}]".encode())
+        parse_index_path(f"$[?@.a==true{letter}]".encode())
 
 
 def test_every_letter_newer_than_unicode_14_is_listed():

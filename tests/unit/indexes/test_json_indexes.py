@@ -15,6 +15,7 @@ from raftkv.documents.evaluator import PathEvaluator
 from raftkv.documents.paths import parse_condition
 from raftkv.machine.batch import TXN
 from raftkv.protocol.encoder import encode_command
+from raftkv.versions import LATEST
 from tests.repetition import in_soak, scaled
 from tests.unit.commands.json_nodes import SCALARS, Node, to_argv
 
@@ -51,7 +52,7 @@ def scanned(node, query, keys):
         value = node.machine.keyspace[0].get(key)
         if isinstance(value, Document):
             walk = PathEvaluator([json.loads(value.text())], WorkBudget())
-            found += [key] * walk.satisfies(parse_condition(query.encode()), walk.root)
+            found += [key] * walk.satisfies(parse_condition(query.encode(), LATEST), walk.root)
     return found
 
 
