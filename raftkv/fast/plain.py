@@ -451,8 +451,8 @@ def join_batch(
 def write_replies(clients: list[ClientSocket], replies: list[bytes]) -> list[tuple[int, int]]:
     """Write ``replies[i]`` to the socket of ``clients[i]``, for each ``i``.
 
-    Return (``i``, bytes written) for each client that the caller must follow up: either its reply was not written
-    completely, or it has more input waiting (:attr:`~ClientSocket.input_pending`).
+    Return (``i``, bytes written) for each client that the caller must follow up: either the socket has not taken all
+    of its output, or it has more input waiting (:attr:`~ClientSocket.input_pending`).
     """
     left = []
     for index, (client, reply) in enumerate(zip(clients, replies, strict=False)):
@@ -467,7 +467,7 @@ def write_replies(clients: list[ClientSocket], replies: list[bytes]) -> list[tup
                     client.drained = False
                     client.tls.write_records(data[sent:])
                 sent = len(reply)
-        if sent < len(reply) or client.input_pending:
+        if sent < len(reply) or not client.drained or client.input_pending:
             left.append((index, sent))
     return left
 

@@ -372,7 +372,7 @@ PyObject *write_replies(PyObject *Py_UNUSED(module), PyObject *args)
             sent = own == Py_None ? 0 : PyBytes_GET_SIZE(reply);
         } else if (client->socket >= 0 && client->drained)
             sent = send(client->socket, PyBytes_AS_STRING(reply), PyBytes_GET_SIZE(reply), MSG_DONTWAIT | MSG_NOSIGNAL);
-        if (sent == PyBytes_GET_SIZE(reply) && !client->input_pending)
+        if (sent == PyBytes_GET_SIZE(reply) && client->drained && !client->input_pending)
             continue;
         place = Py_BuildValue("(nn)", i, Py_MAX(sent, 0));
         if (!place || PyList_Append(left, place))

@@ -116,7 +116,8 @@ def test_fast_path_reads_and_replies_through_tls(tls, authority, form):
         assert take(record[9:]) == ([[GET]], [])
         near.setblocking(False)
         large = bytes(4 << 20)
-        assert form.write_replies([seat], [b"+a\r\n"]) == form.write_replies([seat], [large]) == []
+        assert form.write_replies([seat], [b"+a\r\n"]) == []
+        assert form.write_replies([seat], [large]) == [(0, len(large))], "its connection must count the rest"
         assert form.write_replies([seat], [b"+b\r\n"]) == [(0, 0)], "the transport holds the rest of the large one"
         assert pair.client.decrypt(far.recv(len(large)) + pair.written()) == b"+a\r\n" + large
 
