@@ -25,6 +25,7 @@ from raftkv.util.setting_types import (
     Location,
     Members,
     MemoryLimit,
+    MemoryLimitOrAuto,
     Name,
     NamedDatabases,
     Names,
@@ -308,6 +309,13 @@ class SettingsSchema:
         Size(MIB, 64 * GIB),
         "Disconnect a client whose unread replies exceed this size. Read larger values in parts (GETRANGE). "
         "Tiering lowers the default to an eighth of the RAM, if that is less.",
+        runtime=True,
+    )
+    maxmemory_clients: int | str = _setting(
+        "auto",
+        MemoryLimitOrAuto(),
+        "Disconnect the largest clients when all clients' buffers together exceed this size; 0: no limit. auto is an "
+        "eighth of the RAM, and does not count the largest client while the node has that much RAM left.",
         runtime=True,
     )
     redis_replica_json: str = _setting(

@@ -27,6 +27,8 @@ LINE_BYTES_MAX: Final = 64 * 1024
 QUERY_BUFFER_BYTES_MAX: Final = 1024 * 1024 * 1024
 UNAUTHENTICATED_ARGUMENTS_MAX: Final = 10
 UNAUTHENTICATED_BULK_BYTES_MAX: Final = 16 * 1024
+OBJECT_BYTES: Final = 56
+"""Roughly what a parsed argument or command takes in memory, besides its contents."""
 
 _CRLF_BYTES: Final = 2
 _HEADER_BYTES_USUAL: Final = 16
@@ -87,6 +89,11 @@ class ReferenceParser:
         self._bulk = -1  # length of the argument being read; -1 before its header
         self._value = bytearray()  # the part of that argument received so far
         self._line = b""  # the part of a header or inline command received so far
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory that the incomplete command takes."""
+        return self.buffered + OBJECT_BYTES * len(self._arguments)
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         """Return all commands that ``data`` completes, in order. Check ``error`` afterwards."""
@@ -157,6 +164,10 @@ class ReferenceParser:
 
     def _fail(self, error: ProtocolError) -> None:
         self.error = error
+        self.discard()
+
+    def discard(self) -> None:
+        """Free the incomplete command."""
         self.buffered = self._missing = 0
         self._arguments, self._value, self._line, self._bulk = [], bytearray(), b"", -1
 

@@ -150,6 +150,16 @@ class MemoryLimit(_Scalar):
 
 
 @dataclass(frozen=True, slots=True)
+class MemoryLimitOrAuto(MemoryLimit):
+    """A memory limit, or ``auto``."""
+
+    allowed = f"auto, or {MemoryLimit.allowed}"
+
+    def read(self, raw: object) -> int | str:
+        return "auto" if isinstance(raw, str) and raw.lower() == "auto" else MemoryLimit.read(self, raw)
+
+
+@dataclass(frozen=True, slots=True)
 class Choice(_Scalar):
     """One of a fixed set of keywords."""
 

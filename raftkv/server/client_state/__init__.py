@@ -13,6 +13,7 @@ from raftkv.server.client_state.client import (
     TrackingOptions,
 )
 from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL, Consistency, parse_consistency
+from raftkv.server.client_state.memory import SMALL_BYTES, ClientMemory
 from raftkv.server.client_state.observers import ContainedObserver
 from raftkv.server.client_state.refusals import has_refusal, is_stored, slot_of_reply, slot_of_result
 from raftkv.server.client_state.registry import ClientRegistry, describe_client
@@ -40,9 +41,11 @@ __all__ = [
     "SESSION_RUN",
     "SESSION_RUN_WORDS",
     "SHARD",
+    "SMALL_BYTES",
     "Accounting",
     "BatchedConnection",
     "Client",
+    "ClientMemory",
     "ClientRegistry",
     "Consistency",
     "ContainedObserver",

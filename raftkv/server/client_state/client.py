@@ -169,6 +169,8 @@ class Client:
     """Whether the client has sent CLUSTER NODES, as redis-cli's cluster manager does before it requests an RDB."""
     transaction: list[ResolvedCommand] | None = None
     """Queued commands after MULTI; None outside."""
+    transaction_bytes: int = 0
+    """The memory that the queued commands take, if there are any."""
     transaction_failed: bool = False
     """Whether a command was rejected while queueing, so that EXEC replies EXECABORT."""
     watch_shards: dict[tuple[int, bytes], int] = field(default_factory=dict)

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftkv.server.client_state.client import CHANNEL, PATTERN, SHARD, Client
+from raftkv.server.client_state.memory import ClientMemory
 
 _FIRST_ID: Final = 1
 
@@ -18,13 +19,14 @@ _FIRST_ID: Final = 1
 class ClientRegistry:
     """Open connections by id. The caller enforces ``maxclients`` by checking :attr:`count` before it accepts."""
 
-    __slots__ = ("_by_id", "_last_id", "_received", "_rejected")
+    __slots__ = ("_by_id", "_last_id", "_received", "_rejected", "memory")
 
     def __init__(self) -> None:
         self._by_id: dict[int, Client] = {}
         self._last_id = _FIRST_ID - 1
         self._received = 0
         self._rejected = 0
+        self.memory = ClientMemory()
 
     def next_id(self) -> int:
         """Return a new client id. Ids are unique within the process and increase, as CLIENT ID promises."""

@@ -130,7 +130,7 @@ def client_reply(context: ServerContext, argv: Argv) -> Reply:
     flags=_ADMIN,
     since="7.0.0",
     syntax="<ON | OFF>",
-    summary="Exempt this connection from client eviction. Has no effect, because raftkv never evicts clients.",
+    summary="Exempt this connection from maxmemory_clients: its buffers do not count, and it is not evicted.",
 )
 def client_no_evict(context: ServerContext, argv: Argv) -> Reply:
     context.client.no_evict = on_off(argv[2])

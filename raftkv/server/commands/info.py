@@ -275,6 +275,7 @@ def _stats(node: Node, _status: ReplicationStatus) -> Fields:
         "rejected_connections": node.clients.total_rejected,
         "expired_keys": statistics.expired_keys,
         "evicted_keys": node.machine.memory.evicted_keys,
+        "evicted_clients": node.metrics.evicted_clients,
         "keyspace_hits": statistics.keyspace_hits,
         "keyspace_misses": statistics.keyspace_misses,
         "pubsub_channels": len(node.pubsub.channels(CHANNEL)),

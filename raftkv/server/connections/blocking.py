@@ -78,6 +78,8 @@ def run_blocking(
         except Exception as failure:  # noqa: BLE001 -- the reply was not sent, so the element goes back
             connection.abandon("reply", failure)
             return False
+        if connection.output.is_evicted:  # instead of being sent the reply
+            return False
         connection.resume()
         return True
 

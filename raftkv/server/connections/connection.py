@@ -24,10 +24,10 @@ from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
 from raftkv.fast.plain import READ, WRITE, Lane, ScannedGroup
 from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.encoder import encode
-from raftkv.protocol.parser import RequestParser
+from raftkv.protocol.parser import OBJECT_BYTES, RequestParser
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
-from raftkv.server.client_state import Client, PendingRequest, ResolvedCommand
+from raftkv.server.client_state import SMALL_BYTES, Client, PendingRequest, ResolvedCommand
 from raftkv.server.connections.admission import attach_rights
 from raftkv.server.connections.held_replies import HeldReplies
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
@@ -81,6 +81,7 @@ class Connection(asyncio.Protocol):
     __slots__ = (
         "_auth_limits",
         "_backlog",
+        "_chunk_bytes",
         "_in_backlog_loop",
         "_lane",
         "_new_dispatcher",
@@ -126,7 +127,7 @@ class Connection(asyncio.Protocol):
         self.node, self.relay = node, relay
         self._new_dispatcher, self._previous = dispatcher, previous
         self.state: ConnectionState = READY
-        self.output = ReplyWriter(node, partial(self.enter, CLOSED))
+        self.output = ReplyWriter(node, partial(self.enter, CLOSED), self._charge)
         self.replies = ReplyQueue(self.output, self._on_replied, self._hold_replies)
         self.parser = RequestParser(limits_of(node.settings))
         self._settings = node.settings
@@ -135,8 +136,10 @@ class Connection(asyncio.Protocol):
         """Whether the parser applies the stricter limits for unauthenticated clients."""
         self._unread = bytearray()
         """Input that waits for the writes in flight (:meth:`_run_backlog`), and can then still take the fast path."""
-        self._backlog: deque[tuple[list[Argv], bytes | None, Resolution | None]] = deque()
-        """The parsed pipelines that have not started, each as the arguments of :meth:`Dispatching.run`."""
+        self._backlog: deque[tuple[list[Argv], bytes | None, Resolution | None, int]] = deque()
+        """The parsed pipelines that have not started, each as the arguments of :meth:`Dispatching.run` and its memory."""
+        self._chunk_bytes = 0
+        """The memory of the pipeline that last left the backlog. What is put back of it counts as much."""
         self._in_backlog_loop = False
         """Whether :meth:`_run_backlog` is on the call stack."""
         self.is_half_closed = False
@@ -231,6 +234,8 @@ class Connection(asyncio.Protocol):
             if self.replies and self._keep_unread(data):
                 return
             self._start(data)
+            if len(data) > SMALL_BYTES and self._is_above_share():
+                self._set_reading(False)
             if not self.replies:
                 self._enable_batching()
         except Exception as error:  # noqa: BLE001 -- the caller reads other clients next
@@ -264,7 +269,12 @@ class Connection(asyncio.Protocol):
         client = self.client
         self.node.batch_reader.remove(client.socket_state)
         self.output.mark_closed()
+        self.node.clients.memory.release(self)
+        # The connection is part of reference cycles, and a node rarely runs the GC.
         self._backlog.clear()
+        self._unread.clear()
+        self.parser.discard()
+        client.transaction = None
         if self.task is not None:
             self.task.cancel()
         client.run_close_cleanups()
@@ -283,12 +293,16 @@ class Connection(asyncio.Protocol):
         if state is FAST and self.dispatcher.run_scanned(data):
             socket_state.last_interaction = self.node.now
         elif state is not CLOSED:
+            size = parser.buffered + len(data)
             if commands := parser.feed(data):
                 socket_state.commands += len(commands)
                 socket_state.last_interaction = self.node.now
-                self._backlog.append((commands, data if parser.aligned else None, None))
+                size += OBJECT_BYTES * (len(commands) + sum(map(len, commands))) - parser.buffered
+                self._backlog.append((commands, data if parser.aligned else None, None, size))
             if state in IDLE_STATES:
                 self._run_backlog()
+            if parser.buffered or self._backlog or self.client.transaction:
+                self._charge()
         if parser.error is not None or len(self.replies) + len(self._backlog) >= MAX_PENDING:
             self._set_reading(False)
 
@@ -299,6 +313,7 @@ class Connection(asyncio.Protocol):
             return False
         self._unread += data
         self.enter(WAITING)
+        self._charge()
         if len(self._unread) >= JOINT_BYTES_MAX:
             self._set_reading(False)
         return True
@@ -322,7 +337,7 @@ class Connection(asyncio.Protocol):
                 if room < 0 and self.replies and self.replies.kind != READ:
                     self.state = WAITING
                     break
-            commands, raw, first = backlog.popleft()
+            commands, raw, first, self._chunk_bytes = backlog.popleft()
             self.dispatcher.run(commands, raw, first)
         self._in_backlog_loop = False
         if self.state is RUNNING:
@@ -363,6 +378,49 @@ class Connection(asyncio.Protocol):
     def _buffers(self) -> tuple[int, int]:
         return self.parser.buffered + len(self._unread), self.transport.get_write_buffer_size()
 
+    # ------------------------------------------------------------ maxmemory_clients
+    @property
+    def address(self) -> str:
+        return self.client.address
+
+    @property
+    def is_evictable(self) -> bool:
+        """Other nodes and Redis replicas are exempt. A connection that is closing is not, as it may never drain."""
+        if self.relay is not None and (self.relay.stream is not None or not self.transport.get_write_buffer_size()):
+            return False  # a relay within the process passes its replies on, and they count for their own clients
+        return not (self.client.no_evict or self.client.replica is not None or self.output.is_evicted)
+
+    def held_bytes(self) -> int:
+        queued = self.client.transaction_bytes if self.client.transaction else 0
+        return self.parser.held_bytes + self._waiting_bytes() + queued + self.output.held_bytes()
+
+    def evict(self) -> None:
+        self.output.evict()
+
+    def _charge(self, more: int = 0) -> None:
+        if not self.output.is_closed:
+            self.node.clients.memory.charge(self, self.held_bytes() + more)
+
+    def _waiting_bytes(self) -> int:
+        return len(self._unread) + (sum([chunk[3] for chunk in self._backlog]) if self._backlog else 0)
+
+    def _is_above_share(self) -> bool:
+        """Return whether the unanswered commands exceed this client's share of the limit, so that reading should pause.
+
+        That is safe only while the node owes a reply by itself. A blocked client may have to finish sending before it
+        can do what unblocks it.
+        """
+        client, clients = self.client, self.node.clients
+        is_running = self.state is SUSPENDED and self.task is None and client.blocked_command is None
+        if not (self.replies or client.socket_state.in_flight or is_running):
+            return False
+        size = self._waiting_bytes() + sum([len(request.raw or b"") for request in self.replies])
+        return size * clients.count > clients.memory.limit / 2  # the other half is for the read that exceeds the share
+
+    def _resume_reading(self) -> None:
+        if len(self.replies) + len(self._backlog) < MAX_PENDING // 2 and not self._is_above_share():
+            self._set_reading(True)
+
     # ------------------------------------------------------------ states
     def has_pending_replies(self) -> bool:
         """Return whether the client has a command that has not been replied to yet."""
@@ -377,7 +435,7 @@ class Connection(asyncio.Protocol):
 
     def put_back(self, commands: list[Argv], raw: bytes | None = None, first: Resolution | None = None) -> None:
         """Make ``commands`` the next to start."""
-        self._backlog.appendleft((commands, raw, first))
+        self._backlog.appendleft((commands, raw, first, self._chunk_bytes))
 
     def hold(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
         """Put back ``commands``, which cannot start until the replies in flight are sent or :meth:`retry` is called."""
@@ -407,8 +465,8 @@ class Connection(asyncio.Protocol):
 
     def _continue(self) -> None:
         self._run_backlog()
-        if not self.reading and self.state in IDLE_STATES and not self.replies:
-            self._set_reading(True)
+        if not self.reading:
+            self._resume_reading()
 
     # ------------------------------------------------------------ replies
     def _on_replied(self) -> None:
@@ -416,8 +474,8 @@ class Connection(asyncio.Protocol):
         self.dispatcher.on_replied()
         if self.state is WAITING:
             self._run_backlog()
-        if not self.reading and len(self.replies) + len(self._backlog) < MAX_PENDING // 2:
-            self._set_reading(True)
+        if not self.reading:
+            self._resume_reading()
         self._enable_batching()
 
     def _hold_replies(self) -> None:
@@ -522,6 +580,8 @@ class Connection(asyncio.Protocol):
         try:
             if rest and self.state is not CLOSED:
                 self.output.send(rest)
+            elif not self.client.socket_state.drained:  # TLS has passed the rest to the transport
+                self._charge()
             if self.state is BATCHED:
                 self._continue()
             self._enable_batching()
@@ -596,6 +656,6 @@ class Connection(asyncio.Protocol):
         self.parser.authenticated()
         held_back = self.parser.feed(b"")
         if held_back:
-            self._backlog.append((held_back, None, None))
+            self._backlog.append((held_back, None, None, self._chunk_bytes))
         if was_stopped and self.parser.error is None:
             self._set_reading(True)  # reading stopped while a slow password was checked

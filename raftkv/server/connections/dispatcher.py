@@ -26,6 +26,7 @@ from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, READ, WRITE, ScannedGroup
 from raftkv.machine.shards.guard import CrossSlotError
+from raftkv.protocol.parser import OBJECT_BYTES
 from raftkv.protocol.replies import QUEUED, Reply
 from raftkv.protocol.sizes import SMALL
 from raftkv.server.client_state import (
@@ -391,6 +392,8 @@ class Dispatcher:
             return self._execute(resolved, _SPECIAL.get(name))
         if command.name == "SELECT":
             resolved.argv = [resolved.argv[0], self.connection.context.resolve_database(resolved.argv[1])]
+        size = sum(map(len, resolved.argv)) + OBJECT_BYTES * (len(resolved.argv) + 2)
+        client.transaction_bytes = client.transaction_bytes + size if client.transaction else size
         client.transaction.append(resolved)
         self.connection.reply(QUEUED)
         return 1

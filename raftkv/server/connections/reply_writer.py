@@ -1,32 +1,39 @@
 """Writes replies to a client and enforces its output buffer limits.
 
 A client is disconnected at ``client_output_buffer_limit``, whether it stops reading or requests too much at once. This
-keeps replies from exhausting the server's memory.
+keeps replies from exhausting the server's memory. Unsent output also counts towards ``maxmemory_clients``.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.machine.results import EncodedReplies
-from raftkv.server.client_state import Client
+from raftkv.server.client_state import SMALL_BYTES, Client
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.telemetry import Where, contain, containment
 
 MAX_COALESCED_BYTES: Final = 1 << 16
 """Coalesced output is flushed as soon as it exceeds this size."""
+WRITE_BYTES: Final = 700
+"""What uvloop allocates for each write that has to wait."""
 
 
 class ReplyWriter:
     """The output half of a connection."""
 
     __slots__ = (
+        "_charge",
         "_on_closed",
+        "_writes",
+        "_written",
         "client",
         "coalesced",
         "is_closed",
+        "is_evicted",
         "is_over_limit",
         "limit_floor",
         "node",
@@ -37,10 +44,14 @@ class ReplyWriter:
     transport: asyncio.Transport
     client: Client
 
-    def __init__(self, node: ConnectionHost, on_closed: Callable[[], None]) -> None:
+    def __init__(self, node: ConnectionHost, on_closed: Callable[[], None], charge: Callable[[int], None]) -> None:
+        """``charge`` is told how much the buffers are about to grow, and may call :meth:`evict`."""
         self.node = node
-        self._on_closed = on_closed
-        self.is_closed = False
+        self._on_closed, self._charge = on_closed, charge
+        self._writes: deque[int] = deque()
+        """The sizes of the last writes that the socket may not have taken yet. ``_written`` is their sum."""
+        self._written = 0
+        self.is_closed = self.is_evicted = False
         self.reply_limit: int | None = None
         """A limit below ``client_output_buffer_limit``, which a client within this process sets for itself."""
         self.limit_floor = 0
@@ -114,8 +125,29 @@ class ReplyWriter:
                 self._write_to_transport(data)
 
     def _write_to_transport(self, data: bytes) -> None:
+        socket_state = self.client.socket_state
+        if len(data) > SMALL_BYTES or self._writes:
+            self._charge(len(data))  # before the write, because an aborted transport frees its buffer only later
+            if self.is_evicted:
+                return
         self.transport.write(data)
-        self.client.socket_state.drained = not self.transport.get_write_buffer_size()
+        socket_state.drained = not self.transport.get_write_buffer_size()
+        if not socket_state.drained:
+            self._writes.append(len(data))
+            self._written += len(data)
+
+    def held_bytes(self) -> int:
+        """Return the memory of the unsent output. The transport keeps all of a write until its last byte is sent."""
+        unsent, writes = self.transport.get_write_buffer_size(), self._writes
+        while writes and self._written - writes[0] >= unsent:
+            self._written -= writes.popleft()
+        return max(self._written, unsent) + WRITE_BYTES * len(writes)
+
+    def evict(self) -> None:
+        """Close the connection without sending what is buffered."""
+        self.is_evicted = True
+        self.mark_closed()
+        self.transport.abort()
 
     def mark_closed(self) -> None:
         self.is_closed = self.client.closing = True

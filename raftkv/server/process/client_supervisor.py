@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -10,8 +11,10 @@ from persistence import tier
 from raftkv.config import Settings
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.runtime import Component
-from raftkv.server.telemetry import Logger, Metrics, clients_possible, containment
+from raftkv.server.telemetry import Logger, Metrics, clients_possible, containment, read_process_usage
 from raftkv.util.clock import Clock
+from raftkv.util.setting_types import MemoryLimit
+from raftkv.util.system_memory import memory_available
 
 
 def _size_limits(settings: Settings) -> tuple[int, int]:
@@ -20,10 +23,12 @@ def _size_limits(settings: Settings) -> tuple[int, int]:
 
 DEFAULT_SIZE_LIMITS: Final = _size_limits(Settings())
 """The defaults allow writing 512 MiB at once but reading only 256 MiB. Only non-default limits cause a warning."""
+AUTO_MEMORY_SHARE: Final = 8
+"""With ``maxmemory_clients = auto``, the clients get 1 / AUTO_MEMORY_SHARE of the RAM."""
 
 
 class ClientSupervisor(Component):
-    """Limits the number of clients, and closes them when idle, after an unexpected exception and at shutdown."""
+    """Limits the number and memory of clients, and closes them when idle, after an unexpected exception and at shutdown."""
 
     def __init__(
         self, settings: Settings, clients: ClientRegistry, clock: Clock, metrics: Metrics, log: Logger
@@ -38,6 +43,9 @@ class ClientSupervisor(Component):
         """What a client may need once the cluster is sharded, when the proxy opens up to one connection for each."""
         self._files = 0
         """The file descriptors that the clients and the disk tier share."""
+        self._available = memory_available()
+        clients.memory.on_evicted = self._on_evicted
+        self._limit_memory()
         self._raise_file_limit()
         self._warn_of_unreadable_values()
 
@@ -51,6 +59,8 @@ class ClientSupervisor(Component):
         before, self._settings = self._settings, settings
         if settings.maxclients != before.maxclients:
             self._raise_file_limit()
+        if settings.maxmemory_clients != before.maxmemory_clients:
+            self._limit_memory()
         for client in self._clients:
             client.refresh_dispatch()  # open connections take the new limits
         if _size_limits(settings) != _size_limits(before):
@@ -87,6 +97,24 @@ class ClientSupervisor(Component):
         for client in self._clients:
             if client.has_pending_replies():
                 client.close()
+
+    def _limit_memory(self) -> None:
+        memory, setting, available = self._clients.memory, self._settings.maxmemory_clients, self._available
+        if setting == "auto":  # one client may use its own limits in full, for as long as the others still fit
+            limit = available // AUTO_MEMORY_SHARE
+            memory.set_limit(limit, lambda: read_process_usage().rss_bytes + limit <= available)
+        else:
+            memory.set_limit(MemoryLimit.in_bytes(setting, available) or math.inf, lambda: False)
+
+    def _on_evicted(self, address: str, size: int) -> None:
+        self._metrics.evicted_clients += 1
+        self._log.warning(
+            "client disconnected: the buffers of all clients together are above maxmemory_clients",
+            client=address,
+            bytes=size,
+            limit=self._clients.memory.limit,
+            remedy="read replies faster, send or request less data at once, or raise maxmemory_clients",
+        )
 
     def _raise_file_limit(self) -> None:
         """Make room for the clients, and for the disk tier, which can be turned on at any time."""

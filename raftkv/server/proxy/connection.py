@@ -246,6 +246,8 @@ class ProxyDispatcher(Dispatcher):
             self.finish(resolved, self.node.clock.monotonic(), error if error and reply in NILS else Raw(reply))
         except Exception as failure:  # noqa: BLE001 -- ends this connection only
             self.connection.abandon("reply", failure)
+        if self.connection.output.is_evicted:  # instead of being sent the reply
+            await command.undo(reply)
         self.connection.resume()
         return reply
 

@@ -205,6 +205,7 @@ class Metrics:
         "commands_forwarded",
         "commands_moved",
         "errors",
+        "evicted_clients",
         "grpc_calls",
         "idle_clients_closed",
         "plugin_fuel",
@@ -234,6 +235,7 @@ class Metrics:
         self.access_denied = 0
         self.slow_readers_closed = 0
         self.idle_clients_closed = 0
+        self.evicted_clients = 0
         self.batch_commands = Histogram(BATCH_COMMANDS_BOUNDS)
         self.batch_bytes = Histogram(BATCH_BYTES_BOUNDS)
         self.apply_seconds = Histogram(LATENCY_BOUNDS_S)
@@ -344,7 +346,7 @@ class Metrics:
         self.plugin_runs, self.plugin_fuel = dict.fromkeys(self.plugin_runs, 0), 0
         self._samples.clear()
         self.bytes_in = self.bytes_out = self.commands_forwarded = self.commands_moved = 0
-        self.access_denied = 0
+        self.access_denied = self.evicted_clients = 0
         self.protocol_errors = self.auth_failures = self.slow_readers_closed = self.idle_clients_closed = 0
         self.snapshots_failed = 0
         for histogram in (self.batch_commands, self.batch_bytes, self.apply_seconds, self.snapshot_seconds):

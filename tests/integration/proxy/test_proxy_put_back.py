@@ -204,3 +204,16 @@ def test_shards_of_cluster_version_10_take_the_element_once_they_have_room(tmp_p
                 refused = connection.request("INFO", "errorstats")
             wait_until(lambda: connection.request("INFO", "errorstats") != refused, "the push is refused")
         wait_for_job(connection, key)
+
+
+def test_a_client_is_evicted_instead_of_being_sent_the_element(rig, owner):
+    (connection, key), job = owner, bytes(2 << 20)
+    connection.request("RPUSH", key, job)
+    with rig[0].connect_proxy() as admin, rig[0].connect_proxy() as worker:
+        admin.request("CONFIG", "SET", "maxmemory-clients", "1mb")
+        try:
+            with pytest.raises(ConnectionError):
+                worker.request("BLPOP", key, 0)
+        finally:
+            admin.request("CONFIG", "SET", "maxmemory-clients", "auto")
+    wait_until(lambda: connection.call("LRANGE", key, 0, -1) == [job], "the element is back", 20)

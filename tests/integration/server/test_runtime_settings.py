@@ -307,6 +307,13 @@ def client_output_buffer_limit(node):
     closed_as_slow_reader(node, client, lambda: send_until_closed(client, resp("ECHO", "x" * 200_000) * 120))
 
 
+@check
+def maxmemory_clients(node):
+    client = node.connect()
+    node.set(maxmemory_clients=MIB)
+    closed_as_slow_reader(node, client, lambda: send_until_closed(client, resp("ECHO", "x" * 2 * MIB)[:-1]))
+
+
 def send_until_closed(client, data):
     with suppress(ConnectionError):
         client.send(data)

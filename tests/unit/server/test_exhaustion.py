@@ -87,7 +87,7 @@ def test_clients_leave_the_tier_its_descriptors(tmp_path, monkeypatch, files, be
     monkeypatch.setattr(client_supervisor, "clients_possible", partial(min, files))
     monkeypatch.setattr(tier, "OPEN_FILES_MAX", 100)
     monkeypatch.setattr(tier, "_file_limits", {})
-    supervisor = ClientSupervisor(Settings(maxclients=2000), [], Mock(), Mock(), Mock())
+    supervisor = ClientSupervisor(Settings(maxclients=2000), Mock(), Mock(), Mock(), Mock())
     with closing(tier.RocksEngine(tmp_path / "tier")):
         assert supervisor.clients_max == beside_the_tier
     assert supervisor.clients_max == 2000

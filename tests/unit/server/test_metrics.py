@@ -268,6 +268,7 @@ def test_reset_clears_all_counters_and_keeps_the_objects(node):
         "auth_failures",
         "slow_readers_closed",
         "idle_clients_closed",
+        "evicted_clients",
         "snapshots_failed",
     ):
         setattr(metrics, name, 1)

@@ -170,7 +170,8 @@ def test_eventual_databases_open_on_demand_and_their_clients_reconnect(tmp_path,
 # ---------------------------------------------------------------- ClientSupervisor
 def supervise(*clients, **settings):
     log, metrics = Mock(), Metrics()
-    return ClientSupervisor(Settings(**settings), clients, Mock(monotonic=lambda: 100.0), metrics, log), metrics, log
+    registry = Mock(__iter__=lambda _self: iter(clients))
+    return ClientSupervisor(Settings(**settings), registry, Mock(monotonic=lambda: 100.0), metrics, log), metrics, log
 
 
 @pytest.mark.parametrize(("timeout", "closed"), [(0, [False] * 3), (10, [True, False, False])])

@@ -74,6 +74,12 @@ def connections_metrics() -> tuple[Metric, ...]:
             unlabeled(lambda s: s.metrics.slow_readers_closed),
         ),
         Metric(
+            "raftkv_evicted_clients_total",
+            "counter",
+            "Clients disconnected because the buffers of all clients together exceeded maxmemory_clients.",
+            unlabeled(lambda s: s.metrics.evicted_clients),
+        ),
+        Metric(
             "raftkv_idle_clients_closed_total",
             "counter",
             "Clients disconnected by the idle timeout.",

@@ -220,6 +220,7 @@ class FakeReplicas(list):
 @dataclass
 class FakeMetrics:
     auth_failures: int = 0
+    evicted_clients: int = 0
 
 
 @dataclass

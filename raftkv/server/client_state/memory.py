@@ -1,0 +1,108 @@
+"""Bounds the sum of all clients' buffers (``maxmemory_clients``), by disconnecting the largest clients.
+
+A buffer is charged when it grows beyond :data:`SMALL_BYTES`, so small requests cost nothing. Nobody reports that a buffer
+has shrunk, because a transport drains silently. Instead, all charged buffers are measured again once their growth could
+have reached the limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final, Protocol
+
+SMALL_BYTES: Final = 4096
+"""Buffers up to this size are not counted. ``maxclients`` bounds their sum."""
+SLACK_SHARE: Final = 16
+"""The buffers may exceed the limit by 1 / SLACK_SHARE, so that a node at the limit does not measure them all the time."""
+
+
+class BufferHolder(Protocol):
+    """A connection, HTTP request or gRPC call that holds memory for a client."""
+
+    @property
+    def address(self) -> str:
+        """The client's host and port."""
+        ...
+
+    @property
+    def is_evictable(self) -> bool:
+        """If False, the holder is not counted either, or it could get all other clients disconnected."""
+        ...
+
+    def held_bytes(self) -> int:
+        """Return the memory that :meth:`evict` would free."""
+        ...
+
+    def evict(self) -> None:
+        """Disconnect the client, and free its buffers by the next event loop iteration."""
+        ...
+
+
+class ClientMemory:
+    """The large buffers of a node's clients. It has no limit until :meth:`set_limit` is called."""
+
+    def __init__(self) -> None:
+        self.limit = math.inf
+        self.on_evicted: Callable[[str, int], None] = lambda _address, _size: None
+        self._spares_largest: Callable[[], bool] = lambda: False
+        self._sizes: dict[BufferHolder, int] = {}
+        """The last known size of each holder, which may have shrunk since."""
+        self._room = math.inf
+        """How much the buffers may grow before they are measured again."""
+        self._room_until_freed = math.inf
+        """How much they may grow while the buffers of evicted clients still exist."""
+
+    def set_limit(self, limit: float, spares_largest: Callable[[], bool]) -> None:
+        """Apply a limit at once. Whenever ``spares_largest`` returns True, the largest client does not count towards it."""
+        self.limit, self._spares_largest = limit, spares_largest
+        self._enforce(None)
+
+    def charge(self, holder: BufferHolder, size: int) -> None:
+        """Note that ``holder`` holds ``size`` bytes, or is about to. This can evict any holder, including that one."""
+        if size <= SMALL_BYTES or not holder.is_evictable:
+            return
+        growth = max(size - self._sizes.get(holder, 0), 0)
+        if growth > self._room_until_freed:  # evicting another client would free its memory too late
+            self._evict(holder, size)
+            return
+        self._sizes[holder] = size
+        self._room -= growth
+        if self._room < 0:
+            self._enforce(holder)
+        if holder in self._sizes:
+            self._room_until_freed -= growth
+
+    def release(self, holder: BufferHolder) -> None:
+        """Forget a holder that has freed its buffers."""
+        self._sizes.pop(holder, None)
+
+    def _enforce(self, growing: BufferHolder | None) -> None:
+        measured = {
+            holder: size if holder is growing else holder.held_bytes()
+            for holder, size in self._sizes.items()
+            if holder.is_evictable
+        }
+        self._sizes = sizes = {holder: size for holder, size in measured.items() if size > SMALL_BYTES}
+        total = sum(sizes.values())
+        if total > self.limit:
+            # Among equals, the one that is about to grow goes first, which saves that allocation.
+            for holder in sorted(sizes, key=lambda item: (sizes[item], item is growing), reverse=True):
+                size = sizes[holder]
+                if total <= self.limit or (total - size <= self.limit and self._spares_largest()):
+                    break
+                total -= size
+                self._evict(holder, size)
+        self._room = max(self.limit - total, self.limit / SLACK_SHARE)
+
+    def _evict(self, holder: BufferHolder, size: int) -> None:
+        if self._room_until_freed == math.inf:
+            self._room_until_freed = self.limit
+            asyncio.get_running_loop().call_soon(self._on_freed)
+        self.release(holder)
+        self.on_evicted(holder.address, size)
+        holder.evict()
+
+    def _on_freed(self) -> None:
+        self._room_until_freed = math.inf
