@@ -18,6 +18,7 @@ from raftkv.server.connections.once import exec_once, exec_once_across_slots
 from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.relayed import Relay, connect_as, identity_of, relay_of
 from raftkv.server.connections.reply_queue import NO_KIND, PendingPipeline
+from raftkv.server.connections.reply_writer import address_of
 from raftkv.server.connections.routing import MovedError, Routing, moved_to
 from raftkv.server.connections.sessions import parse_run
 from raftkv.server.connections.state import SUSPENDED
@@ -41,6 +42,7 @@ __all__ = [
     "SocketReader",
     "Special",
     "WritePath",
+    "address_of",
     "authorize",
     "blocking_timeout_ms",
     "check_caller",

@@ -27,7 +27,7 @@ from raftkv.server.grpc import health
 from raftkv.server.grpc.field_limit import check_field_count
 from raftkv.server.grpc.methods import METHODS
 from raftkv.server.grpc.statuses import status_of
-from raftkv.server.http_api import LocalConnection, ProblemError
+from raftkv.server.http_api import LocalConnection, MessageBuffer, ProblemError
 from raftkv.server.proxy import ProxyHost
 
 M = TypeVar("M", bound=Message)
@@ -35,6 +35,8 @@ M = TypeVar("M", bound=Message)
 CLIENT_NAME: Final = "grpc"
 CHUNK_BYTES: Final = 64 * 1024
 """A client must take this much of a response within STALLED_S."""
+_RESPONSE_COPIES: Final = 4
+"""While a response is sent, its data is in the reply parser, the reply, the message and the encoded message."""
 _PREFIX: Final = struct.Struct("!?I")
 """Precedes each message: whether it is compressed, and its length."""
 _WINDOW_BITS: Final = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
@@ -64,6 +66,8 @@ class Call:
         self._may_have_written = False
         self._has_sent_headers = False
         self._is_mid_message = False
+        self._buffer: MessageBuffer | None = None
+        """None for health checks, which are small and are also served without a node."""
 
     @property
     def name(self) -> str:
@@ -117,7 +121,8 @@ class Call:
         if self._header("idempotency-key") is not None:  # ignoring it would let a retry write twice
             raise ProblemError("INVALID", "the idempotency key belongs in the field idempotency_key, not in metadata")
         served = node.proxy.accept(None) if self.method.is_lasting else None
-        with closing(LocalConnection(node, self._transport, served)) as connection:
+        self._buffer = MessageBuffer(node.clients.memory, self._transport)
+        with closing(self._buffer), LocalConnection(node, self._transport, served) as connection:
             connection.client.name = CLIENT_NAME
             header = self._header("authorization")
             credentials = None if header is None else http_api.parse_authorization(header.encode("latin-1"))
@@ -132,6 +137,10 @@ class Call:
                 async for response in result:
                     await self._send(response)
                     await asyncio.sleep(0)  # a long backlog must not starve the node
+
+    def _hold(self, size: int) -> None:
+        if self._buffer is not None:
+            self._buffer.hold(size)
 
     # ------------------------------------------------------------ the request
     def _header(self, name: str) -> str | None:
@@ -152,7 +161,7 @@ class Call:
             async with asyncio.timeout(http_api.BODY_TIMEOUT_S):
                 is_compressed, size = _PREFIX.unpack(await self._read(_PREFIX.size))
                 _check_size(size, limit)
-                data = await self._read(size)
+                data = await self._read_message(size)
         except TimeoutError:
             raise ProblemError("SLOW", f"the message did not arrive within {http_api.BODY_TIMEOUT_S:g} s") from None
         try:
@@ -161,6 +170,14 @@ class Call:
             return request_type.FromString(data)
         except DecodeError:
             raise ProblemError("INVALID", f"the message is not a valid {request_type.__name__}") from None
+
+    async def _read_message(self, size: int) -> bytes:
+        chunks = []
+        for at in range(0, size, CHUNK_BYTES):
+            self._hold(at)
+            chunks.append(await self._read(min(CHUNK_BYTES, size - at)))
+        self._hold(0)
+        return b"".join(chunks)
 
     async def _read(self, size: int) -> bytes:
         with suppress(AssertionError):  # how grpclib reports a stream that ends early
@@ -187,10 +204,12 @@ class Call:
             self._has_sent_headers = True
         data = message.SerializeToString()
         data = _PREFIX.pack(False, len(data)) + data
+        self._hold(_RESPONSE_COPIES * len(data))
         self._is_mid_message = True
         for at in range(0, len(data), CHUNK_BYTES):
             await self._in_time(self._stream.send_data(data[at : at + CHUNK_BYTES]))
         self._is_mid_message = False
+        self._hold(0)
 
     async def _finish(self, error: ProblemError | None) -> None:
         self.status = Status.OK if error is None else status_of(error)

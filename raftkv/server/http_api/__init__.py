@@ -10,6 +10,7 @@ batches      checks and runs batches of arbitrary commands
 caller       the user of a request, who can connect to any member
 streams      server-sent events
 connection   client connections to this node, without a socket, and to other members
+buffers      counts bodies towards ``maxmemory_clients``
 replies      converts replies of any type to JSON
 problems     error responses
 
@@ -17,6 +18,7 @@ Everything exported besides ``Api`` is shared with the gRPC API.
 """
 
 from raftkv.server.http_api.batches import BATCH_TIMEOUT_S, COMMANDS_MAX, check_batch
+from raftkv.server.http_api.buffers import MessageBuffer
 from raftkv.server.http_api.connection import LocalConnection, too_large
 from raftkv.server.http_api.execution import log_in, not_eventual, run
 from raftkv.server.http_api.parsing import (
@@ -48,6 +50,7 @@ __all__ = [
     "STALLED_S",
     "Api",
     "LocalConnection",
+    "MessageBuffer",
     "Plan",
     "ProblemError",
     "QueryParams",

@@ -11,7 +11,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import ProtocolError, RaftKVError
@@ -141,7 +141,7 @@ class NodeConnection(ABC):
         return ProblemError(
             "UNKNOWN" if writes else "CLOSED",
             "the node closed this request while running it: the node is stopping, the user was removed, the client was "
-            "killed, the reply is above client_output_buffer_limit, or there was an internal error",
+            "killed or evicted, the reply is above client_output_buffer_limit, or there was an internal error",
         )
 
     def _parse(self, data: bytes) -> list[Any]:
@@ -227,6 +227,15 @@ class LocalConnection(NodeConnection, asyncio.Transport):
         self.client = self._connection.client
         self.client.name = CLIENT_NAME
 
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Close, and free the buffers. The connection is part of a reference cycle, and a node rarely runs the GC."""
+        self.close()
+        self._unread.clear()
+        self._parser = ReplyParser()
+
     def _send(self, data: bytes, reply_limit: int | None, /) -> None:
         is_lower = reply_limit is not None and reply_limit < self.node.settings.client_output_buffer_limit
         self._connection.output.reply_limit = reply_limit if is_lower else None
@@ -261,7 +270,10 @@ class LocalConnection(NodeConnection, asyncio.Transport):
             self._readable.set()
             asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
 
-    abort = close
+    def abort(self) -> None:
+        if self._connection.output.is_evicted:
+            self._unread.clear()
+        self.close()
 
     def is_closing(self) -> bool:
         return self.closed.is_set()

@@ -6,7 +6,7 @@ import asyncio
 import base64
 import codecs
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -107,9 +107,12 @@ def check_idempotency_key(given: str | None, field: str) -> bytes | None:
     return None if given is None else given.encode()
 
 
-async def read_body(request: web.BaseRequest, shape: type | None, limit: int) -> Any:
-    """Read and decode the body as ``shape``. The media type is ignored: curl and PowerShell default to a form type."""
-    data = await _read(request, limit) if request.body_exists else b""
+async def read_body(request: web.BaseRequest, shape: type | None, limit: int, hold: Callable[[int], None]) -> Any:
+    """Read and decode the body as ``shape``. The media type is ignored: curl and PowerShell default to a form type.
+
+    ``hold`` is told the size of the part that has arrived.
+    """
+    data = await _read(request, limit, hold) if request.body_exists else b""
     if shape is bytes:
         return data
     if shape is None:
@@ -148,7 +151,7 @@ def _integer_if_whole(text: str) -> int | float:
     return int(number) if number.is_integer() and abs(number) < 2**53 else number
 
 
-async def _read(request: web.BaseRequest, limit: int) -> bytes:
+async def _read(request: web.BaseRequest, limit: int, hold: Callable[[int], None]) -> bytes:
     if request.headers.get("Content-Encoding", "identity").lower() != "identity":
         raise ProblemError("ENCODING", "send the body without Content-Encoding")
     _check_size(request.content_length or 0, limit)
@@ -161,6 +164,7 @@ async def _read(request: web.BaseRequest, limit: int) -> bytes:
             while chunk := await request.content.readany():
                 data += chunk
                 _check_size(len(data), limit)
+                hold(len(data))
     except TimeoutError:
         raise ProblemError("SLOW", f"the body did not arrive within {BODY_TIMEOUT_S:g} s") from None
     except (web.RequestPayloadError, HttpProcessingError, ConnectionError) as error:

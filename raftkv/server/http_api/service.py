@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final
 
 from aiohttp import web
@@ -18,8 +18,9 @@ from raftkv import __version__
 from raftkv.config import Settings
 from raftkv.serialization import encode_json
 from raftkv.server import console
-from raftkv.server.client_state import CONSOLE_CLIENT_NAME
+from raftkv.server.client_state import CONSOLE_CLIENT_NAME, SMALL_BYTES
 from raftkv.server.http_api import browsers, parsing
+from raftkv.server.http_api.buffers import MessageBuffer
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.connection import LocalConnection
 from raftkv.server.http_api.execution import log_in, run
@@ -72,7 +73,20 @@ class Api(web.Server):
         # If the client awaits 100 Continue, its next request would be read as this body.
         if not request.content.is_eof():
             response.force_close()
+        await self._send_if_large(request, response)
         return response
+
+    async def _send_if_large(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
+        """Send a large response here instead of leaving it to aiohttp, so that it counts until the client has read it."""
+        size = response.content_length or 0
+        if size > SMALL_BYTES and self.node is not None and request.transport is not None:
+            with (
+                closing(MessageBuffer(self.node.clients.memory, request.transport)) as buffer,
+                suppress(ConnectionError),
+            ):
+                buffer.hold(size)
+                await response.prepare(request)
+                await response.write_eof()
 
     async def _dispatch(self, request: web.BaseRequest, headers: dict[str, str]) -> web.StreamResponse:
         path, key, query = parsing.parse_target(request)
@@ -95,15 +109,16 @@ class Api(web.Server):
         self, request: web.BaseRequest, route: Route, key: bytes, query: str, headers: dict[str, str]
     ) -> web.StreamResponse:
         node = self._serving()
-        if request.transport is None:
+        if (transport := request.transport) is None:
             raise ProblemError("CLOSED", "the client has disconnected")
-        with closing(LocalConnection(node, request.transport)) as connection:
+        with LocalConnection(node, transport) as connection:
             if request.headers.get("X-Requested-With") == CONSOLE_CLIENT_NAME:
                 connection.client.name = CONSOLE_CLIENT_NAME
             await log_in(connection, parsing.parse_credentials(request))
             params = parsing.parse_parameters(query, route.query)
             name = parsing.parse_idempotency_key(request) if route.takes_idempotency_key else None
-            body = await parsing.read_body(request, route.body, node.settings.api_max_body_bytes)
+            with closing(MessageBuffer(node.clients.memory, transport)) as buffer:
+                body = await parsing.read_body(request, route.body, node.settings.api_max_body_bytes, buffer.hold)
             given = {"key": key, "query": params, "body": body}
             if route.kind == "plan":
                 assert isinstance(params, QueryParams)

@@ -107,7 +107,7 @@ def test_an_integer_in_a_body_may_be_written_as_a_whole_float():
     def read(text):
         content = Mock(readany=AsyncMock(side_effect=[text.encode(), b""]))
         request = Mock(headers={}, content_length=len(text), version=(1, 0), charset=None, content=content)
-        return asyncio.run(read_body(request, Search, 100))
+        return asyncio.run(read_body(request, Search, 100, Mock()))
 
     found = read('{"match": "null", "count": 5.0, "cursor": {"slot": 1e2}}')
     assert repr(found) == repr(Search("null", count=5, cursor=Cursor(100)))
