@@ -29,7 +29,7 @@ class HashValue(Rows[bytes]):
             super().update(changes)
         else:
             for name, value in changes.items():
-                Rows.put(self, name, value)
+                Rows.set_row(self, name, value)
 
     def copy(self) -> HashValue:
         """Return an independent hash with the same fields in the same order."""

@@ -39,7 +39,7 @@ class _CrcIndex:
 
 
 class Rows(dict[bytes, _Value], Undoable):
-    """A dict that may be changed only through :meth:`put`, :meth:`pop` and :meth:`popitem`.
+    """A dict that may be changed only through :meth:`set_row`, :meth:`pop` and :meth:`popitem`.
 
     The first query of a large dict builds an index. That is a cache: no reply depends on it, and it is dropped once the
     dict has doubled or halved.
@@ -56,7 +56,7 @@ class Rows(dict[bytes, _Value], Undoable):
     def __sizeof__(self) -> int:
         return super().__sizeof__() + (0 if self._positions is None else self._positions.__sizeof__())
 
-    def put(self, name: bytes, value: _Value) -> None:
+    def set_row(self, name: bytes, value: _Value) -> None:
         if name not in self:
             self._note(self._drop, name)
             self._index_name(name)

@@ -316,7 +316,7 @@ class ZSet:
         """
         score += 0.0  # turns -0.0 into 0.0
         before = self._scores.get(member)
-        self._scores.put(member, score)
+        self._scores.set_row(member, score)
         index = self._index
         if index is not None:
             if before is None:

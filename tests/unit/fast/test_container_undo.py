@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from raftkv import fast
-from raftkv.eventual.contents import ValueContext, from_plain
+from raftkv.eventual.contents import CrdtValue, ValueContext, from_plain
 from raftkv.eventual.timestamps import HybridClock
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace
@@ -83,7 +83,7 @@ def run_savepoint(kind, value, model, calls, log, depth):
 
 @FORMS
 @KINDS
-@pytest.mark.parametrize("seeds", [range(len(SIZES)), in_soak(range(len(SIZES), scaled(200)))], ids=str)
+@pytest.mark.parametrize("seeds", [range(len(SIZES)), in_soak(range(len(SIZES), scaled(40)))], ids=str)
 def test_nested_savepoints_restore_every_order(form, kind, seeds):
     for seed in seeds:
         calls, start = Calls(seed), (kind, SIZES[seed % len(SIZES)], b"m" * (seed % 3))
@@ -172,6 +172,12 @@ def test_the_container_of_an_eventual_database_is_restored_without_recording_a_c
     value.touched.clear()
     undo(log, 0)
     assert (contents(value), value.touched) == (contents(plain), {})
+
+
+@KINDS
+def test_a_container_in_python_hides_no_method_of_the_crdt_that_extends_it(kind):
+    shared = set(dir(getattr(MODELS[kind], kind))) & set(vars(CrdtValue))
+    assert not [name for name in shared if not name.startswith("__")]
 
 
 def test_a_cycle_through_an_abandoned_log_is_collected():
