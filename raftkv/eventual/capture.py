@@ -101,7 +101,7 @@ class Capture:
                 created.set_mark(element, Cell({}, cell.sums, queued=cell.queued) if self.wipes else cell)
                 created.touched.setdefault(element, None)
             if len(former.marks) >= LARGE:
-                self.view.home.garbage.add(former.drained())
+                self.view.home.free(former.drained())
         return created
 
     def commit(self, number: int, stamp: Timestamp, seen: VersionVector) -> Operation | None:

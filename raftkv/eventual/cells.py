@@ -71,6 +71,9 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         }
         return cls(dict(row.writes), sums)
 
+    def copy(self) -> Cell:
+        return Cell(self.writes.copy(), self.sums.copy(), self.digest, self.queued)
+
     def hashed(self, element: bytes) -> int:
         """Return the cell's contribution to the digest that replicas compare.
 

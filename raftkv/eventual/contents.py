@@ -3,6 +3,8 @@
 Each class subclasses a plain type and overrides its mutating methods to record which elements were touched and their
 previous values. :mod:`raftkv.eventual.capture` turns those records into operations. Remote changes go through
 :meth:`CrdtValue.put`, which records nothing.
+
+In a savepoint, the plain type restores the elements, and :meth:`CrdtValue.save` the rest.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ from raftkv.eventual.operations import Payload
 from raftkv.eventual.recency import WriteJournal
 from raftkv.eventual.timestamps import TIME_BYTES, HybridClock, Timestamp, VersionVector, covers, replica_of
 from raftkv.fast import HashValue, IndexedSet, ListValue, ZSet, murmur
+from raftkv.store.database import KeyspaceContext
 from raftkv.store.lazy_free import LazyFreeQueue
+from raftkv.util.undo import UndoLog
 
 TEXT, HASH, SET, SORTED_SET, LIST = range(5)
 NAMES: Final = ("string", "hash", "set", "zset", "list")
@@ -28,7 +32,7 @@ LARGE: Final = 256
 _ALL_BITS: Final = (1 << 8 * 14) - 1
 _DELETED_SINGLY: Final = 32
 """The most list elements that are deleted one by one. For more, copying the rest of the list once is cheaper."""
-_SLOTS: Final = ("counted", "dead", "digest", "marks", "recency", "touched")
+_SLOTS: Final = ("counted", "dead", "digest", "marks", "recency", "touched", "undo_log")
 
 DeadSum: TypeAlias = tuple[bytes, Timestamp, Timestamp]
 """The tombstone of one replica's cancelled increments: the element, the timestamp of the first increment, and the
@@ -41,13 +45,18 @@ class ValueContext:
     values.
     """
 
-    __slots__ = ("clock", "garbage", "touched")
+    __slots__ = ("_keyspace", "clock", "garbage", "touched")
 
-    def __init__(self, clock: HybridClock) -> None:
+    def __init__(self, keyspace: KeyspaceContext, clock: HybridClock) -> None:
+        self._keyspace = keyspace
         self.clock = clock
         self.garbage = LazyFreeQueue()
         self.touched: list[Any] = []
         """The values that commands have changed since the last capture."""
+
+    def free(self, steps: Iterator[None]) -> None:
+        """Queue the steps that empty a discarded value, once no rollback can bring it back."""
+        self._keyspace.after_commit(self.garbage.add, steps)
 
 
 class CrdtValue:
@@ -75,10 +84,12 @@ class CrdtValue:
     """New tombstones of cancelled increments, held here until the store queues them for garbage collection."""
     recency: WriteJournal | None
     """A record of the most recently written elements, which avoids full scans. None until the container is large."""
+    undo_log: UndoLog | None
+    """Receives the inverse of each change to the metadata, from :meth:`save` until :meth:`stop_logging`."""
 
     def _init_metadata(self) -> None:
         self.marks, self.touched, self.digest = {}, {}, 0
-        self.counted = self.dead = self.recency = None
+        self.counted = self.dead = self.recency = self.undo_log = None
 
     def shown(self, element: bytes) -> Payload | None:
         """Return the value that commands see for ``element``, or None."""
@@ -90,6 +101,23 @@ class CrdtValue:
     def _hide(self, element: bytes) -> None:
         raise NotImplementedError
 
+    # ------------------------------------------------------------ undo
+    def save(self, log: UndoLog, /) -> bool:
+        """Implement :meth:`raftkv.store.value_types.base.ValueType.save` for a container."""
+        log.append((self._forget_touches, len(self.touched), len(self.home.touched)))
+        PLAIN_TYPES[type(self)].save(self, log)
+        self.undo_log = log
+        return True
+
+    def stop_logging(self) -> None:
+        PLAIN_TYPES[type(self)].stop_logging(self)
+        self.undo_log = None
+
+    def _forget_touches(self, elements: int, values: int) -> None:
+        while len(self.touched) > elements:
+            self.touched.popitem()
+        del self.home.touched[values:]
+
     # ------------------------------------------------------------ cells
     def cell(self, element: bytes) -> Cell:
         """Return the CRDT state of an element: its timestamped writes and increments.
@@ -99,7 +127,9 @@ class CrdtValue:
         """
         mark = self.marks.get(element)
         if type(mark) is not bytes:
-            return mark if isinstance(mark, Cell) else Cell({}, {})
+            if not isinstance(mark, Cell):
+                return Cell({}, {})
+            return mark if self.undo_log is None else mark.copy()  # callers change it, and a rollback needs the old one
         value = self.touched[element] if element in self.touched else self.shown(element)
         assert value is not None
         return Cell({mark: value}, {})
@@ -132,6 +162,8 @@ class CrdtValue:
         """
         marks = self.marks
         old = marks.get(element)
+        if self.undo_log is not None:
+            self.undo_log.append((self.set_mark, element, old))
         if old is not None:
             self.digest ^= old.digest if isinstance(old, Cell) else murmur(element + old, 0)
             if self.counted and not (isinstance(mark, Cell) and mark.sums):
@@ -192,7 +224,7 @@ class CrdtValue:
                 cell = self.cell(element)
                 cell.wipe(context)
                 target.put(element, cell)
-            self.home.garbage.add(self.drained())
+            self.home.free(self.drained())
             return target
         stays = {element for element in kept if not isinstance(known := marks[element], Cell) or not known.writes}
         for element in [mark for mark in marks if mark not in stays]:
@@ -276,6 +308,13 @@ class CrdtString(CrdtValue):
     def __len__(self) -> int:
         return self.value is not None
 
+    def copy(self) -> CrdtString:
+        text = CrdtString()
+        text.value, text.digest = self.value, self.digest
+        if (mark := self.marks.get(b"")) is not None:
+            text.marks[b""] = mark.copy() if isinstance(mark, Cell) else mark
+        return text
+
     def counted_cells(self) -> list[tuple[bytes, Cell]]:
         return [(element, mark) for element, mark in self.marks.items() if isinstance(mark, Cell) and mark.sums]
 
@@ -294,6 +333,7 @@ class CrdtHash(HashValue, CrdtValue):
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = HASH
+    save, stop_logging = CrdtValue.save, CrdtValue.stop_logging
 
     def __init__(self, home: ValueContext, key: bytes, contents: Any = ()) -> None:
         super().__init__(contents)
@@ -329,6 +369,7 @@ class CrdtSet(IndexedSet, CrdtValue):
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = SET
+    save, stop_logging = CrdtValue.save, CrdtValue.stop_logging
 
     def __init__(self, home: ValueContext, key: bytes, contents: Any = ()) -> None:
         super().__init__(contents)
@@ -370,6 +411,7 @@ class CrdtSortedSet(ZSet, CrdtValue):
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = SORTED_SET
+    save, stop_logging = CrdtValue.save, CrdtValue.stop_logging
     numbers = SCORE_CODEC
 
     def __init__(self, home: ValueContext, key: bytes, contents: Any = ()) -> None:
@@ -441,6 +483,7 @@ class CrdtList(ListValue, CrdtValue):
 
     __slots__ = (*_SLOTS, "home", "key", "places")
     kind = LIST
+    save, stop_logging = CrdtValue.save, CrdtValue.stop_logging
 
     def __init__(self, home: ValueContext, key: bytes, contents: Any = ()) -> None:
         super().__init__(contents)
@@ -494,14 +537,26 @@ class CrdtList(ListValue, CrdtValue):
         if at < len(self) and self.places[at] == element:
             ListValue.__setitem__(self, at, cast("bytes", value))
             return
-        self.places.insert(at, element)
+        self._add_place(at, element)
         ListValue.insert(self, at, cast("bytes", value))
 
     def _hide(self, element: bytes) -> None:
         at = self._index_of(element)
         if at < len(self) and self.places[at] == element:
-            del self.places[at]
+            self._remove_place(at)
             ListValue.__delitem__(self, at)
+
+    def _add_place(self, at: int, position: bytes) -> None:
+        self.places.insert(at, position)
+        if self.undo_log is not None:
+            self.undo_log.append((self.places.__delitem__, at))
+
+    def _remove_place(self, at: int) -> bytes:
+        position = self.places[at]
+        if self.undo_log is not None:
+            self.undo_log.append((self.places.insert, at % len(self.places), position))
+        del self.places[at]
+        return position
 
     def append(self, value: bytes) -> None:
         self.extend((value,))
@@ -511,12 +566,12 @@ class CrdtList(ListValue, CrdtValue):
 
     def extend(self, values: Iterable[bytes]) -> None:
         for position, value in self._new_positions(values, left=False):
-            self.places.append(position)
+            self._add_place(len(self), position)
             ListValue.append(self, value)
 
     def extendleft(self, values: Iterable[bytes]) -> None:
         for position, value in self._new_positions(values, left=True):
-            self.places.appendleft(position)
+            self._add_place(0, position)
             ListValue.appendleft(self, value)
 
     def _new_positions(self, values: Iterable[bytes], *, left: bool) -> Iterator[tuple[bytes, bytes]]:
@@ -536,17 +591,17 @@ class CrdtList(ListValue, CrdtValue):
         right = self.places[at] if at < len(self) else b""
         position = position_between(left, right, self.home.clock.next())
         self._record_touch(position, None)
-        self.places.insert(at, position)
+        self._add_place(at, position)
         ListValue.insert(self, at, value)
 
     def pop(self, *_: Any) -> bytes:
         value = ListValue.pop(self)
-        self._record_touch(self.places.pop(), value)
+        self._record_touch(self._remove_place(-1), value)
         return value
 
     def popleft(self) -> bytes:
         value = ListValue.popleft(self)
-        self._record_touch(self.places.popleft(), value)
+        self._record_touch(self._remove_place(0), value)
         return value
 
     def delete_at(self, offsets: list[int]) -> None:
@@ -560,6 +615,8 @@ class CrdtList(ListValue, CrdtValue):
         for offset in offsets:
             self._record_touch(places[offset], values[offset])
             stays[offset] = False
+        if self.undo_log is not None:
+            self.undo_log.append((setattr, self, "places", self.places))
         self.places = deque(compress(places, stays))
         ListValue.clear(self)
         ListValue.extend(self, compress(values, stays))
@@ -569,8 +626,7 @@ class CrdtList(ListValue, CrdtValue):
         ListValue.__setitem__(self, at, value)
 
     def __delitem__(self, at: Any) -> None:
-        self._record_touch(self.places[at], self[at])
-        del self.places[at]
+        self._record_touch(self._remove_place(at), self[at])
         ListValue.__delitem__(self, at)
 
 

@@ -62,12 +62,22 @@ class Entry:
         entry.contents[TEXT] = text
         if isinstance(mark, Cell):
             # A copy: the stored cell must keep its share of the stripe's digest until it is replaced.
-            text.put(b"", Cell(dict(mark.writes), dict(mark.sums), queued=mark.queued))
+            text.put(b"", mark.copy())
         else:
             text.set_mark(b"", mark)
             text.value = value
             if at_ms:
                 entry.deadlines[mark] = (at_ms, [(b"", mark)])
+        return entry
+
+    def copy(self) -> Entry:
+        """Return a copy that shares only the containers."""
+        entry = Entry()
+        entry.births, entry.digest, entry.lapsed = self.births, self.digest, self.lapsed
+        entry.contents, entry.deadlines = self.contents.copy(), self.deadlines.copy()
+        entry.orphaned_in = self.orphaned_in
+        if TEXT in self.contents:
+            entry.contents[TEXT] = self.contents[TEXT].copy()
         return entry
 
     def content(self, kind: int, home: ValueContext, key: bytes) -> Any:

@@ -43,9 +43,9 @@ def capture_fast(
     if len(content.touched) != 1:
         return None
     ((element, held),) = content.touched.items()
-    cell = content.marks.get(element)
-    if not isinstance(cell, Cell):
+    if not isinstance(content.marks.get(element), Cell):
         return None
+    cell = content.cell(element)
     change = _capture_increment(cell, content.numbers, element, held, content.shown(element), stamp)
     if change is None:
         return None
@@ -83,7 +83,7 @@ def _capture_elements(content: CrdtValue, stamp: Timestamp) -> list[Change] | No
     Return None, changing nothing, if any of those elements has concurrent writes or increments.
     """
     marks, shown = content.marks, content.shown
-    if any(isinstance(marks.get(element), Cell) for element in content.touched):
+    if Cell in map(type, map(marks.get, content.touched)):
         return None
     found = []
     for element in content.touched:
@@ -107,7 +107,9 @@ def _capture_increment(
     Return None if this replica has no running total in ``cell`` yet, if ``old`` or ``new`` is not an integer, or if the
     total is too long to encode.
     """
-    base, total = (None if item is None else numbers.read(item) for item in (old, new))
+    if old is None or new is None:
+        return None
+    base, total = numbers.read(old), numbers.read(new)
     if not isinstance(base, int) or not isinstance(total, int):
         return None
     replica = replica_of(stamp)

@@ -199,7 +199,7 @@ class StripeMerge:
             for pair in self._pairs(number, key, kind, cells, content.marks):
                 if pair is not None:
                     element, ours, remote = pair
-                    cell = Cell(dict(ours.writes), dict(ours.sums), queued=ours.queued)
+                    cell = ours.copy()
                     cell.merge(remote, local_vector, self._base)
                     content.put(element, cell)
                 yield 1
@@ -214,7 +214,7 @@ class StripeMerge:
             store.store_entry(number, view, key, built)
             for content in replaced.contents.values():
                 if len(content.marks) >= LARGE:
-                    view.home.garbage.add(content.drained())
+                    view.home.free(content.drained())
 
     def _pairs(
         self, number: int, key: bytes, kind: int, received: Iterator[tuple[bytes, Cell]], merged: dict[bytes, object]

@@ -80,7 +80,7 @@ class EventualDatabase(Database):
 
     def __init__(self, keyspace: Keyspace, clock: HybridClock) -> None:
         super().__init__(keyspace)
-        self.home = ValueContext(clock)
+        self.home = ValueContext(keyspace, clock)
         self.entries: list[KeyTable] = [KeyTable() for _ in range(STRIPES)]
         self.recent = RecentKeys()
         self.digests = array("Q", [0] * STRIPES)

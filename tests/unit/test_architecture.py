@@ -53,7 +53,7 @@ MAY_IMPORT: Final = {
     "raftkv.machine": "errors fast protocol documents indexes store commands access history branches hooks schemas",
     "raftkv.legacy.server": "errors protocol commands machine legacy consensus server",
     "raftkv.legacy": "errors util fast protocol vectors geo documents indexes scripting store commands access history branches hooks schemas machine",
-    "raftkv.eventual": "errors fast protocol store commands machine",
+    "raftkv.eventual": "errors util fast protocol store commands machine",
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",
     "raftkv.operator": "errors util config tls client admin",

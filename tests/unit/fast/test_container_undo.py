@@ -165,7 +165,7 @@ def test_the_log_is_bounded_by_the_size_of_the_container(form, kind):
 @KINDS
 def test_the_container_of_an_eventual_database_is_restored_without_recording_a_change(kind):
     plain = getattr(fast, kind)(filled("python", kind, 600).scores if kind == "ZSet" else filled("python", kind, 600))
-    value, log = from_plain(plain, ValueContext(HybridClock(b"r" * 4, lambda: 1)), b"k"), []
+    value, log = from_plain(plain, ValueContext(Keyspace(), HybridClock(b"r" * 4, lambda: 1)), b"k"), []
     value.save(log)
     REMOVE[kind](value, b"m7")
     ADD[kind](value, b"new")
