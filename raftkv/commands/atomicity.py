@@ -21,7 +21,7 @@ from raftkv.store.database.savepoint import Savepoint
 def begin(ctx: Context) -> Savepoint | None:
     """Open a savepoint that also covers what the context has counted. Return None where nothing is rolled back."""
     keyspace = ctx.keyspace
-    if keyspace.local:
+    if keyspace.local and not keyspace.databases[ctx.db_index].eventual:
         return None
     savepoint = Savepoint(keyspace)
     grown = 0 if ctx.growth is None else ctx.growth.grown

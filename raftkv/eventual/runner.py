@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from raftkv.commands import atomicity
 from raftkv.commands.registry import TABLE, Argv, Command, Context, lookup
 from raftkv.commands.traits import Removes, always, never
-from raftkv.errors import CommandError, InternalError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import CommandError, InternalError, RaftKVError, RefusedError, UnknownOutcomeError
 from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
+from raftkv.machine.transactions import discarded, is_refusal
 from raftkv.protocol.replies import Reply
+from raftkv.protocol.string_pool import StringPool
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 
 _FLUSHES: Final = (Removes.DATABASE, Removes.ALL_DATABASES)
@@ -37,17 +40,17 @@ def _is_simple(command: Command) -> bool:
     )
 
 
-def _refusal(command: Command, argv: Argv, database: int, *, strict: bool) -> CommandError | None:
+def _refusal(command: Command, argv: Argv, database: int, *, strict: bool) -> RefusedError | None:
     name, blocking = command.full_name, command.blocking
     if blocking is not None and blocking.timeout_ms(argv) is not None:
-        return CommandError(
+        return RefusedError(
             f"{name} cannot block: database {database} is eventual, so partitioned nodes could deliver the same "
             "element to two clients. Use a linearizable database"
         )
     if command.cross_database(argv):
-        return CommandError(f"database {database} is eventual: {name} cannot move data between it and another database")
+        return RefusedError(f"database {database} is eventual: {name} cannot move data between it and another database")
     if strict and command.if_absent(argv):
-        return CommandError(
+        return RefusedError(
             f"{name} cannot check its condition on all nodes: database {database} is eventual, so it could succeed for "
             "two clients at once. Use a linearizable database, or set eventual_strict = no"
         )
@@ -57,8 +60,8 @@ def _refusal(command: Command, argv: Argv, database: int, *, strict: bool) -> Co
 class EventualRunner(Runner):
     """Runs commands on eventually consistent databases and passes the resulting CRDT operations to ``done``, in order.
 
-    A command that raises an unexpected exception gets an error reply. Its partial changes are logged and replicated
-    like any other write. They cannot be rolled back, because the previous value of a string is no longer known.
+    A script or transaction is rolled back if it is refused (:mod:`raftkv.commands.atomicity`) or raises an unexpected
+    exception. Other commands have no savepoint, so after an exception their partial changes are logged and replicated.
     """
 
     def __init__(self, store: Store, done: Callable[[list[EncodedOperation]], None], *, strict: bool) -> None:
@@ -99,6 +102,26 @@ class EventualRunner(Runner):
         finally:
             self._running = False
 
+    def run_transaction(self, context: Context, commands: Sequence[Argv]) -> list[Reply] | RaftKVError:
+        """Run the commands of MULTI/EXEC and return their replies, or EXECABORT if one of them is refused."""
+        captured, self._running = len(self._operations), True
+        try:
+            return self.growth.run_atomically(context, commands, self._run_in_savepoint)
+        except Exception as error:  # noqa: BLE001 -- a bug must cost one transaction, not the node
+            return self._recover(context.db_index, error, captured)
+        finally:
+            self._running = False
+
+    def _run_in_savepoint(self, context: Context, commands: Sequence[Argv]) -> list[Reply] | CommandError:
+        savepoint, share = atomicity.begin(context), StringPool().share
+        replies = []
+        for argv in commands:
+            replies.append(reply := share(self.call(context, argv)))
+            if isinstance(reply, CommandError) and is_refusal(reply) and atomicity.end(savepoint, is_refused=True):
+                return discarded(reply)
+        atomicity.end(savepoint, is_refused=False)
+        return replies
+
     def call(self, context: Context, argv: Argv) -> Reply:
         """Run a command. An exception propagates, so that it aborts a calling script as a whole."""
         if self._store.views[context.db_index].quarantined:
@@ -120,10 +143,16 @@ class EventualRunner(Runner):
     def _recover(self, database: int, error: Exception, captured: int) -> RaftKVError:
         """Handle an unexpected exception from a command, and return the error reply.
 
-        The command's partial changes become CRDT operations like any other write, and the keys that it changed are
-        rebuilt. ``captured`` is the number of pending operations that came from earlier commands.
+        Without a savepoint, the command's partial changes become CRDT operations like any other write, and the keys that
+        it changed are rebuilt. ``captured`` is the number of pending operations that came from earlier commands.
         """
+        keyspace = self._store.keyspace
+        can_roll_back = keyspace.savepoint is not None
+        while keyspace.savepoint is not None:
+            keyspace.savepoint.roll_back()
         self._store.report(error, database, None)
+        if can_roll_back:
+            return InternalError()
         view = self._store.views[database]
         changed = dict.fromkeys([*view.changed_keys, *(content.key for content in view.home.touched)])
         self._capture()
@@ -144,7 +173,7 @@ class EventualRunner(Runner):
         views = self._store.views
         named = [key for key in dict.fromkeys(command.keys_of(argv)) if key in views[database].quarantined]
         if named and command.removes is not Removes.KEYS:
-            return CommandError(QUARANTINED)
+            return RefusedError(QUARANTINED)
         reply = self._run_checked(context, argv)
         if isinstance(reply, RaftKVError):
             return reply
@@ -152,7 +181,7 @@ class EventualRunner(Runner):
         if command.removes in _FLUSHES:
             flushed = list(views) if command.removes is Removes.ALL_DATABASES else [database]
             purged = [(number, key) for number in flushed for key in views[number].quarantined]
-        self._operations += [self._store.purge(number, key) for number, key in purged]
+        self._add([self._store.purge(number, key) for number, key in purged])
         return reply + len(named) if type(reply) is int else reply
 
     def _run_checked(self, context: Context, argv: Argv) -> Reply:
@@ -174,9 +203,16 @@ class EventualRunner(Runner):
             self._capture()
         return reply
 
+    def _add(self, operations: list[EncodedOperation]) -> None:
+        """Keep the operations of a command for :meth:`finish`, unless it is rolled back."""
+        if (savepoint := self._store.keyspace.savepoint) is None:
+            self._operations += operations
+        else:
+            savepoint.effects.append((self._operations.extend, operations))
+
     def _capture(self) -> None:
         for number in self._store.views:
-            self._operations += self._store.capture_changes(number)
+            self._add(self._store.capture_changes(number))
 
     def _run_increment(self, context: Context, argv: Argv) -> Reply:
         """Run an increment command, such as INCR, and replicate it as a CRDT counter increment rather than as an
@@ -184,14 +220,15 @@ class EventualRunner(Runner):
 
         The amount of the increment is the difference between the values before and after the command.
         """
-        database = context.db_index
-        self._operations += self._store.capture_changes(database)
-        if argv[1] in self._store.views[database].quarantined:  # the capture above may have quarantined it
-            return CommandError(QUARANTINED)
-        value = context.db.get(argv[1])
+        database, key = context.db_index, argv[1]
+        view = self._store.views[database]
+        # Undoing a capture is costly, so in a savepoint the other keys wait.
+        if context.keyspace.savepoint is None or view.is_changed(key):
+            self._add(self._store.capture_changes(database))
+        if key in view.quarantined:  # the capture above may have quarantined it
+            return RefusedError(QUARANTINED)
+        value, others = view.get(key), len(view.home.touched)
         try:
             return super().run_one(context, argv)
         finally:
-            self._operations += self._store.capture_changes(
-                database, {argv[1]: value if type(value) is bytes else None}
-            )
+            self._add(self._store.capture_increment(database, key, value if type(value) is bytes else None, others))

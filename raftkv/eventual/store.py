@@ -50,8 +50,10 @@ from raftkv.eventual.timestamps import (
 )
 from raftkv.eventual.view import EventualDatabase, OverdueKeys
 from raftkv.fast import apply_strings, capture_strings
+from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
+from raftkv.util.undo import save_item
 
 EXPIRY_TAKEOVER_MS: Final = 2000
 """How long a node waits for the replica that set a deadline to remove the expired key, before removing it itself."""
@@ -114,20 +116,26 @@ class Store:
         return view
 
     # ------------------------------------------------------------ commands
-    def capture_changes(self, number: int, before: dict[bytes, bytes | None] | None = None) -> list[EncodedOperation]:
+    def capture_changes(self, number: int) -> list[EncodedOperation]:
         """Return, as operations, the changes that commands have made to a database since the last call.
 
-        ``before`` is given if the commands were increments, and maps each key to its previous string value.
+        If an open savepoint is rolled back, the changes are uncaptured again, and the caller must drop the operations.
+        Their timestamps stay unused. No peer can tell, because the timestamps of a stripe are never consecutive.
         """
         view = self.views[number]
         touched = view.home.touched
         if not (view.changed_keys or touched or view.flushed):
             return []
+        if (savepoint := self.keyspace.savepoint) is not None:
+            view.save_changes(savepoint)
         for content in touched:
             view.changed_keys.setdefault(content.key, False)
         found = self._capture_flush(number, view) if view.flushed else []
         changed_keys, view.changed_keys = view.changed_keys, {}
-        if before is None and changed_keys:
+        if savepoint is not None:
+            for key in changed_keys:
+                self._save_key(savepoint, view, key)
+        if changed_keys:
             strings, changed_keys, self.clock.time = capture_strings(
                 changed_keys,
                 number,
@@ -141,7 +149,7 @@ class Store:
             )
             found += strings
         for key, written in changed_keys.items():
-            one = self._capture_or_quarantine(number, view, key, written=written, before=before)
+            one = self._capture_or_quarantine(number, view, key, written=written, before=None)
             if one is not None:
                 found.append(one)
         for content in touched:
@@ -149,6 +157,28 @@ class Store:
         touched.clear()
         self._pack_excess(number, view)
         return found
+
+    def capture_increment(self, number: int, key: bytes, old: bytes | None, others: int) -> list[EncodedOperation]:
+        """Like :meth:`capture_changes`, for one key whose only change is an increment.
+
+        ``old`` is its previous string value. The first ``others`` of the touched containers are those of other keys.
+        """
+        view = self.views[number]
+        touched, written = view.home.touched, view.changed_keys.pop(key, None)
+        if written is None and len(touched) == others:
+            return []
+        if (savepoint := self.keyspace.savepoint) is not None:
+            self._save_key(savepoint, view, key)
+        one = self._capture_or_quarantine(number, view, key, written=bool(written), before={key: old})
+        while len(touched) > others:
+            touched.pop().touched.clear()
+        self._pack_excess(number, view)
+        return [] if one is None else [one]
+
+    def _save_key(self, savepoint: Savepoint, view: EventualDatabase, key: bytes) -> None:
+        """Call this before this node makes an operation for ``key``."""
+        view.save_metadata(savepoint, stripe := stripe_of(key), key)
+        save_item(savepoint.log, self.seen[stripe], self.clock.replica)
 
     def _capture_or_quarantine(
         self,
@@ -245,23 +275,28 @@ class Store:
     def _remember_popped(self, part: Part, content: CrdtList, stamp: Timestamp) -> None:
         for change in part.changes:
             if change.value is None and change.element in content.touched:
-                self.conflicts.record_local_pop(change.element, cast("bytes", content.touched[change.element]), stamp)
+                value = content.touched[change.element]
+                self.keyspace.after_commit(self.conflicts.record_local_pop, change.element, value, stamp)
 
     def _capture_flush(self, number: int, view: EventualDatabase) -> list[EncodedOperation]:
         """Return the CRDT operations that replicate a FLUSHDB. They remove only the writes that this node has observed,
         so concurrent writes on other nodes survive.
         """
-        view.flushed = False
+        view.flushed, savepoint = False, self.keyspace.savepoint
         found: list[EncodedOperation] = []
         for stripe, entries in enumerate(view.entries):
             counted = list(view.counted[stripe])
             others = len(entries) - len(counted)
             for key in counted:
+                if savepoint is not None:
+                    self._save_key(savepoint, view, key)
                 one = self._capture_or_quarantine(number, view, key, written=False, before=None)
                 if one is not None:
                     found.append(one)
             if others:
                 seen = self.seen[stripe]
+                if savepoint is not None:
+                    save_item(savepoint.log, seen, self.clock.replica)
                 operation = Operation(self.clock.next(), number, b"", [], context=list(seen.values()), stripe=stripe)
                 view.drop_uncounted(stripe)
                 self._flush_quarantined(view, operation)
@@ -288,6 +323,7 @@ class Store:
     def _flush_quarantined(self, view: EventualDatabase, operation: Operation) -> None:
         for key, held in view.quarantined.items():
             if stripe_of(key) == operation.stripe:
+                self.keyspace.on_rollback(setattr, held, "vector", dict(held.vector))
                 held.track_operation(operation)
 
     # ------------------------------------------------------------ remote operations
@@ -389,6 +425,8 @@ class Store:
         if self.format < LIFETIMES:
             self.format = max(self.format, entry.format)
         if (entry.deadlines and not local) or (number, key) in self.unresolved:
+            if (savepoint := self.keyspace.savepoint) is not None:
+                save_item(savepoint.log, self.unresolved, (number, key))
             joined = self.format < LIFETIMES or self.unresolved.get((number, key), False)
             if lifetimes.review(entry, 0 if joined else self.clock.peek_ms()):
                 self.unresolved[number, key] = joined
@@ -402,13 +440,16 @@ class Store:
         view.set_mark(stripe, key, entry.simple or entry)
         for kind, content in entry.contents.items():
             if content.dead is not None:
-                self.tombstones += [(self._generation, (number, key, kind, item)) for item in content.dead]
+                self._queue_tombstones([(number, key, kind, item) for item in content.dead])
                 content.dead = None
         if shown is None and entry.orphaned and entry.orphaned_in != self._generation:
             entry.orphaned_in = self._generation
-            self.tombstones.append((self._generation, (number, key, BIRTH, None)))
+            self._queue_tombstones([(number, key, BIRTH, None)])
         if not local:  # otherwise other keys may still await their capture
             self._pack_excess(number, view)
+
+    def _queue_tombstones(self, found: list[Tombstone]) -> None:
+        self.keyspace.after_commit(self.tombstones.extend, [(self._generation, item) for item in found])
 
     def store_created(self, view: EventualDatabase, stripe: int, key: bytes, created: Created) -> None:
         """Store a container that another replica has created at a missing key."""
@@ -442,6 +483,7 @@ class Store:
     def quarantine(self, number: int, key: bytes, error: Exception) -> Quarantined:
         """Report ``error`` and take the key out of service."""
         self.report(error, number, key)
+        self.keyspace.commit_savepoints()  # the interrupted change may have saved only a part of what it changed
         view = self.views[number]
         self.withheld[stripe_of(key)] += key not in view.quarantined
         held = view.quarantined[key] = Quarantined(number, key, self.seen[stripe_of(key)])
@@ -481,6 +523,10 @@ class Store:
     def purge(self, number: int, key: bytes) -> EncodedOperation:
         """Delete a quarantined key on every node."""
         held, stripe = self.views[number].quarantined[key], stripe_of(key)
+        if (savepoint := self.keyspace.savepoint) is not None:
+            self._save_key(savepoint, self.views[number], key)
+            save_item(savepoint.log, self.views[number].quarantined, key)
+            savepoint.log.append((self.withheld.update, [stripe]))
         operation = held.purge(self.clock.next(), self.seen[stripe])
         record = encode(operation)
         self._defer(held, operation)

@@ -21,9 +21,11 @@ from raftkv.eventual.stripes import STRIPES, stripe_of
 from raftkv.eventual.timestamps import STAMP_BYTES, HybridClock
 from raftkv.fast import FORM, KeyTable, murmur, weigh, weigh_key
 from raftkv.fast.plain_accounting import measure_strings
+from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.memory import KEY_BYTES
 from raftkv.store.slots import key_slot
+from raftkv.util.undo import save_item
 
 if TYPE_CHECKING:
     from raftkv.eventual.quarantine import Quarantined
@@ -66,6 +68,7 @@ class EventualDatabase(Database):
 
     eventual = True
     __slots__ = (
+        "_saved",
         "_unindexed",
         "changed_keys",
         "counted",
@@ -94,17 +97,25 @@ class EventualDatabase(Database):
         self.quarantined: dict[bytes, Quarantined] = {}
         self._unindexed: dict[bytes, int] = {}
         """The deadlines that :meth:`due` has taken out of the index, oldest first."""
+        self._saved: dict[bytes, Savepoint] = {}
+        """The keys of :meth:`save_metadata`, each with the last savepoint that saved it."""
         self.flushed = False
         self.watched = self._record_change
 
     # ------------------------------------------------------------ overrides used by commands
     def get(self, key: bytes) -> Any:
-        # A plain container is either new, and then captured as a whole, or packed, and then records no changes.
         value = super().get(key)
-        if type(value) not in KIND_OF or self._keyspace.reads_only or self.changed_keys.get(key):
+        if value is None or type(value) is bytes or self._keyspace.reads_only:
             return value
-        stripe = stripe_of(key)
-        return self.unpack(stripe, key).shown if packing.is_packed(self.entries[stripe].get(key)) else value
+        # A plain container is either new, and then captured as a whole, or packed, and then records no changes.
+        if type(value) in KIND_OF and not self.changed_keys.get(key):
+            stripe = stripe_of(key)
+            if packing.is_packed(self.entries[stripe].get(key)):
+                return self.unpack(stripe, key).shown
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self._save_key(savepoint, key)
+            savepoint.save_value(value)
+        return value
 
     def typed(self, key: bytes, kind: type[Any]) -> Any:
         value = self.get(key)
@@ -120,23 +131,33 @@ class EventualDatabase(Database):
         return ([], 0) if self.quarantined else super().run_each(rows, proto, writes=writes)
 
     def _record_change(self, key: bytes) -> None:
-        self.changed_keys.setdefault(key, False)
+        if key not in self.changed_keys:
+            if (savepoint := self._keyspace.savepoint) is not None:
+                savepoint.log.append((self.changed_keys.pop, key, None))
+            self.changed_keys[key] = False
 
     def set(self, key: bytes, value: Any) -> None:
+        if (savepoint := self._keyspace.savepoint) is not None and not self.changed_keys.get(key):
+            save_item(savepoint.log, self.changed_keys, key)
         self.changed_keys[key] = True  # first, so that the change is captured even if an exception interrupts it
         # Copy a CRDT value, such as one that RENAME moves, into a plain value, because it is bound to its old key.
         super().set(key, value.copy() if type(value) in PLAIN_TYPES else value)
         self.remeasure(key)  # it may become a counter
 
     def patch(self, key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
+        if (savepoint := self._keyspace.savepoint) is not None and not self.changed_keys.get(key):
+            save_item(savepoint.log, self.changed_keys, key)
         self.changed_keys[key] = True
         return super().patch(key, size, parts)
 
     def clear(self) -> None:
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self.save_changes(savepoint)
         self.flushed = self.flushed or self.size > 0
         if self._buckets:
             self.discard()  # the flush is replicated as a whole, not key by key
         self.changed_keys.clear()
+        self._keyspace.on_rollback(setattr, self, "_unindexed", self._unindexed)
         self._unindexed = {}
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:
@@ -163,6 +184,69 @@ class EventualDatabase(Database):
     def _reindex_deadline(self, key: bytes, before: int | None, after: int | None) -> None:
         self._unindexed.pop(key, None)
         super()._reindex_deadline(key, before, after)
+
+    # ------------------------------------------------------------ undo
+    def save_changes(self, savepoint: Savepoint) -> None:
+        """Call this before the record of changes is emptied. It may hold changes from before the savepoint."""
+        touched = [(content, content.touched.copy()) for content in self.home.touched]
+        savepoint.log.append((self._restore_changes, self.changed_keys, touched, self.flushed))
+        self.changed_keys = self.changed_keys.copy()  # earlier steps refer to the old dict
+
+    def _restore_changes(self, changed_keys: dict[bytes, bool], touched: list[tuple[Any, Any]], flushed: bool) -> None:
+        self.changed_keys, self.flushed = changed_keys, flushed
+        self.home.touched[:] = [content for content, _ in touched]
+        for content, elements in touched:
+            content.touched = elements
+
+    def save_metadata(self, savepoint: Savepoint, stripe: int, key: bytes) -> None:
+        """Call this before a key is captured or unpacked. Both may also replace its value."""
+        if self._saved.get(key) is savepoint:
+            return
+        if not self._saved:
+            self._keyspace.after_commit(self._saved.clear)
+        self._saved[key] = savepoint
+        self._save_key(savepoint, key)
+        mark = self.entries[stripe].get(key)
+        old = mark if mark is None or type(mark) is bytes else mark.copy()
+        savepoint.log.append(
+            (
+                self._restore_mark,
+                stripe,
+                key,
+                old,
+                self.digests[stripe],
+                key in self.counted[stripe],
+                len(self.home.touched),
+            )
+        )
+        if type(mark) is Entry:
+            for kind, content in mark.contents.items():
+                if kind != TEXT:
+                    if content is not savepoint.images[self, key][0]:  # hidden by another type, or deleted earlier
+                        savepoint.unsaved[id(content)] = content
+                    savepoint.save_value(content)
+
+    def _restore_mark(
+        self, stripe: int, key: bytes, mark: KeyMetadata | None, digest: int, is_counted: bool, touched: int
+    ) -> None:
+        self._saved.pop(key, None)
+        self.digests[stripe] = digest
+        del self.home.touched[touched:]  # a container that was unpacked since
+        if mark is not None:
+            self.entries[stripe].put(key, mark)
+        elif key in self.entries[stripe]:
+            self.entries[stripe].pop(key)
+        if is_counted:
+            self.counted[stripe][key] = None
+        else:
+            self.counted[stripe].pop(key, None)
+
+    def _restore_stripe(self, stripe: int, marks: KeyTable, digest: int) -> None:
+        self.entries[stripe], self.digests[stripe] = marks, digest
+
+    def reindex_key(self, key: bytes) -> None:
+        super().reindex_key(key)
+        self.remeasure(key)  # a counter takes more than its string
 
     # ------------------------------------------------------------ memory
     @property
@@ -222,6 +306,10 @@ class EventualDatabase(Database):
             entries.put(key, mark)
         self.digests[stripe] ^= change ^ _stored_digest(mark)
 
+    def is_changed(self, key: bytes) -> bool:
+        """Return whether a key awaits its capture. Adding a member that exists touches only the container."""
+        return key in self.changed_keys or (type(value := self.stored(key)) in PLAIN_TYPES and bool(value.touched))
+
     def key_digest(self, stripe: int, key: bytes) -> int:
         """Return a key's share of its stripe's digest, which changes with every write to the key."""
         return _stored_digest(self.entries[stripe].get(key))
@@ -233,11 +321,12 @@ class EventualDatabase(Database):
         increments.
         """
         old, self.entries[stripe] = self.entries[stripe], KeyTable()
+        self._keyspace.on_rollback(self._restore_stripe, stripe, old, self.digests[stripe])
         self.digests[stripe] = 0
-        for key in self.counted[stripe]:
+        for key in self.counted[stripe]:  # their capture has saved them
             self.entries[stripe].put(key, mark := old.pop(key))
             self.digests[stripe] ^= _stored_digest(mark)
-        self.home.garbage.add(_drained_marks(old))
+        self.home.free(_drained_marks(old))
 
     # ------------------------------------------------------------ packing
     def read_entry(self, key: bytes, mark: KeyMetadata) -> Entry:
@@ -250,6 +339,8 @@ class EventualDatabase(Database):
 
     def unpack(self, stripe: int, key: bytes) -> Entry:
         """Give a packed key its entry again, and a container that records changes. Return the entry."""
+        if (savepoint := self._keyspace.savepoint) is not None:
+            self.save_metadata(savepoint, stripe, key)
         entry = packing.unpack(self.entries[stripe].get(key), self.stored(key), self.home, key)
         (content,) = entry.contents.values()
         self._convert(stripe, key, content, entry)
@@ -267,8 +358,9 @@ class EventualDatabase(Database):
             self._convert(stripe, key, *found)
 
     def take_due(self, now_ms: int) -> bytes | None:
-        """Like :meth:`RecentKeys.take_due`, but return None while there are changes to capture."""
-        return None if self.changed_keys or self.home.touched or self.flushed else self.recent.take_due(now_ms)
+        """Like :meth:`RecentKeys.take_due`, but return None while there are changes to capture or to roll back."""
+        is_busy = self.changed_keys or self.home.touched or self.flushed or self._keyspace.savepoint is not None
+        return None if is_busy else self.recent.take_due(now_ms)
 
     def _convert(self, stripe: int, key: bytes, value: Any, mark: KeyMetadata) -> None:
         """Store another form of the same key. This is no access, and changes no digest."""

@@ -18,7 +18,7 @@ As in Redis, the check comes between commands. A script or a transaction has a l
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
@@ -49,10 +49,6 @@ _T = TypeVar("_T")
 _AMPLIFYING, _SCRIPT = Growth.AMPLIFYING, Growth.SCRIPT  # an enum's attributes are slow to read
 
 
-class _Runner(CommandRunner, Protocol):
-    def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]: ...
-
-
 def tracked_commands() -> dict[bytes, Growth]:
     """Return the commands whose effect on memory cannot be estimated from the size of their arguments, such as
     ``SETBIT``, ``COPY`` and ``RENAME``. The result maps each upper-case name to its :class:`Growth` category.
@@ -72,11 +68,11 @@ def tracked_commands() -> dict[bytes, Growth]:
 class GrowthLimit:
     """Enforces ``maxmemory`` during apply: counts the bytes that commands add, up to a ceiling that the leader sets.
 
-    Above the ceiling, keys are evicted or writes are refused. ``runner`` runs transactions and the commands of scripts,
+    Above the ceiling, keys are evicted or writes are refused. ``runner`` runs the commands of scripts,
     and ``run`` executes one command without counting it. ``on_full`` is called when not enough memory can be freed.
     """
 
-    def __init__(self, runner: _Runner, run: Run, on_full: Callable[[], None]) -> None:
+    def __init__(self, runner: CommandRunner, run: Run, on_full: Callable[[], None]) -> None:
         self._runner = runner
         self._run = run
         self._on_full = on_full
@@ -145,11 +141,13 @@ class GrowthLimit:
     def end_transaction(self) -> None:
         self.in_transaction = False
 
-    def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        """Run a transaction with no memory check between its commands."""
+    def run_atomically(
+        self, context: Context, commands: Sequence[Argv], run: Callable[[Context, Sequence[Argv]], _T]
+    ) -> _T:
+        """Call ``run`` for a transaction, with no memory check between its commands."""
         self._depth += 1
         try:
-            replies = self._runner.run(context, commands)
+            replies = run(context, commands)
         finally:
             self._depth -= 1
         self.settle(context, commands)

@@ -147,7 +147,7 @@ def _run_commands(
         else:
             replies.append(reply := share(runner.call(context, argv)))
             if context.keyspace.savepoint is not None:
-                if isinstance(reply, CommandError) and _is_refusal(reply):
+                if isinstance(reply, CommandError) and is_refusal(reply):
                     return replies, reply
                 # With tiering, the replies keep values in memory that did not fit there.
                 if held_max and (held := held + payload_bytes(reply)) > held_max:
@@ -157,7 +157,7 @@ def _run_commands(
     return replies, None
 
 
-def _is_refusal(error: CommandError) -> bool:
+def is_refusal(error: CommandError) -> bool:
     """Full memory refuses a transaction as a whole, even if only a script in it finds out."""
     return isinstance(error, RefusedError) or error.code == OutOfMemoryError.code
 

@@ -18,6 +18,11 @@ def undo(log: UndoLog, length: int) -> None:
         del log[last:]
 
 
+def save_item(log: UndoLog, items: dict[Any, Any], key: object) -> None:
+    """Append the step that returns one key of a dict to its present value, or removes it."""
+    log.append((items.__setitem__, key, items[key]) if key in items else (items.pop, key, None))
+
+
 def take_attributes(value: object, saved: object) -> None:
     """Give ``value`` the attributes of ``saved``, an object of the same class that is not used afterwards."""
     for name in _slots(type(value)):

@@ -92,19 +92,12 @@ def test_a_command_that_fails_before_any_change_was_not_executed(monkeypatch, re
     assert world.members["n1"].entries == []
 
 
-@pytest.mark.parametrize(
-    "words",
-    [
-        ("ZADD", "z", 2, "b", 3, "bad", 4, "d"),
-        ("EVAL", "for _, m in ipairs{'b', 'bad', 'd'} do redis.pcall('ZADD', 'z', 2, m) end", 0),
-    ],
-)
-def test_changes_of_a_failed_command_are_logged_and_replicated(monkeypatch, reports, words):
+def test_changes_of_a_failed_command_are_logged_and_replicated(monkeypatch, reports):
     world = EventualSimulation(1)
     node = world.members["n1"]
     node.run("ZADD", "z", 1, "a")
     inject(monkeypatch, contents.CrdtSortedSet, "add", lambda _, member, _score: member == b"bad")
-    reply = node.run(*words)
+    reply = node.run("ZADD", "z", 2, "b", 3, "bad", 4, "d")
     assert isinstance(reply, UnknownOutcomeError)
     assert "internal error" in str(reply)
     assert reports == [None]
@@ -281,7 +274,11 @@ def test_exceptions_anywhere_leave_nodes_that_agree_with_their_logs_and_each_oth
             for site in random.sample(SITES, 4):
                 inject(patch, *site, lambda *_, dice=random: dice.random() < 0.02, after=random.random() < 0.5)
             for _ in range(150):
-                world.members[random.choice(world.names)].run(*command(random))
+                member = world.members[random.choice(world.names)]
+                if random.random() < 0.3:
+                    member.multi([command(random) for _ in range(3)] + [("MOVE", "a", 0)] * random.randrange(2))
+                else:
+                    member.run(*command(random))
                 if random.random() < 0.1:
                     random.choice((world.sever, world.heal))(*random.sample(world.names, 2))
                 world.step()

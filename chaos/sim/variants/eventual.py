@@ -17,7 +17,7 @@ import raftkv.commands  # noqa: F401 -- fills the table
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.profiles import Profile
 from chaos.sim.simulation import Result
-from raftkv.commands.registry import Context
+from raftkv.commands.registry import Argv, Context
 from raftkv.eventual.disk_format import VERSION, encode_entry, replay
 from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.recent_keys import LIMIT_MIN, RecentKeys
@@ -43,8 +43,10 @@ TAIL: Final = (0, 0, 1, 5)
 DRAIN_S: Final = 20.0
 KEYS: Final = "abcdefgh"
 MEMBERS: Final = "xyz"
+REFUSED_EVERY: Final = 8
+"""One in this many rounds of writes includes a transaction that is rolled back."""
 UNPACKED_LIMITS: Final = (2, 0, LIMIT_MIN)
-"""The limit on unpacked containers, by node number. With 0, they are packed after every change, even inside a script."""
+"""The limit on unpacked containers, by node number. With 0, they are packed after every capture."""
 
 
 class WallClock:
@@ -93,15 +95,23 @@ class Node:
         """Run the commands and return their replies. Their changes become CRDT operations for replication only after
         the last command, all together.
         """
+        replies = self.runner.run(self.context(), encoded(commands))
+        self.runner.finish(DATABASE)
+        return replies
+
+    def multi(self, commands: Iterable[Sequence[Any]]) -> Reply:
+        """Run the commands as MULTI/EXEC does, and return its reply."""
+        reply = self.runner.run_transaction(self.context(), encoded(commands))
+        self.runner.finish(DATABASE)
+        return reply
+
+    def context(self) -> Context:
+        """Return the context for the next request."""
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         self.commands += 1
         rng = Random(self.commands)  # noqa: S311 -- seeded on purpose
-        context = Context(keyspace, DATABASE, self.commands, rng, self.runner)
-        argvs = [[word if isinstance(word, bytes) else str(word).encode() for word in args] for args in commands]
-        replies = self.runner.run(context, argvs)
-        self.runner.finish(DATABASE)
-        return replies
+        return Context(keyspace, DATABASE, self.commands, rng, self.runner)
 
     # ---------------------------------------------------------------- inspection
     def content(self) -> dict[bytes, Any]:
@@ -113,6 +123,11 @@ class Node:
     def digests(self) -> list[bytes | None]:
         """Return the digest of each stripe (a range of hash slots) that has ever held data."""
         return [self.store.digest(stripe) for stripe in range(STRIPES) if self.store.seen[stripe]]
+
+
+def encoded(commands: Iterable[Sequence[Any]]) -> list[Argv]:
+    """Return the commands with every word as bytes."""
+    return [[word if isinstance(word, bytes) else str(word).encode() for word in args] for args in commands]
 
 
 def plain(value: Any) -> tuple[str, Any]:
@@ -316,6 +331,8 @@ class _Run:
         args = command(random)
         if args != ("FLUSHDB",):
             member.run(*args)
+        if self.counted % REFUSED_EVERY == 0:  # if it left a trace, the final check would count too much
+            member.multi([args, ("INCRBY", "{counted}", 1), ("SADD", "{counted}in", "refused"), ("MOVE", "a", 0)])
         self.counted += 1
         member.run("INCRBY", "{counted}", 1)
         member.run("SADD", "{counted}in", self.counted)

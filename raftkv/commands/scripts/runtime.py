@@ -484,7 +484,7 @@ def _select(ctx: Context, argv: Argv) -> Reply:
     index = parse_int(argv[1])
     ctx.keyspace[index]
     if ctx.db.eventual and index != ctx.db_index:
-        raise CommandError(f"database {ctx.db_index} is eventual: a script cannot leave it")
+        raise RefusedError(f"database {ctx.db_index} is eventual: a script cannot leave it")
     ctx.db_index = index
     return OK
 

@@ -137,7 +137,7 @@ class EventualDatabases:
         Commands on them wait, because they must not leave keys in the linearizable database of the same number.
         """
         self._deferred: list[_DeferredRequest] = []
-        self._publish = publish
+        self._publish = partial(storage.store.keyspace.after_commit, publish)
         """Delivers a script's PUBLISH to subscribers on all nodes, because only this node runs the script."""
         self.store = storage.store
         self.replicator = EventualReplicator(self.store, self._send, self._queue_records, _limits(settings))
@@ -415,6 +415,7 @@ class EventualDatabases:
             out_of_memory=self.runner.full,
             monitor=self._machine.monitor,
             on_caught_error=self._machine.on_caught_error,
+            growth=self.runner.growth,
         )
 
     def _execute(self, database: int, run: Callable[[Context], _Result], *, writes: bool) -> _Result:
@@ -499,11 +500,15 @@ class EventualDatabases:
         if group.kind not in (PLAIN, TXN) or group.watches:
             raise CommandError("WATCH needs consensus, and this database is eventual; use a linearizable database")
         commands = commands_in(group)
-        if group.kind == TXN and (aborted := self.runner.transaction_refusal(commands)) is not None:
-            raise aborted
-        run = partial(self.runner.growth.run_atomically, commands=commands)
-        replies = self._execute(group.database, run, writes=True)
-        reply: Reply = replies if group.kind == TXN else replies[0]
+        if group.kind == PLAIN:
+            run = partial(self.runner.growth.run_atomically, commands=commands, run=self.runner.run)
+            reply: Reply = self._execute(group.database, run, writes=True)[0]
+        else:
+            reply = self.runner.transaction_refusal(commands) or self._execute(
+                group.database, partial(self.runner.run_transaction, commands=commands), writes=True
+            )
+            if isinstance(reply, RaftKVError):
+                raise reply
         return reply if group.run is None else (encode(reply, 2), encode(reply, 3))
 
     # ------------------------------------------------------------ the log

@@ -115,6 +115,21 @@ def test_isolated_nodes_accept_writes_and_converge(shared):
     assert converged_value(shared, lambda node: node.lrange("log", 0, -1))
 
 
+def test_a_refused_script_or_transaction_writes_and_publishes_nothing(shared):
+    node = clients(shared)[0]
+    script = "redis.call('INCR', 'n') redis.call('PUBLISH', 'news', ARGV[1]) return redis.call(ARGV[1], 'k', 'v')"
+    with node.pubsub(ignore_subscribe_messages=True) as subscriber:
+        subscriber.subscribe("news")
+        subscriber.get_message(timeout=5)
+        with pytest.raises(redis.ResponseError, match="eventual"):
+            node.eval(script, 0, "SETNX")
+        with pytest.raises(redis.exceptions.ExecAbortError, match="eventual"):
+            node.pipeline().eval(script, 0, "APPEND").publish("news", "refused").setnx("lock", 1).execute()
+        node.eval(script, 0, "SADD")
+        assert subscriber.get_message(timeout=5)["data"] == "SADD"
+    assert converged_value(shared, lambda node: (node.get("n"), node.smembers("k"))) == ("1", {"v"})
+
+
 def test_commands_that_need_consensus_are_refused(shared):
     node = clients(shared)[0]
     for args in (
