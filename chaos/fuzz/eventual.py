@@ -28,8 +28,10 @@ def _write(member: Member, step: Step, group: Group, rng: Random) -> None:
     context, proto = Context(keyspace, DATABASE, 0, rng, member.runner), 2 + step.position % 2
     if rng.random() < 0.5:
         replies = member.runner.run_encoded(context, group.data, group.commands, proto, 1 << 30).replies
-    else:
+    elif rng.random() < 0.5:
         replies = encode_many(member.runner.run(context, commands_in(group)), proto)
+    else:
+        replies = encode_many([member.runner.run_transaction(context, commands_in(group))], proto)
     member.runner.finish(DATABASE)
     check_replies(replies)
 

@@ -117,7 +117,7 @@ def _execute(keyspace, runner, mode, commands):
     context = Context(keyspace, DATABASE, 1, Random(1), runner if keyspace.local else None)
     if mode == "pipeline":
         return runner.run_encoded(context, encode_commands(commands), len(commands), 3, 1 << 20).replies
-    replies = runner.run(context, commands)
+    replies = (runner.run_transaction if mode == "transaction" and keyspace.local else runner.run)(context, commands)
     return [
         sorted(reply) if argv[0] == b"SPOP" and isinstance(reply, list) else repr(reply)
         for argv, reply in zip(commands, replies, strict=True)
