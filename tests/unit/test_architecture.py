@@ -53,7 +53,7 @@ MAY_IMPORT: Final = {
     "raftkv.machine": "errors fast protocol documents indexes store commands access history branches hooks schemas",
     "raftkv.legacy.server": "errors protocol commands machine legacy consensus server",
     "raftkv.legacy": "errors util fast protocol vectors geo documents indexes scripting store commands access history branches hooks schemas machine",
-    "raftkv.eventual": "errors fast protocol store commands machine",
+    "raftkv.eventual": "errors util fast protocol store commands machine",
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",
     "raftkv.operator": "errors util config tls client admin",
@@ -190,7 +190,7 @@ _COMPARES: Final = r" (?:[<>]=?|[=!]=) "
 VERSION_COMPARISON: Final = re.compile(
     rf"{_COMPARES}V\d+\b|\bV\d+{_COMPARES}|\bsince\(V?\d|(?:cluster_|ctx\.|context\.)version{_COMPARES}\d"
 )
-FILES_THAT_BRANCH_MAX: Final = 30
+FILES_THAT_BRANCH_MAX: Final = 29
 """How many other files may branch on the cluster version (:func:`branching`). Only ever lower it."""
 CAPABILITIES: Final = frozenset(name for name, value in vars(versions).items() if isinstance(value, range))
 VERSION_OPERAND: Final = re.compile(
