@@ -8,6 +8,7 @@ that background jobs depend on are the server's, so unlike the other modes this 
 from __future__ import annotations
 
 import os
+import re
 import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -45,6 +46,8 @@ _DIMENSIONS: Final = 12_000
 _KEYS: Final = 10 * MAXMEMORY // (4 * _DIMENSIONS) // 2
 """The number of hashes, and also of strings."""
 _LOG_DELAY_S: Final = 10.0
+_REDIS_ERRORS: Final = re.compile("WRONGTYPE|no such index")
+"""The errors of these requests that Redis gives too, and after which the other writes stay."""
 
 Command: TypeAlias = Sequence[str | bytes]
 Request: TypeAlias = list[Command]
@@ -186,8 +189,7 @@ def _stages(request: Request) -> Iterator[Request]:
 
 
 def _is_refusal(reply: Value) -> bool:
-    """WRONGTYPE is the only error of these requests after which Redis too keeps earlier writes."""
-    return isinstance(reply, ErrorText) and ReplyError(reply).definite and not reply.startswith("WRONGTYPE")
+    return isinstance(reply, ErrorText) and ReplyError(reply).definite and not _REDIS_ERRORS.search(reply)
 
 
 def _run_stage(target: Target, connection: Connection, stage: Request, name: str) -> None:
