@@ -222,7 +222,7 @@ class EventualDatabase(Database):
         if type(mark) is Entry:
             for kind, content in mark.contents.items():
                 if kind != TEXT:
-                    if content is not savepoint.images[self, key][0]:  # hidden by another type, or deleted earlier
+                    if content is not savepoint.keys_of(self)[0].get(key):  # hidden by another type, or deleted earlier
                         savepoint.unsaved[id(content)] = content
                     savepoint.save_value(content)
 

@@ -30,7 +30,6 @@
     F(name_held, "held")                    \
     F(name_items, "items")                  \
     F(name_logging, "logging")              \
-    F(name_positions, "positions")          \
     F(name_replies, "replies")              \
     F(name_room, "room")                    \
     F(name_save, "save")                    \

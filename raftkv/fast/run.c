@@ -13,7 +13,7 @@ int read_parts(Run *run, int proto, PyObject *const *parts)
     run->savepoint = parts[PART_SAVEPOINT] == Py_None ? NULL : parts[PART_SAVEPOINT];
     if (!PyList_CheckExact(parts[PART_SLOTS]) || !Py_IS_TYPE(parts[PART_ORDER], &ExpiryIndexType) ||
         (run->base && !is_slot_list(run->base)) ||
-        (run->savepoint && (!PyTuple_CheckExact(run->savepoint) || PyTuple_GET_SIZE(run->savepoint) != SAVED_ITEMS))) {
+        (run->savepoint && !is_savepoint(run->savepoint))) {
         PyErr_SetString(PyExc_TypeError, "the arguments are not the parts of a database");
         return 0;
     }

@@ -7,12 +7,15 @@ enum { LONG_STRING_BYTES = 16 * 1024 }; /* as in undoing.py */
 
 static inline PyObject *part(const Run *run, int number) { return PyTuple_GET_ITEM(run->savepoint, number); }
 
-/* Return a new reference to (database, key), or NULL on an exception. */
-static PyObject *ref_of(const Run *run, const Key *key)
+static inline KeyTable *images_of(const Run *run) { return (KeyTable *)PyTuple_GET_ITEM(part(run, SAVED_KEYS), 0); }
+
+static inline KeyTable *positions_of(const Run *run) { return (KeyTable *)PyTuple_GET_ITEM(part(run, SAVED_KEYS), 1); }
+
+int is_savepoint(PyObject *parts)
 {
-    Element name = key->name;
-    return pair_or_null(Py_NewRef(part(run, SAVED_DATABASE)),
-                        name.object ? Py_NewRef(name.object) : PyBytes_FromStringAndSize(name.at, name.size));
+    PyObject *keys = PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == SAVED_ITEMS ? PyTuple_GET_ITEM(parts, SAVED_KEYS) : NULL;
+    return keys && PyTuple_CheckExact(keys) && PyTuple_GET_SIZE(keys) == 2 && Py_IS_TYPE(PyTuple_GET_ITEM(keys, 0), &KeyTableType) &&
+           Py_IS_TYPE(PyTuple_GET_ITEM(keys, 1), &KeyTableType) && PyDict_CheckExact(PyTuple_GET_ITEM(parts, SAVED_UNSAVED));
 }
 
 /* Return the record's value if a command can edit it in place, and NULL otherwise. */
@@ -22,21 +25,14 @@ static inline PyObject *container_of(const Record *record)
 }
 
 /* Give a key its before-image, unless it has one. Return 1 if it is new, 0 if not, and -1 on an exception. */
-static int save_image(const Run *run, PyObject *ref, const Record *record)
+static int save_image(const Run *run, const Key *key, Record *record)
 {
-    PyObject *value = Py_None, *image;
-    long long at_ms = record ? record_deadline(record) : 0;
-    int found = PyDict_Contains(part(run, SAVED_IMAGES), ref);
-    if (found)
-        return found < 0 ? -1 : 0;
-    if (record && !(value = record_object(record)))
-        value = PyBytes_FromStringAndSize(record_value(record).at, record_value(record).size);
-    else
-        Py_INCREF(value);
-    image = pair_or_null(value, at_ms ? PyLong_FromLongLong(at_ms) : Py_NewRef(Py_None));
-    found = image ? PyDict_SetItem(part(run, SAVED_IMAGES), ref, image) : -1;
-    Py_XDECREF(image);
-    return found < 0 ? -1 : 1;
+    KeyTable *images = images_of(run);
+    if (keys_find(images, key))
+        return 0;
+    if (!record)
+        return keys_put(images, NULL, key, value_of_object(Py_None), 0) ? 1 : -1;
+    return (record = record_share(record)) && keys_adopt(images, NULL, key->hash, record) ? 1 : -1;
 }
 
 static int add_unsaved(const Run *run, PyObject *container)
@@ -84,16 +80,12 @@ static inline int edits_value(const Command *command)
 
 static Outcome save_key(const Run *run, const Command *command, const Key *key)
 {
-    const Record *record = keys_record(table_of_key(run, key), key);
-    PyObject *container = container_of(record), *ref;
+    Record *record = keys_record(table_of_key(run, key), key);
+    PyObject *container = container_of(record);
     int is_new;
     if (record && !replaces_value(command) && is_string_value(record_value(record)) && record_value(record).size > LONG_STRING_BYTES)
         return FALLBACK;
-    if (!(ref = ref_of(run, key)))
-        return FAILED;
-    is_new = save_image(run, ref, record);
-    Py_DECREF(ref);
-    if (is_new < 0)
+    if ((is_new = save_image(run, key, record)) < 0)
         return FAILED;
     if (container && edits_value(command))
         return save_container(run, container, is_new) ? DONE : FAILED;
@@ -113,22 +105,14 @@ Outcome save_keys(const Run *run, const Command *command, const Call *call)
 
 int save_position(const Run *run, const Key *key, KeyTable *table, const KeyRow *row)
 {
-    PyObject *ref = ref_of(run, key), *container = container_of(row->record), *positions, *position;
-    int is_new = ref ? save_image(run, ref, row->record) : -1;
-    int saved = is_new >= 0 && (!is_new || !container || add_unsaved(run, container));
-    if (saved && PyTuple_GET_ITEM(PyDict_GetItem(part(run, SAVED_IMAGES), ref), 0) != Py_None) {
-        positions = borrow_attr(part(run, SAVED_SAVEPOINT), name_positions);
-        if (!(saved = positions != NULL) || PyDict_Contains(positions, ref)) {
-            Py_DECREF(ref);
-            return saved;
-        }
-        position = PyLong_FromUnsignedLong(keys_position(table, row));
-        if ((saved = position && append_to(run, name_held, (PyObject *)table))) {
-            keys_hold(table);
-            saved = !PyDict_SetItem(positions, ref, position);
-        }
-        Py_XDECREF(position);
-    }
-    Py_XDECREF(ref);
-    return saved;
+    PyObject *container = container_of(row->record);
+    int is_new = save_image(run, key, row->record);
+    if (is_new < 0 || (is_new && container && !add_unsaved(run, container)))
+        return 0;
+    if (record_object(keys_record(images_of(run), key)) == Py_None || keys_find(positions_of(run), key))
+        return 1;
+    if (!append_to(run, name_held, (PyObject *)table))
+        return 0;
+    keys_hold(table);
+    return keys_put(positions_of(run), NULL, key, (Element){"", 0, NULL}, keys_position(table, row) + 1LL);
 }

@@ -1,10 +1,13 @@
 /* Saves what the commands of the fast path are about to change. raftkv/store/database/savepoint.py defines the tables,
- * and undoing.py does the same for the general path. Call these only if run->savepoint is set. */
+ * and undoing.py does the same for the general path. Save only if run->savepoint is set. */
 #pragma once
 
 #include "commands.h"
 
-enum { SAVED_DATABASE, SAVED_SAVEPOINT, SAVED_IMAGES, SAVED_UNSAVED, SAVED_LOG, SAVED_ITEMS }; /* of run->savepoint */
+enum { SAVED_SAVEPOINT, SAVED_KEYS, SAVED_UNSAVED, SAVED_LOG, SAVED_ITEMS }; /* of run->savepoint */
+
+/* Return whether an object has the form of run->savepoint. */
+int is_savepoint(PyObject *parts);
 
 /* Save the keys of a write command, and the container that it may edit. */
 Outcome save_keys(const Run *run, const Command *command, const Call *call);

@@ -43,7 +43,9 @@ def keep_loaded_values_in_savepoints():
     from raftkv.store.database.undoing import UndoableTables
 
     def save_loaded(self, savepoint, key):
-        savepoint.images.setdefault((self, key), (self.raw(key), self.expiries.get(key)))
+        if key not in (images := savepoint.keys_of(self)[0]):
+            images.put(key, self.raw(key))
+            images.set_deadline(key, self.expiries.get(key))
 
     inject(UndoableTables, "_save_key", save_loaded)
 

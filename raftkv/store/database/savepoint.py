@@ -17,6 +17,7 @@ tables for the commands of the fast path.
 
 from __future__ import annotations
 
+from itertools import chain, repeat
 from typing import Any, Protocol, TypeAlias
 
 from raftkv.fast import KeyTable
@@ -53,6 +54,11 @@ class Owner(Protocol):
 
 
 KeyRef: TypeAlias = tuple[Restorable, bytes]
+SavedKeys: TypeAlias = tuple[KeyTable, KeyTable]
+"""The before-images of one database, with the value None for a key that did not exist, and the positions of the keys
+that have been removed since. A position is stored as a deadline, counting from 1. Key tables share the old records, so
+a script that deletes a million keys needs a quarter of the memory that dicts would take.
+"""
 
 
 class Savepoint:
@@ -67,12 +73,11 @@ class Savepoint:
         "edits",
         "effects",
         "held",
-        "images",
         "is_open",
+        "keys",
         "log",
         "logging",
         "outer",
-        "positions",
         "unsaved",
     )
 
@@ -81,16 +86,13 @@ class Savepoint:
         self.outer: Savepoint | None = keyspace.savepoint
         self.is_open = True
         self._has_flushed = False
-        self.images: dict[KeyRef, tuple[Any, int | None]] = {}
-        """The value and deadline of each changed key. The value is None if the key did not exist."""
-        self.positions: dict[KeyRef, int] = {}
-        """Where the keys were that have been removed since."""
+        self.keys: dict[Restorable, SavedKeys] = {}
         self.edits: dict[KeyRef, StringEdits] = {}
         """The edits of long strings, up to the moment when their key got a before-image, if it has one."""
         self.unsaved: dict[int, Any] = {}
         """By ``id``, the containers among the before-images that have not been edited yet. Others need no undo."""
         self.held: list[KeyTable] = []
-        """The tables that keep ``positions`` valid."""
+        """The tables that keep the saved positions valid."""
         self.log: UndoLog
         self.effects: list[tuple[Any, ...]]
         """Like ``log``, the calls that wait for the commit."""
@@ -102,6 +104,12 @@ class Savepoint:
             self.log, self.effects, self.logging = outer.log, outer.effects, outer.logging
         self._log_length, self._effects_length = len(self.log), len(self.effects)
         keyspace.savepoint = self
+
+    def keys_of(self, database: Restorable) -> SavedKeys:
+        """Return the tables for the keys of a database."""
+        if (found := self.keys.get(database)) is None:
+            found = self.keys[database] = KeyTable(), KeyTable()
+        return found
 
     def must_save(self, value: Any) -> bool:
         """Return whether this savepoint or an outer one has a container as a before-image, and has not saved it."""
@@ -117,8 +125,8 @@ class Savepoint:
         self.log.append(self._take_images())
 
     def _take_images(self) -> tuple[Any, ...]:
-        step = _restore_keys, self.images, self.positions, self.edits
-        self.images, self.positions, self.edits, self._has_flushed = {}, {}, {}, True
+        step = _restore_keys, self.keys, self.edits
+        self.keys, self.edits, self._has_flushed = {}, {}, True
         return step
 
     def commit(self) -> None:
@@ -137,7 +145,7 @@ class Savepoint:
 
     def _forget(self) -> None:
         """Free the old values now. An error in a reply can keep the savepoint alive, through the frames of its cause."""
-        self.images.clear()
+        self.keys.clear()
         self.unsaved.clear()
         if self.outer is None:
             self.log.clear()
@@ -146,16 +154,23 @@ class Savepoint:
     def _merge_into(self, outer: Savepoint) -> None:
         if self._has_flushed:
             self.log.insert(self._log_length, outer._take_images())
-        for ref, position in self.positions.items():
-            if ref not in outer.images or outer.images[ref][0] is not None:
-                outer.positions.setdefault(ref, position)
-        for ref, edits in self.edits.items():
-            if ref not in outer.images and (earlier := outer.edits.setdefault(ref, edits)) is not edits:
+        for (database, key), edits in self.edits.items():
+            if (
+                key not in outer.keys_of(database)[0]
+                and (earlier := outer.edits.setdefault((database, key), edits)) is not edits
+            ):
                 earlier += edits
                 earlier.size += edits.size
-        for ref, image in self.images.items():
-            if outer.images.setdefault(ref, image) is image and id(image[0]) in self.unsaved:
-                outer.unsaved[id(image[0])] = image[0]
+        for database, (images, positions) in self.keys.items():
+            outer_images, outer_positions = outer.keys_of(database)
+            for key, value in images.items():
+                if key not in outer_images:
+                    outer_images.put_shared(images, key)
+                    if id(value) in self.unsaved:
+                        outer.unsaved[id(value)] = value
+            for key in positions:
+                if key not in outer_positions and outer_images.get(key) is not None:
+                    outer_positions.put_shared(positions, key)
         outer.held += self.held
 
     def roll_back(self) -> None:
@@ -164,14 +179,13 @@ class Savepoint:
         keyspace, self.is_open = self._keyspace, False
         keyspace.savepoint = None
         self.before_flush()
-        changed = [
-            ref for step in self.log[self._log_length :] if step[0] is _restore_keys for ref in (*step[1], *step[3])
-        ]
+        steps = [step for step in self.log[self._log_length :] if step[0] is _restore_keys]
         undo(self.log, self._log_length)
         del self.effects[self._effects_length :]
         self._release()
-        for database, key in changed:
-            database.reindex_key(key)
+        for _, keys, edits in steps:
+            for database, key in chain(edits, *(zip(repeat(database), keys[database][0]) for database in keys)):
+                database.reindex_key(key)
         keyspace.savepoint, keyspace.snapshot_version = self.outer, self._snapshot_version
         self._forget()
 
@@ -184,10 +198,10 @@ class Savepoint:
             self.log.clear()  # a flushed database is freed in steps only if nothing else refers to it
 
 
-def _restore_keys(
-    images: dict[KeyRef, tuple[Any, int | None]], positions: dict[KeyRef, int], edits: dict[KeyRef, StringEdits]
-) -> None:
-    for (database, key), (value, deadline) in images.items():
-        database.restore_key(key, value, deadline, positions.get((database, key)))
+def _restore_keys(keys: dict[Restorable, SavedKeys], edits: dict[KeyRef, StringEdits]) -> None:
+    for database, (images, positions) in keys.items():
+        for key, value in images.items():
+            number = positions.deadline(key)
+            database.restore_key(key, value, images.deadline(key), None if number is None else number - 1)
     for (database, key), parts in edits.items():
         database.restore_string(key, parts)

@@ -26,32 +26,34 @@ class UndoableTables(TieredTables):
     # ---------------------------------------------------------------- saving
     def _save_key(self, savepoint: Savepoint, key: bytes) -> None:
         """Call this before a key changes."""
-        if (ref := (self, key)) in savepoint.images:
+        if key in (images := savepoint.keys_of(self)[0]):
             return
-        bucket = self._buckets[key_slot(key)] if self._buckets else None
-        if bucket is None or (value := bucket.get(key)) is None:
-            savepoint.images[ref] = None, None
+        if (value := (bucket := self.bucket(key_slot(key))).get(key)) is None:
+            images.put(key, None)
             return
-        if self._keyspace.loads.total_bytes and self.ledger is not None and (stub := self.ledger.stub_of(key)):
-            # One request may change more cold values than fit into memory.
-            value = stub if type(value) is bytes or (not savepoint.must_save(value) and matches(stub, value)) else value
-        savepoint.images[ref] = value, bucket.deadline(key)
-        if type(value) is not bytes and type(value) is not ColdValue:
+        images.put_shared(bucket, key)
+        # One request may change more cold values than fit into memory.
+        stub = self.ledger.stub_of(key) if self._keyspace.loads.total_bytes and self.ledger is not None else None
+        if stub is not None and (type(value) is bytes or (not savepoint.must_save(value) and matches(stub, value))):
+            images.put(key, stub)
+        elif type(value) is not bytes and type(value) is not ColdValue:
             savepoint.unsaved[id(value)] = value
 
     def _save_position(self, savepoint: Savepoint, key: bytes) -> None:
         """Call this before a key that exists is removed."""
         self._save_key(savepoint, key)
-        if savepoint.images[self, key][0] is not None and (self, key) not in savepoint.positions:
+        images, positions = savepoint.keys_of(self)
+        if images.get(key) is not None and key not in positions:
             table = self._own_slot(key_slot(key))
             table.hold_positions()
             savepoint.held.append(table)
-            savepoint.positions[self, key] = table.position(key)
+            positions.put(key, b"")
+            positions.set_deadline(key, table.position(key) + 1)
 
     def _save_parts(self, savepoint: Savepoint, key: bytes, parts: Iterable[tuple[int, bytes]] = ()) -> None:
         """Call this before the deadline of a key changes, or ``parts`` are written into its string."""
         value, ref = self.stored(key), (self, key)
-        if type(value) is bytes and len(value) > LONG_STRING_BYTES and ref not in savepoint.images:
+        if type(value) is bytes and len(value) > LONG_STRING_BYTES and key not in savepoint.keys_of(self)[0]:
             if (edits := savepoint.edits.get(ref)) is None:
                 edits = savepoint.edits[ref] = StringEdits(len(value), self.expiries.get(key))
             if edits.size < len(value):  # beyond that, a copy is smaller
