@@ -203,12 +203,12 @@ def _run_stage(target: Target, connection: Connection, stage: Request, name: str
     if stage[0][0] == "MULTI":
         stage, replies = stage[-1:], replies[-1:]
         if isinstance(replies[0], list) and (refusal := next(filter(_is_refusal, replies[0]), None)):
-            raise CheckError("a transaction commits in spite of a refusal", f"{refusal} in {name!r}")
+            raise CheckError("a transaction commits in spite of a refusal", f"{refusal!r} in {name!r}")
     refused = [command for command, reply in zip(stage, replies, strict=True) if _is_refusal(reply)]
     if len(refused) == len(stage):
         target.refusals += 1
         if not target.has_fingerprint(before):
-            raise CheckError("a refused request has changed the data", f"{replies[0]} in {name!r}")
+            raise CheckError("a refused request has changed the data", f"{replies[0]!r} in {name!r}")
     else:  # the other commands hide what these have done, so some are repeated alone
         for command in refused[:1] + refused[1:][-1:]:
             _run_stage(target, connection, [command], name)

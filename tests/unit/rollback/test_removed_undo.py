@@ -20,6 +20,8 @@ from raftkv.store.database.context import KeyspaceContext
 from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.value_types.registry import BY_NUMBER
 from tests.repetition import in_soak
+from tests.unit.eventual import test_eventual_rollback as eventual
+from tests.unit.eventual.eventual_nodes import WallClock
 from tests.unit.rollback.cases import PROFILES, refuse_group, refuse_sequence, requests_of, retract_reactions
 from tests.unit.rollback.twins import BEGIN, ROLL_BACK, Twins, commands, in_transaction, savepoint_commands, script
 
@@ -69,10 +71,33 @@ def restarted_branch():
     check_equal("keys that are not in the base", *(base._not_in_base for base in bases))
 
 
+def eventual_history(seed):
+    return lambda: eventual.test_a_refusal_after_any_step_leaves_no_trace([seed])
+
+
+def eventual_pop():
+    node = eventual.Twin(WallClock())
+    node.run("RPUSH", "a", "x", "y")
+    before = node.measured_state()
+    node.multi([*commands("LPOP a; DEL a; INCR a"), eventual.REFUSED])  # an increment captures its key at once
+    assert node.measured_state() == before
+
+
+def eventual_quarantine():
+    eventual.test_a_quarantine_that_a_refused_request_has_ended_goes_on("FLUSHDB")
+
+
 CALL_SITES = {
     "branches/base.py self._not_in_base.remove": restarted_branch,
     "branches/base.py self.add": sequence("changes to a branch", "branch"),
     "branches/base.py self.remove": sequence("changes to a branch", "branch"),
+    "eventual/contents.py self.garbage.add": eventual_history(3),
+    "eventual/store.py self.conflicts.record_local_pop": eventual_pop,
+    "eventual/store.py self.tombstones.extend": eventual_history(0),
+    "eventual/store.py setattr": eventual_quarantine,
+    "eventual/view.py self._restore_stripe": eventual_history(3),
+    "eventual/view.py self._saved.clear": eventual_history(0),
+    "eventual/view.py setattr": eventual_history(5),
     "history/state.py history.drop": sequence("history"),
     "history/state.py rule.changed.__setitem__": between("SET string 1", "APPEND string 2"),
     "history/state.py rule.changed.pop": sequence("history"),
@@ -130,7 +155,7 @@ def call_sites():
     "check", [check if check.__name__ != "<lambda>" else in_soak(check) for check in {**CALL_SITES, **METHODS}.values()]
 )
 def test_a_check_passes_while_nothing_is_removed(check):
-    """The sequences have tests of their own."""
+    """The sequences and histories have tests of their own."""
     check()
 
 
@@ -151,7 +176,7 @@ def test_each_call_site_is_needed(monkeypatch, name):
         monkeypatch.setattr(
             KeyspaceContext, "after_commit", lambda *args: args[1](*args[2:]) if is_removed() else after_commit(*args)
         )
-        with pytest.raises(CAUGHT):
+        with pytest.raises(AssertionError if name.startswith("eventual/") else CAUGHT):
             CALL_SITES[name]()
 
 
