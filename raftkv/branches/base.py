@@ -18,6 +18,7 @@ from xxhash import xxh3_64_intdigest
 from raftkv.branches.fingerprints import KeptFingerprint
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
+from raftkv.store.database.sharing import FrozenView
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import key_slot
 
@@ -53,13 +54,17 @@ class Base:
         self._keyspace, self._database = keyspace, database
         self._slots: dict[int, dict[bytes, KeptFingerprint | None]] = {}
         self.count = self.memory_bytes = self.checksum = 0
-        self.refreeze()
+        self._view = database.freeze()
+        self._not_in_base: set[bytes] = set()
+        """Keys without a row that the view has but the base has not, because the view was taken after their creation."""
 
     def refreeze(self) -> None:
         """Make the branch's current content the base of all keys that have no row."""
-        self._view = self._database.freeze()
-        self._not_in_base: set[bytes] = set()
-        """Keys without a row that the view has but the base has not, because the view was taken after their creation."""
+        self._keyspace.on_rollback(self._use_view, self._view, self._not_in_base)
+        self._use_view(self._database.freeze(), set())
+
+    def _use_view(self, view: FrozenView, not_in_base: set[bytes]) -> None:
+        self._view, self._not_in_base = view, not_in_base
 
     def key_changed(self, key: bytes) -> None:
         """Record a change to a key of the branch."""

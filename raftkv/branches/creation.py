@@ -36,6 +36,7 @@ def create_branch(ctx: Context, name: bytes, number: int | None, *, indexes: boo
     keyspace.use.release(number)
     target.share(ctx.db)
     if indexes:
+        target.save_indexes()
         for definition in definitions_of(ctx.db.collections):
             add_index(keyspace, target, definition)
         ctx.added_bytes += estimated_bytes(target)

@@ -8,7 +8,7 @@ In a snapshot, the first record lists the branches. Each further record holds so
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,7 +20,7 @@ from raftkv.errors import CommandError
 from raftkv.serialization import encode_msgpack
 from raftkv.store.dump import CHUNK_BYTES
 from raftkv.store.extensions import Extension, extensions_of, register
-from raftkv.store.keyspace import Keyspace
+from raftkv.store.keyspace import Database, Keyspace
 
 
 class BranchHeader(msgspec.Struct, array_like=True, frozen=True):
@@ -62,6 +62,7 @@ class Branches(Extension):
     def add(self, header: BranchHeader) -> None:
         """Record a branch whose database already holds its keys."""
         database = self.keyspace.databases[header.database]
+        self._save(database)
         base = Base(self.keyspace, database)
         database.on_change = base.key_changed
         database.evictable = False  # a merge would delete the evicted keys from the parent
@@ -71,17 +72,33 @@ class Branches(Extension):
         """Remove a branch with its keys, indexes and rules. Raises CommandError if it has branches of its own."""
         if (child := self._first_child(header.database)) is not None:
             raise CommandError(f"{header} is the parent of {child}; drop that first")
-        self.keyspace.commit_savepoints()
-        self.by_name.pop(header.name).base.release()
+        database = self.keyspace.databases[header.database]
+        self._save(database)
+        self.keyspace.after_commit(self.by_name.pop(header.name).base.release)
         for extension in extensions_of(self.keyspace):
             extension.drop_database(header.database)
         self.keyspace.on_all_changed(header.database)
-        database = self.keyspace.databases[header.database]
+        database.save_indexes()
         database.on_change = database.collections = None
         database.evictable = True
         database.discard()
         self.keyspace.track_use()
         if not self.by_name:
+            self.detach()
+
+    def _save(self, database: Database) -> None:
+        self.keyspace.on_rollback(self._restore, {**self.by_name}, database, database.on_change, database.evictable)
+
+    def _restore(
+        self,
+        by_name: dict[bytes, Branch],
+        database: Database,
+        on_change: Callable[[bytes], None] | None,
+        evictable: bool,
+    ) -> None:
+        self.by_name, database.on_change, database.evictable = by_name, on_change, evictable
+        self.keyspace.extensions[self.name] = self
+        if not by_name:
             self.detach()
 
     def headers(self) -> list[BranchHeader]:

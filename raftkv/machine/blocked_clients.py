@@ -563,6 +563,7 @@ class BlockedClients:
                 found.update(queue)
         for since in sorted(found):
             self._complete(found[since], UnblockedError(reason))
+        self._ready = {db_key: None for db_key in self._ready if db_key[0] != database}
 
     def expire_timeouts(self, now_ms: int) -> None:
         """Send the timeout reply to the commands whose deadline has passed."""

@@ -159,9 +159,9 @@ class ChangeCollector(Generic[T]):
         else:
             self._touched[database, key] = None
 
-    def all_changed(self, database: int) -> None:
+    def all_changed(self, database: int, keys: Iterable[bytes]) -> None:
         if self._interests.covers(database):
-            for key in self._machine.keyspace.databases[database].stored_keys():
+            for key in keys:
                 self.changed(database, key)
 
     def end(self, _context: Context, argv: Argv) -> None:

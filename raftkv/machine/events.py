@@ -56,7 +56,7 @@ class KeyspaceNotifier:
         else:  # any other change between commands is an expiry
             self.notify(EXPIRED, b"expired", database, key)
 
-    def all_changed(self, _database: int) -> None:
+    def all_changed(self, _database: int, _keys: Iterable[bytes]) -> None:
         """Do nothing: like SWAPDB, creating or dropping a branch emits no events."""
 
     def replaced(self) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import chain
 from random import Random
 from typing import Any, Final, TypeAlias
 
@@ -698,10 +699,17 @@ class StateMachine:
         runner.removal_observers = [*others, observer] if wanted and removals_only else others
 
     def _all_changed(self, database: int) -> None:
-        self.blocked.dismiss(database, "the branch was dropped")  # a new branch has no blocked clients
         self.watches.all_changed(database)
-        for listener in (*self.watches.listeners, *self.runner.observers):
-            listener.all_changed(database)
+        changed = self.keyspace.databases[database]
+        tables = [*map(changed.bucket, changed.used_slots())]  # at the commit, the database may no longer have them
+        for observer in self.runner.observers:
+            observer.all_changed(database, chain.from_iterable(tables))
+        self.keyspace.after_commit(self._copies_changed, database, tables)
+
+    def _copies_changed(self, database: int, tables: Iterable[Iterable[bytes]]) -> None:
+        self.blocked.dismiss(database, "the branch was dropped")  # a new branch has no blocked clients
+        for listener in self.watches.listeners:
+            listener.all_changed(database, chain.from_iterable(tables))
         self.on_copies()
 
     def _grown(self) -> None:

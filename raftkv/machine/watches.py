@@ -43,8 +43,8 @@ class ChangeListener(Protocol):
     """Is notified of every key that an entry changes. A listener must not change any state itself."""
 
     def changed(self, database: int, key: bytes) -> None: ...
-    def all_changed(self, database: int) -> None:
-        """Handle a database that has just got all its keys, or is about to lose them. :meth:`changed` is not called."""
+    def all_changed(self, database: int, keys: Iterable[bytes], /) -> None:
+        """Handle a database that gets or loses all its ``keys``. :meth:`changed` is not called."""
         ...
 
     def replaced(self) -> None:
@@ -121,9 +121,8 @@ class Watches:
     def changed(self, database: int, key: bytes) -> None:
         """Record that the entry being applied has changed ``key``, and notify the listeners."""
         watch, keyspace = self.by_key.get((database, key)), self._keyspace
-        if watch is not None and watch.changed_index != self.index:
-            keyspace.on_rollback(setattr, watch, "changed_index", watch.changed_index)
-            watch.changed_index = self.index
+        if watch is not None:
+            self._mark(watch)
         if self.listeners:
             keyspace.after_commit(self._notify, database, key, self._authors.of_change(keyspace))
 
@@ -136,7 +135,12 @@ class Watches:
         """Record that the entry being applied creates or removes all keys of ``database``."""
         for (number, key), watch in self.by_key.items():
             if number == database and self._keyspace[database].stored(key) is not None:
-                watch.changed_index = self.index
+                self._mark(watch)
+
+    def _mark(self, watch: Watch) -> None:
+        if watch.changed_index != self.index:
+            self._keyspace.on_rollback(setattr, watch, "changed_index", watch.changed_index)
+            watch.changed_index = self.index
 
     def drop_slots(self, first: int, last: int) -> None:
         """Remove the registrations of keys that move to another shard, so that their transactions fail."""

@@ -144,7 +144,7 @@ class Tracking:
             containment.handle("listener", error)
             self.replaced()
 
-    def all_changed(self, _database: int) -> None:
+    def all_changed(self, _database: int, _keys: Iterable[bytes]) -> None:
         """Invalidate all caches, which may hold any of the keys, or their absence."""
         self.replaced()
 

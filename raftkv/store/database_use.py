@@ -36,9 +36,13 @@ class DatabaseUse:
 
     def release(self, number: int) -> None:
         """Forget the use of a database, because an operator has made it a branch."""
+        self._on_rollback(self._restore_claims, {*self.written}, self.claims)
         self.written.discard(number)
         remaining = {node: [item for item in claimed if item != number] for node, claimed in self.claims.items()}
         self.claims = {node: claimed for node, claimed in remaining.items() if claimed}
+
+    def _restore_claims(self, written: set[int], claims: dict[bytes, list[int]]) -> None:
+        self.written, self.claims = written, claims
 
     def _first_write(self, number: int, _key: bytes) -> None:
         database = self._databases[number]

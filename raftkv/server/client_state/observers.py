@@ -41,8 +41,8 @@ class ContainedObserver:
     def end(self, context: Context, argv: Argv) -> None:
         self._call(self._observer.end, context, argv)
 
-    def all_changed(self, database: int) -> None:
-        self._call(self._observer.all_changed, database)
+    def all_changed(self, database: int, keys: Iterable[bytes]) -> None:
+        self._call(self._observer.all_changed, database, keys)
 
     def replaced(self) -> None:
         self._call(self._observer.replaced)

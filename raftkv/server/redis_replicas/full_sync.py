@@ -10,7 +10,7 @@ import os
 import secrets
 import signal
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -83,9 +83,9 @@ class RedisReplicas(Component):
                 containment.handle("listener", error)
                 stream.client.close()
 
-    def all_changed(self, database: int) -> None:
+    def all_changed(self, database: int, keys: Iterable[bytes]) -> None:
         """Mark all keys of a database as dirty."""
-        for key in self._machine.keyspace.databases[database].stored_keys():
+        for key in keys:
             self.changed(database, key)
 
     def replaced(self) -> None:

@@ -76,7 +76,7 @@ class KeyspaceContext:
 
     def on_rollback(self, *step: Any) -> None:
         """Call a function with some arguments if the open savepoint is rolled back. Whoever changes replicated state other
-        than keys during a command must say how to undo that, or else call :meth:`commit_savepoints`.
+        than keys during a command must say how to undo that.
         """
         if self.savepoint is not None:
             self.savepoint.log.append(step)
@@ -89,7 +89,7 @@ class KeyspaceContext:
             self.savepoint.effects.append((function, *args))
 
     def commit_savepoints(self) -> None:
-        """End all savepoints early, because a change that cannot be undone follows."""
+        """End all savepoints early, because an internal error may have left them incomplete."""
         while self.savepoint is not None:
             self.savepoint.commit()
 

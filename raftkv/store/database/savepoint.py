@@ -121,7 +121,7 @@ class Savepoint:
             self.logging.append(value)
 
     def before_flush(self) -> None:
-        """Call this before a database replaces its tables. The before-images so far belong to the old ones."""
+        """Call this before a database replaces or shares its tables. The before-images so far belong to the old ones."""
         self.log.append(self._take_images())
 
     def _take_images(self) -> tuple[Any, ...]:

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import compress
 from operator import is_not
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv.errors import InvariantError
 from raftkv.fast import ColdValue, KeyTable
@@ -28,6 +28,22 @@ from raftkv.store.database.tables import NO_KEYS, Tables
 from raftkv.store.lazy_free import PROCESS_QUEUE
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import INDEXED_CLASSES, value_type_of
+
+_REPLACED: Final = [
+    "_base",
+    "_buckets",
+    "_by_deadline",
+    "_by_field_deadline",
+    "_expiring_hashes",
+    "_view",
+    "family",
+    "field_expires_count",
+    "is_copy",
+    "labels",
+    "ledger",
+    "size",
+]
+"""The attributes that change when a database is emptied or shared."""
 
 
 class FrozenView(NamedTuple):
@@ -66,6 +82,7 @@ class SharingTables(Tables):
         if self.size or self.family or self is source:
             raise InvariantError("only an empty database that shares nothing can become a copy")
         source._rebase()
+        self._save_tables()
         self._use_buckets(source._buckets.copy())
         self._base = source._buckets.copy()
         self._by_deadline = source._by_deadline.copy()
@@ -88,7 +105,7 @@ class SharingTables(Tables):
 
     def _rebase(self) -> None:
         """Treat all current slots and values as shared."""
-        self._keyspace.commit_savepoints()  # their tables and containers would become shared
+        self._save_tables()
         if not self._buckets:
             self._allocate()
         if not self.family:
@@ -100,13 +117,36 @@ class SharingTables(Tables):
         family.append(self)
         self._keyspace.sharing_databases += 1
 
-    def _rejoin(self, family: list[SharingTables], base: list[KeyTable]) -> None:
-        """Undo :meth:`_leave` for a database that is no copy and has no view."""
-        self.family, self._base = family, base
-        family.insert(0, self)
-        self._keyspace.sharing_databases += 1
-        if self.ledger is not None and self.ledger.spill_bytes_min:
-            self.ledger = None  # to be counted again, because the others may have spilled shared values meanwhile
+    # ---------------------------------------------------------------- savepoints
+    def _save_tables(self) -> None:
+        """Call this before a database is emptied, or starts or stops sharing. The time does not depend on the keys."""
+        if (savepoint := self._keyspace.savepoint) is None:
+            return
+        savepoint.before_flush()
+        savepoint.log.append((setattr, self._keyspace, "sharing_databases", self._keyspace.sharing_databases))
+        for member in self.family or [self]:
+            lists = member._buckets, member.family, member._base, member._view and member._view.buckets
+            contents = [(item, item.copy()) for item in lists if item is not None]
+            savepoint.log.append((member._restore_tables, [getattr(member, name) for name in _REPLACED], contents))
+
+    def _restore_tables(self, attributes: list[Any], contents: list[tuple[list[Any], list[Any]]]) -> None:
+        was_sharing = self._base is not None
+        for name, value in zip(_REPLACED, attributes, strict=True):
+            setattr(self, name, value)
+        for item, content in contents:
+            item[:] = content
+        self._use_buckets(self._buckets)
+        if self._base is not None:
+            self._unshare_spilled(self._base)
+        if (was_sharing or self._base is not None) and self.ledger is not None and self.ledger.spill_bytes_min:
+            self.ledger = None  # to be counted again, because the tier may have moved shared values meanwhile
+
+    def _unshare_spilled(self, base: list[KeyTable]) -> None:
+        """Clone the containers that only the base has lost to the tier. Another database may still have them."""
+        for slot in compress(range(SLOTS), map(is_not, self._buckets, base)):
+            for key, value in [*self._buckets[slot].items()]:
+                if type(value) not in {bytes, ColdValue} and type(base[slot].get(key)) is ColdValue:
+                    self._buckets[slot].put(key, value_type_of(value).clone(value))
 
     # ---------------------------------------------------------------- copying on write
     def _own_slot(self, slot: int) -> KeyTable:
@@ -195,7 +235,10 @@ class SharingTables(Tables):
         """Return to the ordinary form, which keeps no old values, if this database's last copy is gone."""
         if self.family == [self] and not self.is_copy and self._view is None:
             old = Tables(self._keyspace)
-            PROCESS_QUEUE.add(old._take_keys(self._leave()))
+            self._free(old._take_keys(self._leave()))
+
+    def _free(self, steps: Iterator[None]) -> None:
+        self._keyspace.after_commit(PROCESS_QUEUE.add, steps)
 
     def _leave(self) -> list[KeyTable]:
         """Leave the family, and return the tables that the database held only for sharing."""

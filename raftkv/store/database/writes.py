@@ -3,26 +3,14 @@
 from __future__ import annotations
 
 import sys
-from typing import Any, Final
+from typing import Any
 
-from raftkv.fast import ColdValue, KeyTable, MemoryAccounting
+from raftkv.fast import ColdValue, MemoryAccounting
 from raftkv.indexes.definitions import UNCHANGED
 from raftkv.store.database.reads import ReadableDatabase
 from raftkv.store.expiring_hash import ExpiringHash
-from raftkv.store.lazy_free import PROCESS_QUEUE
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.value_types.registry import INDEXED_CLASSES
-
-_FLUSHED: Final = [
-    "_by_deadline",
-    "_by_field_deadline",
-    "_expiring_hashes",
-    "field_expires_count",
-    "labels",
-    "ledger",
-    "size",
-]
-"""What a flush replaces, besides the tables and the indexes."""
 
 
 def _empty_like(ledger: MemoryAccounting) -> MemoryAccounting:
@@ -247,26 +235,15 @@ class WritableDatabase(ReadableDatabase):
         self._remove_all()
 
     def _remove_all(self) -> None:
-        if self.is_copy or self._view is not None:
-            self._keyspace.commit_savepoints()
+        self._save_tables()
         ledger = None if self.ledger is None else _empty_like(self.ledger)
         relatives = [member for member in self.family if member is not self]
-        if (savepoint := self._keyspace.savepoint) is not None:
-            savepoint.before_flush()
-            if self.family:
-                savepoint.log.append((self._rejoin, self.family, self._base))
-            savepoint.log.append((self._restore_tables, self._buckets.copy(), [*map(self.__getattribute__, _FLUSHED)]))
-        self._keyspace.after_commit(PROCESS_QUEUE.add, self._take_keys(self._leave() if self.family else ()))
+        self._free(self._take_keys(self._leave() if self.family else ()))
         for member in relatives:
             member._stop_sharing_if_alone()
         if self.collections is not None:
             self.collections.clear_entries()
         self.ledger = ledger
-
-    def _restore_tables(self, buckets: list[KeyTable], others: list[Any]) -> None:
-        self._use_buckets(buckets)
-        for name, value in zip(_FLUSHED, others, strict=True):
-            setattr(self, name, value)
 
     def save_indexes(self) -> None:
         """Call this before the JSON and search indexes are redefined or emptied."""

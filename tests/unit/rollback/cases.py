@@ -31,14 +31,15 @@ from tests.unit.rollback.twins import (
     script,
 )
 
-NOT_UNDONE = {"BRANCH.CREATE", "BRANCH.DROP", "BRANCH.MERGE"}
-"""These end the open savepoints."""
-NO_CASE = {"CINCR", "CDECR", "CINCRBY", "EVAL", "EVALSHA", "FCALL", "RAFT.AS", "RAFT.PUTBACK", *NOT_UNDONE}
+NO_CASE = {"CINCR", "CDECR", "CINCRBY", "EVAL", "EVALSHA", "FCALL", "RAFT.AS", "RAFT.PUTBACK"}
 """The first three need an eventual database. Scripts are among the routes, and no request may contain RAFT.PUTBACK."""
 RARE_CALLS = {name: calls[0] for name, calls in test_every_write.RARE_CALLS.items()} | {
     "HISTORY.REVERT": f"APPEND string !; SADD set new; HISTORY.REVERT INDEX {READY_INDEX} PREFIX s",
     "HISTORY.DROP": "HISTORY.DROP s",
     "CF.COMPACT": f"CF.INSERT {{t}}cuckoo ITEMS {' '.join(map(str, range(30)))} a a a a a; CF.DEL {{t}}cuckoo a; CF.COMPACT {{t}}cuckoo",
+    "BRANCH.CREATE": "BRANCH.CREATE created DB 12",
+    "BRANCH.DROP": "BRANCH.CREATE dropped DB 13; BRANCH.DROP dropped",
+    "BRANCH.MERGE": "BRANCH.CREATE merged DB 14; COPY list copied DB 14; BRANCH.MERGE merged",
     "DELIFEQ": "DELIFEQ int 41",
     "FUNCTION FLUSH": "HOOK.DEL unused; FUNCTION FLUSH",
     "MDEL": "MDEL string list",
@@ -104,14 +105,9 @@ def requests_of(group, seed=0):
     return found
 
 
-def can_be_undone(twins, calls):
-    names = {argv[0].decode(errors="replace").upper() for argv in calls}
-    return names.isdisjoint(NOT_UNDONE) and not ("FLUSHALL" in names and twins.subject.profile.has_branch)
-
-
 def refuse_group(twins, group, seed=0, routes=ROUTES):
     """Refuse each command of a group by itself, and then all of them together."""
-    requests = [calls for calls in requests_of(group, seed).values() if can_be_undone(twins, calls)]
+    requests = [*requests_of(group, seed).values()]
     for calls in requests:
         for route in routes:
             twins.refuse(route, calls)
@@ -143,6 +139,9 @@ SEQUENCES = {
     "hooks": "HOOK.ADD a l* AFTER count; RPUSH list a; HOOK.ADD b s* AFTER fail; SET string 1; HOOK.DEL b; HOOK.DEL a; "
     "HOOK.DEL unused; SCHEMA.DEL unused; SCHEMA.SET c i* {}",
     "messages and blocked clients": "PUBLISH channel a; RPUSH awaited a; ZADD {t}cuckoo 1 a; DEL stream; SPUBLISH channel b",
+    "branches": "LPOP list; DEL int; BRANCH.CREATE c DB 11; HSET hash a 9; COPY set string DB 11 REPLACE; BRANCH.MERGE c; "
+    "BRANCH.CREATE d DB 10; SADD set z; COPY set string DB 11 REPLACE; BRANCH.MERGE b; BRANCH.MERGE c; BRANCH.DROP d; "
+    "RPUSH list y; BRANCH.DROP b; BRANCH.DROP c; RPUSH list z; BRANCH.CREATE e DB 11; FLUSHALL",
     "changes to a branch": "DEL added; SET float 1; SET new 1; DEL new; SADD set d; DEL set; SET added 2",
 }
 """Requests in which the order of the steps matters."""
@@ -150,7 +149,7 @@ SEQUENCES = {
 
 def refuse_sequence(twins, name, seed=0):
     """Refuse a sequence after each step, and then commit it: whole, and with some parts rolled back."""
-    calls = [argv for argv in commands(SEQUENCES[name]) if can_be_undone(twins, [argv])]
+    calls = commands(SEQUENCES[name])
     twins.refuse_after_each_step(calls)
     twins.compare(f"the refusals of {name}")
     run_nested(twins, Random(f"{name}/{seed}"), calls)
@@ -188,7 +187,7 @@ def random_calls(twins, generator):
         calls.append(
             generator.call(command) if rng.random() < 0.9 else rng.choice(commands(rng.choice([*SEQUENCES.values()])))
         )
-    return [argv for argv in calls if can_be_undone(twins, [argv]) and argv[0].upper() != b"SCRIPT"]
+    return [argv for argv in calls if argv[0].upper() != b"SCRIPT"]
 
 
 def _nested(rng, calls):

@@ -59,6 +59,22 @@ def first_use():
     twins.compare()
 
 
+def claimed_branch():
+    twins = Twins(PROFILES["bare"])
+    twins.commit(TXN, commands("MOVE int 3; SELECT 3; DEL int"))
+    twins.refuse(in_transaction, commands("BRANCH.CREATE b DB 3"))
+    twins.compare()
+
+
+def merged_branch():
+    """The view of the undone merge would have a table that the branch still edits in place."""
+    twins = Twins(PROFILES["branch"])
+    twins.commit(TXN, commands("SET {t}new 1"))
+    twins.refuse(in_transaction, commands("BRANCH.MERGE b"))
+    twins.commit(TXN, commands("SET {t}list 1"))
+    twins.compare()
+
+
 def restarted_branch():
     """After a restart, the view of a branch has keys that its base has not."""
     twins = Twins(PROFILES["branch"])
@@ -73,6 +89,9 @@ CALL_SITES = {
     "branches/base.py self._not_in_base.remove": restarted_branch,
     "branches/base.py self.add": sequence("changes to a branch", "branch"),
     "branches/base.py self.remove": sequence("changes to a branch", "branch"),
+    "branches/base.py self._use_view": merged_branch,
+    "branches/table.py self._restore": sequence("branches", "parent"),
+    "branches/table.py self.by_name.pop(header.name).base.release": sequence("branches", "parent"),
     "history/state.py history.drop": sequence("history"),
     "history/state.py rule.changed.__setitem__": between("SET string 1", "APPEND string 2"),
     "history/state.py rule.changed.pop": sequence("history"),
@@ -87,13 +106,15 @@ CALL_SITES = {
     ),
     "machine/changes.py self._append": sequence("moves"),
     "machine/events.py self.notify": sequence("moves"),
+    "machine/machine.py self._copies_changed": sequence("branches"),
     "machine/machine.py self.publish": sequence("messages and blocked clients"),
     "machine/watches.py self._notify": sequence("moves"),
     "machine/watches.py setattr": sequence("moves"),
-    "store/database/writes.py PROCESS_QUEUE.add": sequence("flushes"),
+    "store/database/sharing.py PROCESS_QUEUE.add": sequence("flushes"),
     "store/database/writes.py self.collections.saved()": sequence("search indexes"),
     "store/database/writes.py setattr": between("SELECT 1", "JSON.INDEX ADD c $.n"),
     "store/database_use.py self._restore": first_use,
+    "store/database_use.py self._restore_claims": claimed_branch,
     "store/keyspace.py self._exchange": sequence("swaps", "fast"),
     "store/keyspace.py self.library.restore": sequence("libraries"),
 }
@@ -108,7 +129,7 @@ METHODS = {
     (Database, "_account_again"): sequence("moves"),
     (Database, "reindex_key"): sequence("labels"),
     (Database, "_restore_tables"): sequence("flushes"),
-    (Database, "_rejoin"): sequence("flushes", "parent"),
+    (Database, "_save_tables"): sequence("branches", "parent"),
 }
 CAUGHT = (CheckError, ApplyFailedError)
 
@@ -118,6 +139,8 @@ def call_sites():
     """Return the file and line of each call of ``on_rollback`` and ``after_commit``, by its module and first argument."""
     root, found = Path(raftkv.__file__).parent, {}
     for path in sorted(root.rglob("*.py")):
+        if "eventual" in path.relative_to(root).parts:  # those have tests of their own
+            continue
         if "on_rollback(" in (text := path.read_text()) or "after_commit(" in text:
             for node in ast.walk(ast.parse(text)):
                 if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("on_rollback", "after_commit")):

@@ -161,7 +161,11 @@ class Node:
     def _add_listeners(self):
         profile, watches = self.profile, self.machine.watches
         watches.listeners = [
-            SimpleNamespace(**{name: self._recorder(name) for name in ("changed", "all_changed", "replaced")})
+            SimpleNamespace(
+                changed=self._recorder("changed"),
+                all_changed=lambda number, keys: self._recorder("all_changed")(number, [*keys]),
+                replaced=self._recorder("replaced"),
+            )
         ]
         self.send(WATCH, [_KEYS])
         watches.update_hooks()
