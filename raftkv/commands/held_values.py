@@ -1,7 +1,7 @@
 """Limits the values that one command holds at once, where its keys are known only during apply.
 
 With tiering, they may exceed the machine's memory. Replicas have different cold values, so this counts hot ones too, by
-their lengths, against a limit that the leader has logged. The same goes for values that can never return to disk.
+their sizes, against a limit that the leader has logged. The same goes for values that can never return to disk.
 """
 
 from __future__ import annotations
@@ -11,17 +11,19 @@ from typing import Any, Final
 
 from raftkv.commands.registry import Context
 from raftkv.errors import LimitError
-from raftkv.store.cold import KEY_BYTES_MAX, SPILL_BYTES_MIN, can_spill
+from raftkv.rules import versioned
+from raftkv.store.cold import KEY_BYTES_MAX, RECORD_BYTES_MAX, SPILL_BYTES_MIN, can_spill
 from raftkv.store.database.loads import too_much_cold_data
 from raftkv.store.keyspace import Database
-from raftkv.store.sizes import KEY_BYTES, charged_length, direct_bytes, element_bytes, is_container
+from raftkv.store.sizes import KEY_BYTES, direct_bytes, element_bytes, is_container, total_bytes
 from raftkv.store.value_types.json import JSON
 from raftkv.store.value_types.registry import known_type_of, value_type_of
+from raftkv.store.value_types.strings import STRING
 
-_ELEMENT_BYTES: Final = 96
-"""What an element of a collection counts. It affects how the log replays."""
 _PINNED_BYTES_MIN: Final = 1024 * 1024
-"""What one entry may pin however little memory is free, so that a short script is not stopped halfway. Likewise."""
+"""What one entry may pin however little memory is free, so that a short script is not refused. It affects how the
+log replays.
+"""
 _INDEX_FACTOR: Final = 3
 """The memory of an index for each byte of a document: typical for text, and generous for vectors. Likewise."""
 _INDEX_REFUSAL: Final = (
@@ -39,15 +41,32 @@ def held_bytes_max(ctx: Context) -> int:
     return 0 if limits is None else limits.command_bytes_max
 
 
-def check_held_values(ctx: Context, keys: Iterable[bytes]) -> None:
-    """Raise LimitError if the values at ``keys`` exceed the limit. A single value is always allowed."""
-    sizes = [
-        charged_length(value) * (_ELEMENT_BYTES if is_container(value) else 1)
-        for value in map(ctx.db.stored, set(keys))
-        if (kind := known_type_of(value)) is not None and charged_length(value) <= kind.spill_length_max
+@versioned
+def check_held_values(ctx: Context, keys: Iterable[bytes]) -> int:
+    """Raise LimitError if the values at ``keys`` exceed the limit. A single value is always allowed.
+
+    Call this between commands: collections are loaded one by one, since a stub does not know their size. Return the
+    number of elements examined.
+    """
+    db, limit = ctx.db, held_bytes_max(ctx)
+    spillable = [
+        key
+        for key in dict.fromkeys(keys)
+        if (kind := known_type_of(db.stored(key))) is not None and len(db.stored(key)) <= kind.spill_length_max
     ]
-    if len(sizes) > 1 and sum(sizes) > held_bytes_max(ctx):
-        raise too_much_cold_data(held_bytes_max(ctx))
+    if len(spillable) < 2 or len(spillable) * RECORD_BYTES_MAX <= limit:
+        return 0
+    held = examined = 0
+    for key in spillable:
+        if value_type_of(db.stored(key)) is STRING:
+            held += len(db.stored(key))
+        else:
+            ctx.keyspace.loads.between_commands()
+            held += total_bytes(key, db.raw(key)) - direct_bytes(key, b"")
+            examined += len(db.stored(key)) * is_container(db.stored(key))
+        if held > limit:
+            raise too_much_cold_data(limit)
+    return examined
 
 
 def charge_pinning(ctx: Context, key: bytes, value: Any, refusal: str, factor: int = 1) -> None:

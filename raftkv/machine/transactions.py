@@ -159,7 +159,7 @@ def _run_commands(
 
 def is_refusal(error: CommandError) -> bool:
     """Full memory refuses a transaction as a whole, even if only a script in it finds out."""
-    return isinstance(error, RefusedError) or error.code == OutOfMemoryError.code
+    return isinstance(error, RefusedError | OutOfMemoryError)
 
 
 def _select(context: Context, number: bytes) -> Reply:

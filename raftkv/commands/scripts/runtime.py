@@ -15,11 +15,12 @@ from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, 
 from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import TABLE, Argv, Command, Context
+from raftkv.commands.scripts.refusals import Refusals
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.commands.write_gate import WriteGate
 from raftkv.documents.budget import metered
-from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError
+from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.scripting import SEED, Engine, EngineV6, Program, parse_script_shebang
@@ -81,8 +82,8 @@ class ScriptRuntime:
         self._read_only = False
         self._error_counts: Counter[str] = Counter()
         """The errors of the commands that the running script has called, by code."""
-        self._refusal: RefusedError | None = None
-        """The first limit that the running script has met, or else the last refusal that it could catch."""
+        self._refusals: Refusals | None = None
+        """None until a command of the running script fails."""
         self._is_hook = steps_max is not None
         self._slot = ScriptSlot()
         self._time_us = 0
@@ -120,7 +121,7 @@ class ScriptRuntime:
             if not reads and b"allow-oom" not in flags:
                 raise OutOfMemoryError
             ctx.out_of_memory = False
-        self._ctx, self._read_only, self._time_us, self._refusal = ctx, reads, 0, None
+        self._ctx, self._read_only, self._time_us, self._refusals = ctx, reads, 0, None
         ctx.in_script = True
         reply: Reply = None
         try:
@@ -134,7 +135,7 @@ class ScriptRuntime:
                 reply = self.engine.run(program, argv[3:], count)
             except CommandError as error:
                 reply = error.with_traceback(None)
-            if self._refusal is None and not isinstance(reply, CommandError):
+            if self._refusals is None and not isinstance(reply, CommandError):
                 if savepoint is not None:
                     savepoint.commit()
             else:
@@ -152,11 +153,7 @@ class ScriptRuntime:
 
     def _end_after_error(self, reply: Reply, savepoint: Savepoint | None, *, reads: bool) -> Reply:
         """End a script that has failed or has met a refusal. If a refusal counts, the reply is a RefusedError."""
-        refusal = self._refusal
-        if isinstance(reply, CommandError) and refusal is not None and refusal.message in reply.message:
-            refusal = type(refusal)(reply.message, code=reply.code)  # with the place in the script
-        elif reads or not isinstance(refusal, LimitError):
-            refusal = reply if isinstance(reply, ScriptStoppedError) else None
+        refusal = (self._refusals or Refusals()).verdict(reply, reads=reads)
         if not atomicity.end(savepoint, is_refused=refusal is not None) and not reads:
             return CommandError(reply.message, code=reply.code) if isinstance(reply, RefusedError) else reply
         if isinstance(refusal, ScriptStoppedError):
@@ -207,9 +204,8 @@ class ScriptRuntime:
 
     def _note_error(self, error: CommandError) -> None:
         self._error_counts[error.code] += 1
-        if isinstance(error, RefusedError) and not isinstance(self._refusal, LimitError):
-            kind = LimitError if isinstance(error, LimitError) else RefusedError
-            self._refusal = kind(error.message, code=error.code)  # without the frames that its traceback holds
+        self._refusals = self._refusals or Refusals()
+        self._refusals.note(error, in_transaction=self._ctx.in_transaction)
 
     def _dispatch(self, argv: Argv) -> Reply:
         ctx = self._ctx
@@ -275,8 +271,8 @@ class ScriptRuntime:
                 ctx.make_room()
             # Outside the log, the loads themselves are refused.
             command = _find(argv, ctx.version)
-            if command.keys != (1, 1, 1):
-                check_held_values(ctx, command.values_read(argv))
+            if command.keys != (1, 1, 1) and (examined := check_held_values(ctx, command.values_read(argv))):
+                self.engine.charge(examined)
         if writes and ctx.keyspace.write_gate is not None:
             return self._call_through_gate(ctx.keyspace.write_gate, argv, cost)
         if cost is not None:
@@ -456,6 +452,8 @@ def _find(argv: Argv, version: int) -> Command:
             command = None
         if command is None and argv[1].upper() not in _NODE_SUBCOMMANDS.get(name, ()):
             raise CommandError("Unknown Redis command called from script")
+        if command is None or command.scope != "data":  # which Redis allows
+            raise RefusedError("This Redis command is not allowed from script")
     if command is None or command.scope != "data" or "noscript" in command.flags:
         raise CommandError("This Redis command is not allowed from script")
     return command.as_of(version)

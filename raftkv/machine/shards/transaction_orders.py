@@ -51,7 +51,9 @@ class Part(Struct, frozen=True, array_like=True):
     writes: bool = False
     """Whether those may write."""
     all_or_nothing: bool = False
-    """Whether the commands are the effects of one command, so that a hook's verdict on each must be known in advance."""
+    """Whether the commands are the effects of one command, whose AFTER hooks run after the last. It is also set if they
+    only read while another part writes, so that a refusal is found before the decision.
+    """
     watches: tuple[WatchedKey, ...] = ()
     causes: dict[Natural, Cause] = {}
     """By position in ``commands``, the client's command of which each is an effect, if that has another name."""

@@ -516,12 +516,17 @@ class TransactionState:
         self._notify()
 
 
+def has_writes(part: Part, version: int = LATEST) -> bool:
+    """Return whether a part has a command that may write."""
+    commands = (data_command(unwrap_script(argv), version) for argv in part.commands)
+    return any(command is not None and command.write for command in commands)
+
+
 def _needs_trial(context: Context, part: Part) -> bool:
-    """Return whether a part writes, and might be refused."""
+    """Return whether a part might be refused, and a write of its transaction depends on that."""
     if context.keyspace.write_gate is None and all(map(_is_plain_write, part.commands)):
         return False
-    commands = (data_command(unwrap_script(argv), context.version) for argv in part.commands)
-    return any(command is not None and command.write for command in commands)
+    return part.all_or_nothing or has_writes(part, context.version)
 
 
 def _is_plain_write(argv: Argv) -> bool:

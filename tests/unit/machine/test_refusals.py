@@ -14,6 +14,7 @@ from raftkv.machine.shards import transactions
 from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Prepare, TransactionId, transaction_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.scripting import engine
+from raftkv.server.shards.transactions.parts import PartsBuilder
 from raftkv.store.jobs import JobLimits
 from raftkv.versions import LATEST, V10
 from tests.unit.commands.json_nodes import to_argv
@@ -50,6 +51,30 @@ def test_a_script_that_uses_another_slot_loses_no_job(call, version, left):
     (reply,) = shard.run(f"""EVAL "redis.{call}('SET', 'running:' .. redis.call('LPOP', KEYS[1]), 1)" 1 jobs""")
     assert reply == (None if (call, version) == ("pcall", V10) else "ERR")
     assert shard.read("LLEN jobs") == left
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "redis.call('SET', 'k', 'a\\0b')",
+        "local first = redis.pcall('SET', 'k', 1) redis.pcall('SET', 'k', 2) return first",
+        "error('wrapped: ' .. redis.pcall('SET', 'k', 1).err)",
+        "local first = redis.pcall('INFO') redis.pcall('SET', 'k', 2) return first",
+        "redis.call('MEMORY', 'STATS')",
+        "redis.set_repl(redis.REPL_NONE)",
+    ],
+)
+def test_a_script_that_passes_on_a_refusal_is_rolled_back(ending):
+    node = Node("HOOK.ADD h k CHECK echo", echo="return 'bad: ' .. redis.call('GET', keys[1])")
+    assert isinstance(node.write(script(f"redis.call('SET', 'earlier', 1) {ending}")), CommandError)
+    assert node.read("DBSIZE") == 0
+
+
+@pytest.mark.parametrize("ending", ["redis.pcall('SET', 'k', 1) error('mine')", "return redis.error_reply('OOM mine')"])
+def test_the_error_of_a_script_itself_keeps_its_transaction(ending):
+    node = Node("HOOK.ADD h k CHECK refuse")
+    assert node.apply("INCR n", script(f"redis.call('INCR', 'n') {ending}"), kind=TXN)[0] == 1
+    assert node.read("GET n") == b"2"
 
 
 def test_a_script_that_only_reads_can_catch_a_limit():
@@ -107,6 +132,17 @@ def test_a_transaction_cannot_outgrow_its_budget():
     reply = node.apply(*(f"COPY template {number}" for number in range(200)), kind=TXN)
     assert error_of(reply).startswith("EXECABORT Transaction discarded because of: OOM this script or transaction")
     assert node.read("DBSIZE") == 1
+
+
+@pytest.mark.parametrize(
+    ("write", "call"), [("SADD {} {}", "'SUNION', 0, 1, 2"), ("JSON.SET {} $ '\"{}\"'", "'JSON.MGET', 0, 1, 2, '$'")]
+)
+def test_with_tiering_a_script_counts_the_real_size_of_the_values_that_it_holds(write, call):
+    node = limited(*(write.format(number, "x" * 40 * KIB) for number in range(3)), tiers=True)
+    assert "needs more than 102400 bytes of values" in error_of(node.write(script(f"redis.call({call})")))
+    assert node.write(script(f"redis.call({call})"), version=V10) is None
+    node.write("DEL 2")
+    assert node.write(script(f"redis.call({call})")) is None
 
 
 def test_with_tiering_the_replies_of_a_transaction_are_bounded():
@@ -171,6 +207,17 @@ def test_a_part_is_refused_before_the_decision(monkeypatch, shard, step, cause):
     assert not shard.machine.transactions.prepared
     assert not shard.machine.transactions.decisions
     assert step(shard, "LPOP jobs", last).state == "aborted"
+
+
+def test_a_part_that_only_reads_is_tried_if_another_writes(monkeypatch, shard):
+    monkeypatch.setattr(transactions, "REPLY_BYTES_MAX", 100)
+    shard.run("SET big " + "x" * 101)
+    builder = PartsBuilder(0, (0, 1))
+    builder.add(0, 0, to_argv("GET big"))
+    assert not builder.parts()[0].all_or_nothing
+    builder.add(1, 0, to_argv("LPOP jobs"))
+    with pytest.raises(CommandError, match="the reply would exceed"):
+        shard.order(Prepare(attempt(1), 0, builder.parts()[0], 2, 1, 1000, revision=1))
 
 
 def test_a_part_draws_the_same_random_values_when_it_commits(shard):

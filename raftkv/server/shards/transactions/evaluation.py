@@ -21,8 +21,9 @@ from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.scripts.script_slot import without_redirect
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef, Write
-from raftkv.errors import CommandError, LimitError, RefusedError
+from raftkv.errors import CommandError, RefusedError
 from raftkv.machine.effects import Cause
+from raftkv.machine.transactions import discarded
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds
@@ -110,7 +111,7 @@ class Evaluation:
     def run(self, call: Call) -> Step:
         """Run a command of the transaction, add its effects to the parts, and return its reply.
 
-        Raises UnsupportedError.
+        Raises UnsupportedError, or EXECABORT if the command is refused as it would be on one shard.
         """
         assert call.command is not None
         self._effects, self._ctx.db_index = [], call.database
@@ -137,7 +138,7 @@ class Evaluation:
         if self._failure is not None:
             raise self._failure
         if isinstance(reply, RefusedError):  # the effects of its calls have been collected already
-            raise UnsupportedError(reply.message, code=reply.code)
+            raise discarded(reply)
         return without_redirect(reply) if isinstance(reply, CommandError) else reply
 
     def call(self, context: Context, argv: Argv) -> Reply:
@@ -201,8 +202,8 @@ class Evaluation:
         self._changed.clear()
         draws = self._ctx.draws
         reply = self._reply_to(call.argv)
-        if isinstance(reply, LimitError) and not self._ctx.in_script:
-            raise UnsupportedError(reply.message, code=reply.code)
+        if isinstance(reply, RefusedError) and not self._ctx.in_script:
+            raise discarded(reply)
         if not call.command.write:
             return reply, None
         if call.split is not None and self._ctx.draws == draws:

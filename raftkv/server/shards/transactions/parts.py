@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from raftkv.commands.registry import Argv
 from raftkv.machine.effects import Cause
 from raftkv.machine.shards.transaction_orders import Part
+from raftkv.machine.shards.transactions import has_writes
 from raftkv.server.shards.transactions.replies import Merged, Source
 from raftkv.server.shards.transactions.splitting import Split
 
@@ -56,9 +59,13 @@ class PartsBuilder:
 
     def parts(self) -> dict[int, Part]:
         """Return the parts by shard."""
-        return {
+        parts = {
             shard: Part(
                 self._database, commands, all_or_nothing=shard in self._indivisible, causes=self._causes.get(shard, {})
             )
             for shard, commands in self._commands.items()
         }
+        readers = [shard for shard, part in parts.items() if part.commands and not has_writes(part)]
+        if len(readers) < sum(map(bool, self._commands.values())):
+            parts |= {shard: replace(parts[shard], all_or_nothing=True) for shard in readers}
+        return parts

@@ -2,6 +2,7 @@
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.slots import data_command, slot_keys
+from raftkv.errors import CommandError
 from raftkv.machine.batch import TXN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.transactions import ALL_OR_NOTHING
@@ -10,6 +11,7 @@ from raftkv.server.shards.transactions.plan import TransactionPlan
 from raftkv.server.shards.transactions.replies import assemble
 from raftkv.server.shards.transactions.request import Transaction
 from raftkv.server.shards.transactions.values import read_values
+from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import LATEST
 from tests.unit.machine.shard_machines import words
@@ -60,12 +62,18 @@ class PlannedCluster:
             for shard, part in plan.parts.items():
                 assert keys_in(part) <= {*locked[shard].keys, *keys_in(locked[shard])}
                 assert not writes(part) or locked[shard].writes or writes(locked[shard])
-        replies = {}
+        replies, savepoints = {}, [Savepoint(machine.keyspace) for machine in self.machines]
         for shard, part in plan.parts.items():
             assert {self.owner(key_slot(key)) for key in keys_in(part)} <= {shard}
             commands = [*part.commands, [ALL_OR_NOTHING]] if part.all_or_nothing else part.commands
             results = execute(self.machines[shard], self.now_ms, part.database, commands) if commands else []
+            if isinstance(results, CommandError):
+                for savepoint in savepoints:
+                    savepoint.roll_back()
+                raise results
             replies[shard] = [encode(result, transaction.proto) for result in results]
+        for savepoint in savepoints:
+            savepoint.commit()
         return assemble(plan.layout(), replies)
 
     def run(self, *lines, delay_ms=0, **fields):

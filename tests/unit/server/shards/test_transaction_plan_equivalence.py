@@ -97,7 +97,9 @@ class Comparison:
         try:
             reply = self.cluster.transact(Transaction(0, commands, proto, is_multi), delay_ms)
         except CommandError as error:
-            if not any(text in str(error) for text in REFUSALS):
+            if error.code == "EXECABORT":
+                assert execute(self.single, self.cluster.now_ms, 0, commands).code == "EXECABORT", commands
+            elif not any(text in str(error) for text in REFUSALS):
                 raise
             return
         expected = execute(self.single, self.cluster.now_ms, 0, commands)
