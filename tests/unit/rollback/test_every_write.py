@@ -77,6 +77,12 @@ def test_a_write_that_is_rolled_back_sets_off_no_hook():
     retract_reactions(Twins(EVERYTHING))
 
 
+def test_the_count_of_field_ttls_is_restored_after_a_branch_was_dropped():
+    twins = Twins(PROFILES["parent"])
+    twins.refuse_after_each_step(commands("BRANCH.DROP b; SET {t}hash 2"))
+    twins.compare()
+
+
 def test_an_error_in_a_reply_keeps_no_old_value_alive():
     node = Node(PROFILES["tiered"])
     node.machine.tier.spill(node.machine.keyspace)

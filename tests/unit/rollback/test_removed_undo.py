@@ -164,8 +164,6 @@ def call_sites():
     """Return the file and line of each call of ``on_rollback`` and ``after_commit``, by its module and first argument."""
     root, found = Path(raftkv.__file__).parent, {}
     for path in sorted(root.rglob("*.py")):
-        if "eventual" in path.relative_to(root).parts:  # those have tests of their own
-            continue
         if "on_rollback(" in (text := path.read_text()) or "after_commit(" in text:
             for node in ast.walk(ast.parse(text)):
                 if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("on_rollback", "after_commit")):
