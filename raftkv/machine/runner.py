@@ -232,10 +232,15 @@ class Runner:
         for observer in self.observers:
             observer.end(context, argv)
         author, self.authors.current = self.authors.current, NO_AUTHOR
+        # Or a hook would keep the deletions from running that end a disk alarm.
+        if (alarm := self.refusal if context.keyspace.savepoint is not None else None) is not None:
+            self.set_refusal(None)
         if self.growth.ceiling is None:
             refusal = script()
         else:
             refusal = self.growth.measure_script(context, lambda *_: script(), argv)
+        if alarm is not None:
+            self.set_refusal(alarm)
         self.authors.current = author
         for observer in self.observers:
             observer.begin()  # so that the command's own end reports nothing twice

@@ -158,6 +158,8 @@ class ScriptRuntime:
             return CommandError(reply.message, code=reply.code) if isinstance(reply, RefusedError) else reply
         if isinstance(refusal, ScriptStoppedError):
             return refusal.without_writes(self._ctx.version)
+        if refusal is not None and not (reads or self._is_hook or "nothing was" in refusal.message):
+            return type(refusal)(f"{refusal.message.removesuffix('.')}. The script was rolled back.", code=refusal.code)
         return refusal or reply
 
     def _report_errors(self, reply: Reply) -> None:

@@ -10,6 +10,7 @@ from typing import NoReturn
 
 from persistence.tier import RocksEngine
 from persistence.tier_channel import ChannelEngine, serve
+from raftkv.server.memory import release_free_memory
 from raftkv.store.cold import ColdStore
 from raftkv.util import forked
 
@@ -21,6 +22,7 @@ def share_with_children(store: ColdStore, engine: RocksEngine) -> Callable[[], N
     """
 
     def lend() -> forked.Loan:
+        release_free_memory()  # or the child would keep the pages that spilled values have left
         channel = serve(engine, lambda error: store.on_failure(error))  # noqa: PLW0108 -- the hook may be replaced
 
         def enter_child() -> None:

@@ -1,6 +1,6 @@
 """``maxmemory``: memory accounting, the limit, and eviction."""
 
-from raftkv.server.memory.allocator import HeapTrimmer, use_one_arena
+from raftkv.server.memory.allocator import HeapTrimmer, release_free_memory, use_one_arena
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.cursors import Cursors
 from raftkv.server.memory.eviction import EvictionSelector
@@ -22,6 +22,7 @@ __all__ = [
     "YoungGenerationLimit",
     "effective_settings",
     "memory_available",
+    "release_free_memory",
     "tier_limit",
     "use_one_arena",
     "with_tiered_output_limit",

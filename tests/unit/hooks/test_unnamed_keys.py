@@ -70,10 +70,12 @@ def test_entries_that_may_have_been_processed_are_reported_instead():
     assert "from 1-0 to 1-0" in node.errors()[0]
 
 
-def test_entries_beyond_the_limit_are_reported(monkeypatch):
+def test_entries_beyond_the_limit_refuse_a_merge(monkeypatch):
     monkeypatch.setattr(streams, "ENTRIES_MAX", 1)
     node = branched("XADD k 2 f a", "XADD k 3 f b")
-    node.write("BRANCH.MERGE b")
+    assert "from 3-0 on" in error_of(node.write("BRANCH.MERGE b"))
+    assert (processed(node)[-1], node.read("XLEN k")) == ("k 1-0 f old", 1)
+    node.write("BRANCH.MERGE b", version=V10)
     assert processed(node)[-1] == "k 2-0 f a"
     assert "from 3-0 on" in node.errors()[0]
 

@@ -82,6 +82,16 @@ def test_a_script_that_only_reads_can_catch_a_limit():
     assert shard.run("""EVAL_RO "redis.pcall('GET', 'elsewhere') return 7" 1 jobs""") == [7]
 
 
+def test_on_a_full_disk_the_hook_of_a_deletion_can_write():
+    node = Node("MSET k 1 other 1", "HOOK.ADD h k AFTER log")
+    node.machine.alarms.raise_("n1", "NOSPACE", "full", 0)
+    node.machine._alarms_changed()
+    refused = error_of(node.write(script("redis.call('DEL', 'k') redis.call('SET', 'other', 2)")))
+    assert (refused.split()[0], refused.endswith("The script was rolled back.")) == ("NOSPACE", True)
+    assert (node.write("DEL k"), node.log()) == (1, ["k: DEL k"])
+    assert error_of(node.write("SET k 1")).startswith("NOSPACE")
+
+
 # ------------------------------------------------------------------ the memory of a request
 def limited(*commands, tiers=False):
     node = Node(*commands)

@@ -16,6 +16,8 @@ from typing import Final
 from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
+from raftkv.access.permissions import SCRIPTS
+from raftkv.access.scripts import unwrap_script
 from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import WatchedKey
 from raftkv.machine.shards import transaction_orders as orders
@@ -53,6 +55,8 @@ from raftkv.versions import TRANSACTION_SUMS
 BYTES_PER_S: Final = 4 * 1024 * 1024
 WORD_BYTES: Final = 100
 """The slowest progress that the timeouts allow for, and what each word of a command counts besides its bytes."""
+SCRIPT_S: Final = 5.0
+"""What the timeouts allow for scripts, once an order with one has not been answered in time."""
 PAUSES_S: Final = (*(0.002 * failures for failures in range(25)), RETRY_S)
 HINTS_MAX: Final = 1024
 _TRANSIENT: Final = frozenset({NoLeaderError.code, BusyError.code, UnknownOutcomeError.code})
@@ -100,6 +104,8 @@ class _Attempt:
     decider: int = 0
     locked: list[int] = field(default_factory=list)
     """The shards that may hold locks, for as long as the attempt may be aborted."""
+    is_unanswered: bool = False
+    """Whether an order has timed out."""
     keeps_outcomes: bool = False
     """Whether it may have committed for a client that can retry, whose reply is built from the shards' outcomes."""
     is_confirming: bool = False
@@ -145,6 +151,14 @@ class TransactionCoordinator:
             try:
                 return await (self._attempt(attempt) if refusal is None else self._refuse(attempt, refusal))
             except _RetryError as error:
+                # A script keeps its shard from answering. Waiting that long at once would slow every failover.
+                if (
+                    attempt.is_unanswered
+                    and extra_s == size / BYTES_PER_S
+                    and any(map(_is_script, transaction.commands))
+                ):
+                    extra_s += SCRIPT_S
+                    retries.deadline += 2 * SCRIPT_S
                 if retries.left_s() <= 0:
                     raise BusyError(error.message) from None
             except RaftKVError as error:
@@ -284,6 +298,7 @@ class TransactionCoordinator:
         except RaftKVError as error:
             if is_unsupported(error):
                 raise too_old(shard) from None
+            attempt.is_unanswered |= not error.definite
             if not error.definite or error.code != NoLeaderError.code:
                 raise
             self._abort(attempt, locked)
@@ -453,6 +468,10 @@ def _with_watches(parts: dict[int, Part], transaction: Transaction) -> dict[int,
         watched[shard].append(key)
     empty = Part(transaction.database)
     return parts | {shard: replace(parts.get(shard, empty), watches=tuple(keys)) for shard, keys in watched.items()}
+
+
+def _is_script(argv: list[bytes]) -> bool:
+    return unwrap_script(argv)[0].upper() in SCRIPTS
 
 
 def _reply_for(transaction: Transaction, refusal: RaftKVError) -> bytes:

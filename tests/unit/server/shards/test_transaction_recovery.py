@@ -235,3 +235,18 @@ def test_a_coordinator_that_lags_runs_the_code_that_has_been_loaded(world, is_fu
     lagging.when_led = after_catching_up
     call = [b"FCALL", b"f"] if is_function else [b"EVALSHA", digest_of(b"return 2")]
     assert run(world, 2, [*call, b"2", *keys]) == b"*1\r\n:2\r\n"
+
+
+@pytest.mark.parametrize("busy", [0, 1], ids=["prepared", "deciding"])
+@pytest.mark.parametrize(("ending", "expected"), [(b"return 7", b":7"), (b"redis.call('INFO')", b"-EXECABORT")])
+def test_a_script_may_keep_its_shard_busy_for_seconds(world, busy, ending, expected):
+    submit = world.node(busy).control.replica.submit
+
+    def submit_slowly(group, done):
+        delay_s = 3 * (ending in bytes(group.data))
+        submit(group, lambda *result: world.later(delay_s, lambda: done(*result)))
+
+    object.__setattr__(world.node(busy).control.replica, "submit", submit_slowly)
+    script = [b"EVAL", b"redis.call('INCR', KEYS[1]) " + ending, b"1", key_in(world, busy)]
+    assert expected in run(world, 2, [b"INCR", key_in(world, 1 - busy)], script)
+    assert world[0].keys() == world[1].keys() == (expected == b":7")
