@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands import atomicity
@@ -11,7 +12,7 @@ from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.machine.batch import Group, WatchedKey
-from raftkv.machine.runner import Runner, reply_too_large
+from raftkv.machine.runner import SCALAR_COMMANDS, Runner, reply_too_large
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
@@ -30,6 +31,10 @@ ALL_OR_NOTHING: Final = b"RAFT.ALLORNOTHING"
 """Follows the writes of a transaction whose AFTER hooks wait for its last write, such as a plugin call. It has no
 reply, and clients cannot send it.
 """
+PLAIN_COMMANDS: Final = SCALAR_COMMANDS - {b"XADD", b"xadd"}
+"""Common commands that meet no limit of raftkv's own. A test calls each to check this."""
+_RETURNING_VALUES: Final = frozenset(b"GET GETDEL GETEX HGET LPOP RPOP".split())
+_NAME: Final = itemgetter(0)
 
 
 class Host(Protocol):
@@ -104,7 +109,8 @@ def run_admitted(
     all of them back and return EXECABORT.
     """
     runner, gate = host.runner, host.keyspace.write_gate
-    savepoint = None if context.is_decided else atomicity.begin(context)
+    needs_savepoint = may_be_refused(context, commands, reply_bytes_max) and not context.is_decided
+    savepoint = atomicity.begin(context) if needs_savepoint else None
     runner.growth.begin_transaction(context)
     context.in_transaction = True
     try:
@@ -120,6 +126,20 @@ def run_admitted(
     if refusal is None and reply_bytes_max and exceeds(replies, reply_bytes_max):
         refusal = reply_too_large(reply_bytes_max)
     return discarded(refusal) if atomicity.end(savepoint, is_refused=refusal is not None) else replies
+
+
+def may_be_refused(context: Context, commands: Sequence[Argv], reply_bytes_max: int) -> bool:
+    """Return False if nothing can refuse an admitted transaction, which then needs no savepoint."""
+    if context.keyspace.write_gate is not None:
+        return True
+    if not reply_bytes_max and not held_bytes_max(context):
+        return not PLAIN_COMMANDS.issuperset(map(_NAME, commands))
+    return not all(argv[0] in PLAIN_COMMANDS and not _returns_value(argv) for argv in commands)
+
+
+def _returns_value(argv: Argv) -> bool:
+    name = argv[0].upper()
+    return name in _RETURNING_VALUES or (name == b"SET" and b"GET" in map(bytes.upper, argv[3:]))
 
 
 def discarded(error: CommandError | None) -> CommandError:

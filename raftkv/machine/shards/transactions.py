@@ -38,7 +38,7 @@ from raftkv.machine.shards.reservations import reservation_of
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transaction_sums import EMPTY_SUM, IdSum, is_marked
-from raftkv.machine.transactions import admit_transaction, run_admitted
+from raftkv.machine.transactions import admit_transaction, may_be_refused, run_admitted
 from raftkv.machine.watches import Watches
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
@@ -51,10 +51,6 @@ from raftkv.versions import LATEST
 
 REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most that the replies of one part may take, as every replica encodes and keeps them."""
-_PLAIN_WRITES: Final = frozenset(
-    b"MSET SETEX DEL UNLINK INCR DECR INCRBY DECRBY EXPIRE PEXPIRE HSET HDEL HINCRBY LPUSH RPUSH SADD SREM ZADD ZREM".split()
-)
-"""Common commands that have a short reply, and that only a hook can refuse once they are admitted."""
 _SKIPPED: Final[Argv] = [b"(ABORTED)"]
 """An unknown command, which keeps the place of an aborted one."""
 
@@ -524,13 +520,9 @@ def has_writes(part: Part, version: int = LATEST) -> bool:
 
 def _needs_trial(context: Context, part: Part) -> bool:
     """Return whether a part might be refused, and a write of its transaction depends on that."""
-    if context.keyspace.write_gate is None and all(map(_is_plain_write, part.commands)):
+    if not may_be_refused(context, part.commands, REPLY_BYTES_MAX):
         return False
     return part.all_or_nothing or has_writes(part, context.version)
-
-
-def _is_plain_write(argv: Argv) -> bool:
-    return argv[0].upper() in _PLAIN_WRITES or (len(argv) == 3 and argv[0].upper() == b"SET")
 
 
 @versioned

@@ -145,11 +145,7 @@ class Savepoint:
 
     def _forget(self) -> None:
         """Free the old values now. An error in a reply can keep the savepoint alive, through the frames of its cause."""
-        self.keys.clear()
-        self.unsaved.clear()
-        if self.outer is None:
-            self.log.clear()
-            self.effects.clear()
+        del self.keys, self.unsaved, self.log, self.effects
 
     def _merge_into(self, outer: Savepoint) -> None:
         if self._has_flushed:

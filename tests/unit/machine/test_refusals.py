@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
+from chaos.fuzz.calls import Generator
 from raftkv.access.scripts import as_unrestricted
-from raftkv.errors import CommandError, LimitError
+from raftkv.commands.registry import TABLE, Context
+from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.machine import idempotency, machine
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, SessionRequest
 from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.memory import ceiling_group, full_group, jobs_group
 from raftkv.machine.shards import transactions
 from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Prepare, TransactionId, transaction_group
+from raftkv.machine.transactions import PLAIN_COMMANDS, may_be_refused
 from raftkv.protocol.encoder import encode_commands
 from raftkv.scripting import engine
 from raftkv.server.shards.transactions.parts import PartsBuilder
@@ -161,6 +166,17 @@ def test_with_tiering_the_replies_of_a_transaction_are_bounded():
     assert "needs more than 102400 bytes of values" in error_of(node.apply(*commands, kind=TXN))
     assert node.read("EXISTS 0 1 2") == 3
     assert len(node.apply(*commands[:4], kind=TXN)) == 4
+
+
+def test_a_transaction_that_opens_no_savepoint_meets_no_refusal():
+    node, generator = limited(tiers=True), Generator(Random(0))
+    node.apply_group(jobs_group(JobLimits(True, (), 0, 1, 1)))
+    context = Context(node.machine.keyspace)
+    calls = [generator.call(TABLE[name]) for _ in range(40) for name in sorted(PLAIN_COMMANDS) if name.isupper()]
+    calls = [argv for argv in calls if sum(map(len, argv)) < 100 * KIB]
+    for argv, reply in zip(calls, node.apply(*calls), strict=True):
+        assert not isinstance(reply, RefusedError), argv
+        assert may_be_refused(context, [argv], 1) or not isinstance(reply, bytes | list), argv
 
 
 # ------------------------------------------------------------------ replies that would have to be kept
