@@ -351,12 +351,11 @@ class StateMachine:
         known = None
         needs_replies = self._collect_replies
         if self._prepared:
-            # An entry that this node proposed may be applied from a different bytes object, which this lookup misses.
-            # Its replies are still needed.
-            needs_replies = True
-            prepared = self._prepared.get(id(entry))
-            if prepared is not None and prepared[0] is entry:
-                known = prepared[1]
+            if (prepared := self._prepared.get(id(entry))) is not None:
+                known, needs_replies = prepared[1], True
+            elif not needs_replies:
+                # This node's own entry may be a copy from the disk. The replies to any other could fill the memory.
+                needs_replies = any(entry == own for own, _ in self._prepared.values())
         gate = None if runner.refusal is None and not runner.observers else runner
         context = Context(keyspace, 0, self.index, None, gate, version, self._publish, self.refused)
         context.growth, context.make_room = runner.growth, runner.after_command and self._limit_writes

@@ -455,6 +455,13 @@ def test_an_entry_prepared_before_a_state_repair_is_still_answered():
     assert machine.apply(1, bytes(bytearray(entry))) == [[1]]
 
 
+def test_a_leader_that_waits_for_its_own_entry_builds_no_replies_for_older_ones():
+    machine = StateMachine(collect_replies=False)
+    older, own = (entry_of(1, [plain([b"GETDEL", key])]) for key in (b"a", b"b"))
+    machine.prepare(own, [])
+    assert machine.apply(1, older) == [None]
+
+
 def test_no_entry_is_applied_twice():
     replica = Replica()
     replica.apply(plain([b"INCR", b"n"]))
