@@ -132,7 +132,7 @@ class Store:
             view.changed_keys.setdefault(content.key, False)
         found = self._capture_flush(number, view) if view.flushed else []
         changed_keys, view.changed_keys = view.changed_keys, {}
-        if savepoint is not None:
+        if (savepoint := self.keyspace.savepoint) is not None:  # a quarantine in the flush ends it
             for key in changed_keys:
                 self._save_key(savepoint, view, key)
         if changed_keys:
@@ -282,20 +282,20 @@ class Store:
         """Return the CRDT operations that replicate a FLUSHDB. They remove only the writes that this node has observed,
         so concurrent writes on other nodes survive.
         """
-        view.flushed, savepoint = False, self.keyspace.savepoint
+        view.flushed = False
         found: list[EncodedOperation] = []
         for stripe, entries in enumerate(view.entries):
             counted = list(view.counted[stripe])
             others = len(entries) - len(counted)
             for key in counted:
-                if savepoint is not None:
+                if (savepoint := self.keyspace.savepoint) is not None:  # a quarantine ends it
                     self._save_key(savepoint, view, key)
                 one = self._capture_or_quarantine(number, view, key, written=False, before=None)
                 if one is not None:
                     found.append(one)
             if others:
                 seen = self.seen[stripe]
-                if savepoint is not None:
+                if (savepoint := self.keyspace.savepoint) is not None:
                     save_item(savepoint.log, seen, self.clock.replica)
                 operation = Operation(self.clock.next(), number, b"", [], context=list(seen.values()), stripe=stripe)
                 view.drop_uncounted(stripe)
