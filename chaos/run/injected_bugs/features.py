@@ -14,6 +14,7 @@ from raftkv.hooks.gate import HookGate
 from raftkv.hooks.outcomes import Outcome
 from raftkv.indexes.collection import Collection
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.machine import transactions
 from raftkv.store.loader import _FrameLoader
 
 _react = HookGate._react
@@ -86,7 +87,7 @@ BUGS: Final = {
     ),
     "refuses-too-late": _bug(
         "a transaction keeps the writes before the one that a hook refuses",
-        (HookGate, "check_transaction", _do_nothing),
+        (transactions, "may_be_refused", _do_nothing),
         "hooks",
     ),
     "history-off-by-one": _bug(

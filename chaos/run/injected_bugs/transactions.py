@@ -25,11 +25,11 @@ RUNS: Final = 6
 _deferred: list[tuple[int, Sequence[Argv]]] = []
 
 
-def _run_a_slice(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+def _run_a_slice(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], limit: int = 0) -> Reply:
     """Break atomicity on purpose: run only the first ``SLICE`` commands of a transaction, report the rest as
     successful, and defer them to the next log entry.
     """
-    done = run_transaction(host, context, group, commands[:SLICE])
+    done = run_transaction(host, context, group, commands[:SLICE], limit)
     if isinstance(done, list) and commands[SLICE:]:
         _deferred.append((group.database, commands[SLICE:]))
         done += [OK] * len(commands[SLICE:])
@@ -47,43 +47,51 @@ def _is_append(argv: Argv) -> bool:
     return argv[0].upper() == b"RPUSH"
 
 
-def _defer_last_append(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+def _defer_last_append(
+    host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], limit: int = 0
+) -> Reply:
     if len(commands) < 2 or not _is_append(commands[-1]):
-        return run_transaction(host, context, group, commands)
-    done = run_transaction(host, context, group, commands[:-1])
+        return run_transaction(host, context, group, commands, limit)
+    done = run_transaction(host, context, group, commands[:-1], limit)
     if isinstance(done, list):
         _deferred.append((group.database, commands[-1:]))
         done.append(1)
     return done
 
 
-def _watch_written_keys(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
+def _watch_written_keys(
+    host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], limit: int = 0
+) -> Reply:
     written = {argv[1] for argv in commands if _is_append(argv)}
     watches = tuple(watched for watched in group.watches if watched.key in written)
-    return run_transaction(host, context, group._replace(watches=watches), commands)
+    return run_transaction(host, context, group._replace(watches=watches), commands, limit)
 
 
-def _apply_aborted(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
-    done = run_transaction(host, context, group, commands)
+def _apply_aborted(
+    host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], limit: int = 0
+) -> Reply:
+    done = run_transaction(host, context, group, commands, limit)
     if done is NIL_ARRAY:
         host.runner.run(context, commands)
     return done
 
 
 def _run_reordered(
-    host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], appends_first: bool
+    host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], limit: int, appends_first: bool
 ) -> Reply:
     order = sorted(range(len(commands)), key=lambda place: _is_append(commands[place]) != appends_first)
-    done = run_transaction(host, context, group, [commands[place] for place in order])
+    done = run_transaction(host, context, group, [commands[place] for place in order], limit)
     return [done[order.index(place)] for place in range(len(order))] if isinstance(done, list) else done
 
 
-def _buffer_writes(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
-    return _run_reordered(host, context, group, commands, appends_first=False)
+def _buffer_writes(
+    host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], limit: int = 0
+) -> Reply:
+    return _run_reordered(host, context, group, commands, limit, appends_first=False)
 
 
-def _write_first(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
-    return _run_reordered(host, context, group, commands, appends_first=True)
+def _write_first(host: StateMachine, context: Context, group: Group, commands: Sequence[Argv], limit: int = 0) -> Reply:
+    return _run_reordered(host, context, group, commands, limit, appends_first=True)
 
 
 def _only_writes_conflict(self: Claim, other: Claim) -> bool:
