@@ -100,6 +100,10 @@ class Readiness:
         self._check_soon(())
         held.done(counts, None)
 
+    def _on_write(self, database: int, key: bytes) -> None:
+        """A woken waiter's pop is tried and rolled back before it commits. That must not end its reservation."""
+        self._replica.machine.keyspace.after_commit(self._on_change, database, key)
+
     def _on_change(self, database: int, key: bytes) -> None:
         was_reserved = self._reserved.pop((database, key), None) is not None
         if was_reserved or (database, key) in self._by_key:
@@ -129,7 +133,7 @@ class Readiness:
         prefixes: dict[int, list[bytes]] = {}
         for database, name in (*self._by_key, *self._reserved):
             prefixes.setdefault(database, []).append(name)
-        machine.keyspace.filter_keys(self, prefixes, self._on_change)
+        machine.keyspace.filter_keys(self, prefixes, self._on_write)
 
     def _choose(self, context: Context, key: _Key) -> list[tuple[_Held, int, int]]:
         """Return whom to wake for a key: a poll, the index of its condition, and a number of waiters."""
