@@ -258,7 +258,9 @@ def test_data_commands(request, role, where):
         scripts = [["EVAL_RO" if role == "readonly" else "EVAL", CALL, 0, *minimal_argv(item)] for item in called]
         for way in (pipelined, in_a_session):
             check(role, called, way(connection, scripts))
-        check(role, called, pipelined(connection, [["MULTI"], *scripts, ["EXEC"]])[-1])
+        # One refusal, such as that of SETNX in an eventual database, would discard a transaction of all scripts.
+        results = pipelined(connection, [item for words in scripts for item in (["MULTI"], words, ["EXEC"])])[2::3]
+        check(role, called, [result[0] if isinstance(result, list) else result for result in results])
 
 
 def test_unauthenticated_clients_run_no_data_command(cluster):
