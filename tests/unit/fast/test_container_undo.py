@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from raftkv import fast
-from raftkv.eventual.contents import CrdtValue, ValueContext, from_plain
+from raftkv.eventual.contents import PLAIN_TYPES, CrdtValue, ValueContext, from_plain
 from raftkv.eventual.timestamps import HybridClock
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace
@@ -176,8 +176,9 @@ def test_the_container_of_an_eventual_database_is_restored_without_recording_a_c
 
 @KINDS
 def test_a_container_in_python_hides_no_method_of_the_crdt_that_extends_it(kind):
+    (crdt,) = (crdt for crdt, plain in PLAIN_TYPES.items() if plain.__name__ == kind)
     shared = set(dir(getattr(MODELS[kind], kind))) & set(vars(CrdtValue))
-    assert not [name for name in shared if not name.startswith("__")]
+    assert not [name for name in shared - set(vars(crdt)) if not name.startswith("__")]
 
 
 def test_a_cycle_through_an_abandoned_log_is_collected():

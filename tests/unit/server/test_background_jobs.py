@@ -84,8 +84,10 @@ def test_json_indexes_share_one_limit():
     pair = Pair(maxmemory=LIMIT)
     pair.run(*(f"JSON.SET d:{n} $ [{WORDS}]" for n in range(20)))
     lines = [line for n in range(8) for line in (f"JSON.INDEX ADD {n} $[*] PREFIX d:", f"JSON.INDEX LIST {n}")]
+    assert str(pair.apply(transaction(*lines))).startswith(f"EXECABORT {DISCARDED}OOM")
+    assert pair.leader.machine.keyspace[0].collections is None
     replies = pair.apply(commands(*lines))
-    assert (code(replies[1]), code(replies[-1])) == (None, "OOM")
+    assert [*map(code, replies[:6])] == [None] * 5 + ["OOM"]
     assert pair.leader.machine.keyspace[0].collections.memory < 1.5 * LIMIT
 
 
