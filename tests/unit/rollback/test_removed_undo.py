@@ -24,6 +24,7 @@ from tests.unit.eventual import test_eventual_rollback as eventual
 from tests.unit.eventual.eventual_nodes import WallClock
 from tests.unit.rollback.cases import PROFILES, refuse_group, refuse_sequence, requests_of, retract_reactions
 from tests.unit.rollback.twins import BEGIN, ROLL_BACK, Twins, commands, in_transaction, savepoint_commands, script
+from tests.unit.server import test_readiness as readiness
 
 pytestmark = pytest.mark.extended
 
@@ -135,6 +136,9 @@ CALL_SITES = {
     "machine/machine.py self.publish": sequence("messages and blocked clients"),
     "machine/watches.py self._notify": sequence("moves"),
     "machine/watches.py setattr": sequence("moves"),
+    "server/shards/transactions/readiness.py self._on_change": (
+        readiness.test_a_pop_that_is_rolled_back_wakes_no_second_waiter
+    ),
     "store/database/sharing.py PROCESS_QUEUE.add": sequence("flushes"),
     "store/database/writes.py self.collections.saved()": sequence("search indexes"),
     "store/database/writes.py setattr": between("SELECT 1", "JSON.INDEX ADD c $.n"),
@@ -197,7 +201,7 @@ def test_each_call_site_is_needed(monkeypatch, name):
         monkeypatch.setattr(
             KeyspaceContext, "after_commit", lambda *args: args[1](*args[2:]) if is_removed() else after_commit(*args)
         )
-        with pytest.raises(AssertionError if name.startswith("eventual/") else CAUGHT):
+        with pytest.raises(AssertionError if name.startswith(("eventual/", "server/")) else CAUGHT):
             CALL_SITES[name]()
 
 
