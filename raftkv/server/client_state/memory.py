@@ -1,8 +1,8 @@
 """Bounds the sum of all clients' buffers (``maxmemory_clients``), by disconnecting the largest clients.
 
-A buffer is charged when it grows beyond :data:`SMALL_BYTES`, so small requests cost nothing. Nobody reports that a buffer
-has shrunk, because a transport drains silently. Instead, all charged buffers are measured again once their growth could
-have reached the limit.
+A buffer is counted once it grows beyond :data:`SMALL_BYTES`, so small requests cost nothing. A transport does not report
+that its buffer has drained. Instead, all counted buffers are measured again once their growth could have reached the
+limit.
 """
 
 from __future__ import annotations

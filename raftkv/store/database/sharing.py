@@ -15,10 +15,11 @@ Replicas differ in what they share, for example after one has loaded a snapshot.
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterator, Sequence
-from itertools import compress
+from itertools import compress, repeat
 from operator import is_not
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftkv.errors import InvariantError
 from raftkv.fast import ColdValue, KeyTable
@@ -43,6 +44,13 @@ _REPLACED: Final = [
     "size",
 ]
 """The attributes that change when a database is emptied or shared."""
+_SparseList: TypeAlias = tuple[int, Sequence[int], list[Any]]
+
+
+def _sparse_copy(items: list[Any]) -> _SparseList:
+    """Return a list's length, and the indexes and items that are not NO_KEYS. One request may flush many times."""
+    places = array("H", compress(range(len(items)), map(is_not, items, repeat(NO_KEYS))))
+    return len(items), places, [*map(items.__getitem__, places)]
 
 
 class FrozenView(NamedTuple):
@@ -125,15 +133,17 @@ class SharingTables(Tables):
         savepoint.log.append((setattr, self._keyspace, "sharing_databases", self._keyspace.sharing_databases))
         for member in self.family or [self]:
             lists = member._buckets, member.family, member._base, member._view and member._view.buckets
-            contents = [(item, item.copy()) for item in lists if item is not None]
+            contents = [(item, _sparse_copy(item)) for item in lists if item is not None]
             savepoint.log.append((member._restore_tables, [getattr(member, name) for name in _REPLACED], contents))
 
-    def _restore_tables(self, attributes: list[Any], contents: list[tuple[list[Any], list[Any]]]) -> None:
+    def _restore_tables(self, attributes: list[Any], contents: list[tuple[list[Any], _SparseList]]) -> None:
         was_sharing = self._base is not None
         for name, value in zip(_REPLACED, attributes, strict=True):
             setattr(self, name, value)
-        for item, content in contents:
-            item[:] = content
+        for item, (length, places, used) in contents:
+            item[:] = [NO_KEYS] * length
+            for at, content in zip(places, used, strict=True):
+                item[at] = content
         self._use_buckets(self._buckets)
         # Not saved, because the table that it sums up may have changed in place since.
         self.field_expires_count = sum([count for _, count in self._expiring_hashes.values()])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from random import Random
 
 import pytest
@@ -278,3 +279,14 @@ def test_a_hook_that_changes_its_verdict_after_prepare_does_not_refuse_commit():
     shard.apply(transaction_group(Commit(name)))
     assert shard.read("GET a") == b"1"
     assert b"has committed although hook 'h' refused" in shard.read("HOOK.ERRORS")[0][b"error"]
+
+
+def test_the_undo_of_a_flush_takes_memory_only_for_the_slots_in_use():
+    node, flushes = limited(), 200
+    tracemalloc.start()
+    try:
+        node.apply(*[[b"SET", b"a", b"1"], [b"FLUSHDB"]] * flushes, kind=TXN)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < flushes * 16 * KIB
