@@ -101,7 +101,7 @@ TRANSACTION_SUMS: Final = since(V11)
 RESTRICTED_VOTES: Final = since(V11)
 """A member that may have lost entries restricts its vote."""
 REQUEST_BUDGET: Final = since(V11)
-"""The leader logs the memory that one script or transaction may add."""
+"""The leader logs the memory that one request may use."""
 HEALTH_PERMITS: Final = since(V11)
 """The leader applies the rules of health before it grants a restart permit."""
 

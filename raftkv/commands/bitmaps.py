@@ -12,6 +12,7 @@ from functools import partial, reduce
 from typing import Final, TypeAlias
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import require
 from raftkv.commands.args import STRING_BYTES_MAX, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
@@ -66,6 +67,8 @@ def setbit(ctx: Context, argv: Argv) -> Reply:
     size, byte = len(value), value[at] if at < len(value) else 0
     old = 1 if byte & mask else 0
     del value  # a live reference would force patch() to copy the string
+    if at > size:
+        require(ctx, at - size)
     if at >= size or old != bit:
         db.patch(key, at + 1, [(at, (byte | mask if bit else byte & ~mask).to_bytes())])
     return old
@@ -282,6 +285,7 @@ def bitop(ctx: Context, argv: Argv) -> Reply:
     if word == b"NOT" and len(argv) != 4:
         raise CommandError("BITOP NOT must be called with a single source key.")
     values: list[bytes] = [ctx.db.typed(key, bytes) or b"" for key in argv[3:]]
+    require(ctx, 2 * max(map(len, values)))
     result = (
         b"".join(part.translate(_INVERSE) for part in _chunks(values[0]))
         if word == b"NOT"

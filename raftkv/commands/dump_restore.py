@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import (
+    require,
+)
 from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command, lookup
@@ -36,7 +40,7 @@ _FREQ_MAX: Final = 255
 )
 def dump(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.get(argv[1])
-    return None if value is None else writer.payload(ctx.db.without_expired_fields(value))
+    return None if value is None else writer.payload(ctx.db.without_expired_fields(value), partial(require, ctx))
 
 
 def _parse_options(args: Argv) -> tuple[bool, bool]:

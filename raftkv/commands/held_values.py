@@ -1,7 +1,6 @@
-"""Limits the values that one command holds at once, where its keys are known only during apply.
+"""Limits the values that one command holds at once, and those that can never return to the disk tier.
 
-With tiering, they may exceed the machine's memory. Replicas have different cold values, so this counts hot ones too, by
-their sizes, against a limit that the leader has logged. The same goes for values that can never return to disk.
+With tiering, they may exceed the machine's memory. Replicas have different cold values, so hot ones count too.
 """
 
 from __future__ import annotations
@@ -9,11 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raftkv.commands.registry import Context
+from raftkv.commands.allocation import new_budget
+from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.traits import Growth
 from raftkv.errors import LimitError
 from raftkv.rules import versioned
 from raftkv.store.cold import KEY_BYTES_MAX, RECORD_BYTES_MAX, SPILL_BYTES_MIN, can_spill
-from raftkv.store.database.loads import too_much_cold_data
+from raftkv.store.database.fast_path import FAST_REPLY_BYTES_MAX
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import KEY_BYTES, direct_bytes, element_bytes, is_container, total_bytes
 from raftkv.store.value_types.json import JSON
@@ -42,19 +43,28 @@ def held_bytes_max(ctx: Context) -> int:
 
 
 @versioned
+def admit_values(ctx: Context, argv: Argv) -> None:
+    """Call :func:`check_held_values` for a logged command. A script calls that itself, to pay for the work."""
+    if not (ctx.in_script or ctx.keyspace.local):  # outside the log, the loads themselves are refused
+        command = lookup(argv)
+        if command.keys != (1, 1, 1) and command.growth is not Growth.SCRIPT and command.group != "scripting":
+            check_held_values(ctx, command.values_read(argv))
+
+
+@versioned
 def check_held_values(ctx: Context, keys: Iterable[bytes]) -> int:
-    """Raise LimitError if the values at ``keys`` exceed the limit. A single value is always allowed.
+    """Raise LimitError if the values at ``keys`` exceed the request's budget. Two values are always allowed.
 
     Call this between commands: collections are loaded one by one, since a stub does not know their size. Return the
     number of elements examined.
     """
-    db, limit = ctx.db, held_bytes_max(ctx)
+    db, memory = ctx.db, ctx.memory or new_budget(ctx)
     spillable = [
         key
         for key in dict.fromkeys(keys)
         if (kind := known_type_of(db.stored(key))) is not None and len(db.stored(key)) <= kind.spill_length_max
     ]
-    if len(spillable) < 2 or len(spillable) * RECORD_BYTES_MAX <= limit:
+    if memory is None or len(spillable) <= 2 or len(spillable) * RECORD_BYTES_MAX <= memory.limit - memory.held:
         return 0
     held = examined = 0
     for key in spillable:
@@ -64,8 +74,8 @@ def check_held_values(ctx: Context, keys: Iterable[bytes]) -> int:
             ctx.keyspace.loads.between_commands()
             held += total_bytes(key, db.raw(key)) - direct_bytes(key, b"")
             examined += len(db.stored(key)) * is_container(db.stored(key))
-        if held > limit:
-            raise too_much_cold_data(limit)
+        if held > FAST_REPLY_BYTES_MAX:  # or the fast path might have run it on another replica
+            memory.require(held)
     return examined
 
 

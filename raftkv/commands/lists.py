@@ -14,10 +14,17 @@ from operator import indexOf
 from typing import Any, Final
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import (
+    UNCHECKED_ELEMENTS_MAX,
+    hold,
+    require_elements,
+    take_elements,
+)
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, parse_mpop, syntax_error, wrong_arity
 from raftkv.commands.events import emits, list_move_events, multi_pop_events
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import ELEMENT_BYTES
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import CommandError
 from raftkv.fast import ListValue
@@ -138,15 +145,16 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
         return NIL_ARRAY
     if not count:
         return []
-    taken = _take(items, count, left=left)
+    taken = _take(ctx, items, count, left=left)
     db.touch_or_drop(key, items)
     return taken
 
 
-def _take(items: ListValue, count: int, *, left: bool) -> list[bytes]:
+def _take(ctx: Context, items: ListValue, count: int, *, left: bool) -> list[bytes]:
     """Pop up to ``count`` elements from the left or right end of a list, and return them in the order popped."""
+    take_elements(ctx, count := min(count, len(items)))
     pop = items.popleft if left else items.pop
-    return [pop() for _ in range(min(count, len(items)))]
+    return [pop() for _ in range(count)]
 
 
 @command(
@@ -175,7 +183,7 @@ def pop_first(ctx: Context, keys: list[bytes], count: int, *, left: bool) -> tup
     for key in keys:
         items: ListValue | None = db.typed(key, ListValue)
         if items is not None:
-            taken = _take(items, count, left=left)
+            taken = _take(ctx, items, count, left=left)
             db.touch_or_drop(key, items)
             return key, taken
     return None
@@ -223,6 +231,7 @@ def lrange(ctx: Context, argv: Argv) -> Reply:
     if items is None:
         return []
     start, end = _bounds(start, stop, len(items))
+    require_elements(ctx, end - start)
     return items.slice(start, end)
 
 
@@ -286,7 +295,7 @@ def lpos(ctx: Context, argv: Argv) -> Reply:
     # Clamp to the length, because islice rejects numbers that do not fit in a machine word.
     skip = min(abs(rank) - 1, length)
     wanted = length if count == 0 else min(count or 1, length)
-    offsets = _matches(walk, argv[2], skip + wanted)[skip:]
+    offsets = _matches(ctx, walk, argv[2], skip + wanted)[skip:]
     found = offsets if rank > 0 else [length - 1 - offset for offset in offsets]
     if count is None:
         return found[0] if found else None
@@ -315,7 +324,7 @@ def _lpos_options(options: list[bytes]) -> tuple[int, int | None, int]:
     return rank, count, maxlen
 
 
-def _matches(walk: Iterable[bytes], element: bytes, most: int) -> list[int]:
+def _matches(ctx: Context, walk: Iterable[bytes], element: bytes, most: int) -> list[int]:
     """Return the first ``most`` offsets of ``element`` in ``walk``. The comparisons run in C."""
     rest, offset = iter(walk), -1
     found: list[int] = []
@@ -323,6 +332,8 @@ def _matches(walk: Iterable[bytes], element: bytes, most: int) -> list[int]:
         while len(found) < most:
             offset += indexOf(rest, element) + 1
             found.append(offset)
+            if not len(found) % UNCHECKED_ELEMENTS_MAX:
+                require_elements(ctx, len(found))
     except ValueError:
         pass
     return found
@@ -376,6 +387,7 @@ def ltrim(ctx: Context, argv: Argv) -> Reply:
     if end == 0:
         ctx.db.delete(argv[1])
         return OK
+    hold(ctx, (len(items) - end + start) * ELEMENT_BYTES)
     for _ in range(len(items) - end):
         items.pop()
     for _ in range(start):
@@ -408,10 +420,12 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
         return 0
     length = len(items)
     wanted = abs(count) if 0 < abs(count) < length else length
-    offsets = _matches(items if count >= 0 else reversed(items), argv[3], wanted)
+    offsets = _matches(ctx, items if count >= 0 else reversed(items), argv[3], wanted)
     ctx.examined = offsets[0] if len(offsets) == wanted == 1 else length
     if not offsets:
         return 0
+    if len(offsets) > 1:
+        take_elements(ctx, length)
     _delete_at(items, offsets if count >= 0 else [length - 1 - offset for offset in reversed(offsets)])
     ctx.db.touch_or_drop(argv[1], items)
     return len(offsets)
@@ -454,7 +468,7 @@ def linsert(ctx: Context, argv: Argv) -> Reply:
     items: ListValue | None = ctx.db.typed(argv[1], ListValue)
     if items is None:
         return 0
-    at = next(iter(_matches(items, argv[3], 1)), None)
+    at = next(iter(_matches(ctx, items, argv[3], 1)), None)
     ctx.examined = len(items) if at is None else at
     if at is None:
         return -1

@@ -36,6 +36,7 @@ from raftkv.rules import versioned
 from raftkv.versions import LATEST, V1
 
 if TYPE_CHECKING:
+    from raftkv.commands.request_memory import RequestMemory
     from raftkv.fast.plain import Permit
     from raftkv.store.keyspace import Database, Keyspace
 
@@ -61,10 +62,8 @@ class GrowthMeter(Protocol):
     """The counters of :mod:`raftkv.machine.growth`, which a script's commands update themselves when they run in C."""
 
     grown: int
+    ceiling: int | None
     charges: dict[tuple[Database, bytes], int]
-
-    @property
-    def room(self) -> int: ...
 
 
 Reactions: TypeAlias = Callable[[], CommandError | None]
@@ -209,7 +208,9 @@ class Context:
     meter: GrowthMeter | None = None
     """Set while a script runs whose writes count against ``maxmemory``."""
     growth: GrowthMeter | None = None
-    """The same counters at any time during apply, for a rollback."""
+    """The same counters at any time."""
+    memory: RequestMemory | None = None
+    """The budget of the running script or transaction, if memory is limited."""
     make_room: Callable[[], None] | None = None
     """Lets the disk tier spill values, if there is one. No command may be running."""
     is_decided: bool = False

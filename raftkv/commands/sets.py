@@ -13,11 +13,13 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import require_elements, take_elements
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import SET, del_if_missing, emits_or_deletes
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write
 from raftkv.errors import CommandError
@@ -127,7 +129,9 @@ def smismember(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N members",
 )
 def smembers(ctx: Context, argv: Argv) -> Reply:
-    return SetReply(ctx.db.typed(argv[1], IndexedSet) or ())
+    members = ctx.db.typed(argv[1], IndexedSet) or ()
+    require_elements(ctx, len(members))
+    return SetReply(members)
 
 
 @command(
@@ -209,6 +213,7 @@ def sscan(ctx: Context, argv: Argv) -> Reply:
     if members is None:
         return [b"0", []]
     options = parse_scan_options(ctx, argv[3:])
+    require_elements(ctx, min(options.count, len(members)))
     cursor, page = scan(members, cursor, options.count)
     return [b"%d" % cursor, page if options.match is None else list(filter(options.match, page))]
 
@@ -242,6 +247,7 @@ def spop(ctx: Context, argv: Argv) -> Reply:
     members = db.typed(key, IndexedSet)
     if members is None or count == 0:
         return SetReply()
+    take_elements(ctx, min(count, len(members)))
     if count >= len(members):
         db.delete(key)
         return SetReply(members)
@@ -272,6 +278,7 @@ def srandmember(ctx: Context, argv: Argv) -> Reply:
     members = ctx.db.typed(argv[1], IndexedSet)
     if members is None:
         return []
+    require_elements(ctx, min(count, len(members)), PAIR_BYTES)
     picked = list(map(members.at, positions(ctx.rng, len(members), count)))
     check_repeated(count, picked)
     return picked
@@ -286,24 +293,27 @@ def _operands(ctx: Context, keys: list[bytes]) -> list[IndexedSet]:
     return [found if (found := db.typed(key, IndexedSet)) is not None else IndexedSet() for key in keys]
 
 
-def _intersection(sets: list[IndexedSet]) -> list[bytes]:
+def _intersection(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the intersection, in the order of the smallest set (the first such set on a tie)."""
     smallest, *others = sorted(sets, key=len)
+    require_elements(ctx, len(smallest))
     common = list(smallest)
     for other in others:
         common = [member for member in common if member in other]
     return common
 
 
-def _union(sets: list[IndexedSet]) -> list[bytes]:
+def _union(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the union, in order of first appearance."""
+    require_elements(ctx, sum(map(len, sets)), 2 * ELEMENT_BYTES)
     return list(unique(chain.from_iterable(sets)))
 
 
-def _difference(sets: list[IndexedSet]) -> list[bytes]:
+def _difference(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the members found only in the first set, in that set's order. Each subtraction iterates over the smaller
     side.
     """
+    require_elements(ctx, len(sets[0]), PAIR_BYTES)
     rest = unique(sets[0])
     for other in sets[1:]:
         if len(other) < len(rest):
@@ -332,7 +342,7 @@ def _store(ctx: Context, target: bytes, members: list[bytes]) -> int:
     complexity="O(N K) for K sets, the smallest of N members",
 )
 def sinter(ctx: Context, argv: Argv) -> Reply:
-    return SetReply(_intersection(_operands(ctx, argv[1:])))
+    return SetReply(_intersection(ctx, _operands(ctx, argv[1:])))
 
 
 @command(
@@ -348,7 +358,7 @@ def sinter(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N members in all sets together",
 )
 def sunion(ctx: Context, argv: Argv) -> Reply:
-    return SetReply(_union(_operands(ctx, argv[1:])))
+    return SetReply(_union(ctx, _operands(ctx, argv[1:])))
 
 
 @command(
@@ -364,7 +374,7 @@ def sunion(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) for N members in all sets together",
 )
 def sdiff(ctx: Context, argv: Argv) -> Reply:
-    return SetReply(_difference(_operands(ctx, argv[1:])))
+    return SetReply(_difference(ctx, _operands(ctx, argv[1:])))
 
 
 _COMBINE_AND_STORE: Final[dict[str, Any]] = {
@@ -388,7 +398,7 @@ _COMBINE_AND_STORE: Final[dict[str, Any]] = {
     **_COMBINE_AND_STORE,
 )
 def sinterstore(ctx: Context, argv: Argv) -> Reply:
-    return _store(ctx, argv[1], _intersection(_operands(ctx, argv[2:])))
+    return _store(ctx, argv[1], _intersection(ctx, _operands(ctx, argv[2:])))
 
 
 @command(
@@ -400,7 +410,7 @@ def sinterstore(ctx: Context, argv: Argv) -> Reply:
     **_COMBINE_AND_STORE,
 )
 def sunionstore(ctx: Context, argv: Argv) -> Reply:
-    return _store(ctx, argv[1], _union(_operands(ctx, argv[2:])))
+    return _store(ctx, argv[1], _union(ctx, _operands(ctx, argv[2:])))
 
 
 @command(
@@ -412,7 +422,7 @@ def sunionstore(ctx: Context, argv: Argv) -> Reply:
     **_COMBINE_AND_STORE,
 )
 def sdiffstore(ctx: Context, argv: Argv) -> Reply:
-    return _store(ctx, argv[1], _difference(_operands(ctx, argv[2:])))
+    return _store(ctx, argv[1], _difference(ctx, _operands(ctx, argv[2:])))
 
 
 @command(
@@ -434,7 +444,7 @@ def sintercard(ctx: Context, argv: Argv) -> Reply:
     limit = _parse_limit(argv[2 + count :])
     sets = _operands(ctx, argv[2 : 2 + count])
     if not limit:
-        return len(_intersection(sets))
+        return len(_intersection(ctx, sets))
     smallest, *others = sorted(sets, key=len)
     common = (1 for member in smallest if all(member in other for other in others))
     return sum(islice(common, min(limit, len(smallest))))

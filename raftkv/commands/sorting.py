@@ -13,10 +13,12 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 from typing import Any, Final
 
+from raftkv.commands.allocation import require, require_elements
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import LIST, emits_or_deletes
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.slots import check_pattern
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
 from raftkv.commands.write_sets import KeyWrite, check_writes
@@ -25,7 +27,6 @@ from raftkv.fast import ListValue
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.cold import is_cold
-from raftkv.store.database.loads import too_much_cold_data
 from raftkv.store.keyspace import type_name
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.hashes import HASH
@@ -141,11 +142,11 @@ def _lookup(ctx: Context, pattern: bytes, elements: Iterable[bytes]) -> Lookup:
         found: bytes | None = db.live_fields(value).get(name) if is_field else value
         return found
 
-    return _limited(find, limit) if (limit := held_bytes_max(ctx)) else find
+    return _limited(ctx, find) if held_bytes_max(ctx) else find
 
 
-def _limited(find: Lookup, limit: int) -> Lookup:
-    """Wrap a lookup, so that it raises CommandError once its distinct results exceed ``limit`` bytes."""
+def _limited(ctx: Context, find: Lookup) -> Lookup:
+    """Wrap a lookup, so that it raises LimitError once its distinct results exceed the budget."""
     seen: set[bytes] = set()
     size = 0
 
@@ -153,11 +154,15 @@ def _limited(find: Lookup, limit: int) -> Lookup:
         nonlocal size
         if (found := find(element)) and element not in seen:
             seen.add(element)
-            if (size := size + len(found)) > limit:
-                raise too_much_cold_data(limit)
+            _check_found_bytes(ctx, size := size + len(found))
         return found
 
     return counted
+
+
+@versioned
+def _check_found_bytes(ctx: Context, size: int) -> None:
+    require(ctx, size)
 
 
 def _number(text: bytes) -> float:
@@ -195,6 +200,7 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
     kind, (start, stop) = type_name(value), options.span(len(value))
     by, alpha = options.by, options.alpha
     if options.unsorted:
+        require_elements(ctx, stop - start, PAIR_BYTES if kind == "zset" else ELEMENT_BYTES)
         if kind == "zset":
             span = (len(value) - stop, len(value) - start) if options.descending else (start, stop)
             members = [member for member, _ in value.slice(*span)]
@@ -203,6 +209,7 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
             backwards = options.descending and kind == "list"
             return list(islice(reversed(value) if backwards else iter(value), start, stop))
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
+    require_elements(ctx, len(value), PAIR_BYTES + ELEMENT_BYTES)
     ordered = sorted_in_chunks(_sort_tuples(value, None if by is None else _lookup(ctx, by, value), alpha=alpha))
     if options.descending:
         ordered.reverse()
@@ -236,12 +243,14 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     found: Sequence[bytes | None] = elements
     if options.get:
         _check_lookups(ctx, len(elements), len(options.get))
+        require_elements(ctx, len(elements) * len(options.get))
         lookups = [_lookup(ctx, pattern, elements) for pattern in options.get]
         found = [find(element) for element in elements for find in lookups]
     if options.target is None:
         return list(found)
     if options.get:  # it may find one value many times
         _check_stored_bytes(ctx, found)
+        require(ctx, sum(map(len, filter(None, found))))
     result = ListValue(item or b"" for item in found)
     check_writes(ctx, ctx.db_index, [KeyWrite(options.target, result or None)])
     ctx.db.store(options.target, result)

@@ -105,11 +105,13 @@ class EventualRunner(Runner):
     def run_transaction(self, context: Context, commands: Sequence[Argv]) -> list[Reply] | RaftKVError:
         """Run the commands of MULTI/EXEC and return their replies, or EXECABORT if one of them is refused."""
         captured, self._running = len(self._operations), True
+        self.growth.begin_transaction(context)
         try:
             return self.growth.run_atomically(context, commands, self._run_in_savepoint)
         except Exception as error:  # noqa: BLE001 -- a bug must cost one transaction, not the node
             return self._recover(context.db_index, error, captured)
         finally:
+            self.growth.end_transaction(context)
             self._running = False
 
     def _run_in_savepoint(self, context: Context, commands: Sequence[Argv]) -> list[Reply] | CommandError:
@@ -117,6 +119,8 @@ class EventualRunner(Runner):
         replies = []
         for argv in commands:
             replies.append(reply := share(self.call(context, argv)))
+            if context.memory is not None:
+                reply = context.memory.hold_replies((reply,)) or reply
             if isinstance(reply, CommandError) and is_refusal(reply) and atomicity.end(savepoint, is_refused=True):
                 return discarded(reply)
         atomicity.end(savepoint, is_refused=False)

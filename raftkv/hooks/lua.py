@@ -196,4 +196,4 @@ def _version_for(ctx: Context) -> int:
 
 def _reading_context(ctx: Context, keyspace: Keyspace, database: int, caller: Caller | None) -> Context:
     """Return a context with its own random generator, so that a hook does not change what the command draws."""
-    return Context(keyspace, database, ctx.index, version=_version_for(ctx), caller=caller)
+    return Context(keyspace, database, ctx.index, version=_version_for(ctx), caller=caller, growth=ctx.growth)

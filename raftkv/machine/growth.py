@@ -12,7 +12,7 @@ the ceiling, keys are evicted if the eviction policy allows. Otherwise memory is
 that mark.
 
 As in Redis, the check comes between commands. A script or a transaction has a larger budget of its own
-(:mod:`raftkv.machine.request_budget`).
+(:mod:`raftkv.commands.request_memory`).
 """
 
 from __future__ import annotations
@@ -20,17 +20,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias, TypeVar
 
+from raftkv.commands.allocation import new_budget
 from raftkv.commands.held_values import held_bytes_max
+from raftkv.commands.index_costs import has_search_indexes
+from raftkv.commands.key_specs import key_flags_for_call
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
+from raftkv.commands.request_memory import RequestMemory
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, LimitError
 from raftkv.machine.alarms import takes_space
-from raftkv.machine.request_budget import RequestBudget
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.index_builds import document_bytes, estimated_bytes
 from raftkv.store.keyspace import Database
-from raftkv.store.sizes import direct_bytes, element_bytes, is_container
+from raftkv.store.sizes import direct_bytes, element_bytes, is_container, total_bytes
 from raftkv.versions import GROWTH_CEILING, INDEX_METERING
 
 ARGUMENT_OVERHEAD_BYTES: Final = 48
@@ -88,22 +91,15 @@ class GrowthLimit:
         self.amplifying = frozenset(name for name in TABLE if self._tracked.get(name.upper()) is _AMPLIFYING)
         """Those of the commands that need only :meth:`run_amplifying`, outside scripts and transactions."""
         self._one_key = frozenset(name for name, command in TABLE.items() if _writes_only_its_first_key(command))
+        self._reads = frozenset(name for name, command in TABLE.items() if not (command.write or command.subcommands))
         self._taking_space = {name: takes_space(command) for name, command in TABLE.items() if not command.subcommands}
         self._needing_memory = frozenset(name for name, growth in self._tracked.items() if growth is not Growth.RENAME)
         self._depth = 0
         """The current nesting depth of scripts and transactions."""
         self.in_transaction = False
-        self._indexed_bytes = 0
-        """What the running transaction or script has added to indexes."""
-        self._budget = RequestBudget()
         self._index = 0
         self.charges: dict[_KeyRef, int] = {}
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
-
-    @property
-    def room(self) -> int:
-        """What the running script may add before its commands must pass through :meth:`measure`."""
-        return self._budget.next_check - self.grown
 
     def set_ceiling(self, ceiling: int | None, evict: Evict | None = None) -> None:
         """Set the limit on the total bytes that commands may add (:attr:`grown`). None removes the limit.
@@ -135,11 +131,12 @@ class GrowthLimit:
 
     def begin_transaction(self, context: Context) -> None:
         """Count what the following commands add together, until :meth:`end_transaction`."""
-        self.in_transaction, self._indexed_bytes = True, 0
-        self._budget.begin(context, self.grown, self.ceiling)
+        self.in_transaction = True
+        if context.keyspace.job_limits is not None:
+            context.memory = new_budget(context)
 
-    def end_transaction(self) -> None:
-        self.in_transaction = False
+    def end_transaction(self, context: Context) -> None:
+        self.in_transaction, context.memory = False, None
 
     def run_atomically(
         self, context: Context, commands: Sequence[Argv], run: Callable[[Context, Sequence[Argv]], _T]
@@ -210,25 +207,55 @@ class GrowthLimit:
         growth = self._tracked.get(argv[0]) or self._tracked.get(argv[0].upper())
         if growth is _SCRIPT:
             return self.measure_script(context, self._run, argv)
-        in_script, index_limit = context.meter is not None, 0
         # The other commands of a transaction may run on the fast path, which counts nothing.
-        is_limited = in_script or (self.in_transaction and growth is _AMPLIFYING)
-        if is_limited and self.room < 0 and (refusal := self._budget.check(self.grown, self._charges_of(context))):
-            return refusal
-        if is_limited and context.db.collections is not None:
-            index_limit = _index_limit(context, argv)
-            if 0 < index_limit < self._indexed_bytes and takes_space(lookup(argv)):
-                return _too_much_indexed(index_limit)
+        if context.meter is None and not (self.in_transaction and growth is not None):
+            return self._count(context, argv, growth)
+        try:
+            return self._count_in_request(context, argv, growth)
+        except LimitError as error:
+            return error.with_traceback(None)
+
+    @versioned
+    def _count_in_request(self, context: Context, argv: Argv, growth: Growth | None) -> Reply:
+        """Like :meth:`_count`, and charge the budget of the script or transaction too. Raises LimitError."""
+        if (memory := context.memory) is None or argv[0] in self._reads or (command := _as_write(argv)) is None:
+            return self._count(context, argv, growth)
+        size, database, added_before = _argument_bytes(argv), context.db, context.added_bytes
+        indexes = database.collections is not None and (memory.tiers or has_search_indexes(database))
+        if growth is None and size <= memory.room and not indexes:
+            memory.room -= size
+            return self._count(context, argv, growth)
+        memory.require(size)
+        keys = [] if growth is Growth.RENAME else _written_keys(context, argv)
+        for key_ref in keys:
+            memory.before_write(*key_ref)
+        changes: dict[_KeyRef, int] = {}
+        if growth is _AMPLIFYING:
+            reply = self._run_measuring_keys(context, argv, changes)
+        else:
+            reply = self._count(context, argv, growth, indexes=indexes)
+        if isinstance(reply, CommandError):
+            return reply
+        if growth is Growth.REPORTED:
+            memory.hold(max(context.added_bytes - added_before, 0))
+        if keys:
+            _charge_keys(memory, command, argv, keys, changes)
+        else:
+            memory.hold(size)
+        memory.require(0)
+        return reply
+
+    def _count(self, context: Context, argv: Argv, growth: Growth | None, *, indexes: bool = False) -> Reply:
+        """Execute a command that is no script, and add to :attr:`grown`."""
         if growth is _AMPLIFYING:
             return self.run_amplifying(context, argv)
         added_before = context.added_bytes
-        reply = (
-            self._run_indexing(context, argv, lookup(argv).keys_of(argv)) if index_limit else self._run(context, argv)
-        )
+        keys = [key for owner, key in _written_keys(context, argv) if owner is context.db] if indexes else None
+        reply = self._run_indexing(context, argv, keys) if keys else self._run(context, argv)
         if isinstance(reply, CommandError):
             return reply
         if growth is None:
-            if in_script and self._taking_space.get(argv[0], True):
+            if context.meter is not None and self._taking_space.get(argv[0], True):
                 self._charge_arguments(context, lookup(argv), argv)
         elif growth is Growth.REPORTED:
             self.grown += context.added_bytes - added_before
@@ -238,11 +265,10 @@ class GrowthLimit:
 
     def measure_script(self, context: Context, script: Callable[[Context, Argv], _T], argv: Argv) -> _T:
         """Call ``script``, and count the bytes that its commands add."""
-        runner, meter = context.runner, context.meter
+        runner, meter, memory = context.runner, context.meter, context.memory
         context.runner, context.meter = runner or self._runner, self
-        if meter is None and not self.in_transaction:
-            self._indexed_bytes = 0
-            self._budget.begin(context, self.grown, self.ceiling)
+        if memory is None:
+            context.memory = new_budget(context)
         if self._index != context.index:
             self._charges_of(context)  # the commands that run in C use them without this check
         self._depth += 1
@@ -250,12 +276,12 @@ class GrowthLimit:
             return script(context, argv)
         finally:
             self._depth -= 1
-            context.runner, context.meter = runner, meter
+            context.runner, context.meter, context.memory = runner, meter, memory
 
     def _charge_arguments(self, context: Context, command: Command, argv: Argv) -> None:
         """Count a script's command by its arguments. scripting/native/calls.c does the same."""
         if takes_space(command):
-            size = sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
+            size = _argument_bytes(argv)
             if command.keys == (1, 1, 1):
                 self._charge(context, (context.db, argv[1]), size)
             else:
@@ -280,6 +306,12 @@ class GrowthLimit:
                 self._charge_string(context, database, argv[1], size)
             return reply
         value = None  # the command may free or spill it
+        return self._run_measuring_keys(context, argv, {})
+
+    def _run_measuring_keys(self, context: Context, argv: Argv, changes: dict[_KeyRef, int]) -> Reply:
+        """The general form of :meth:`run_amplifying`. It enters the change of each key in ``changes``."""
+        database = context.db
+        is_plain = database.collections is None and context.keyspace.write_gate is None
         before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
         if is_plain and before:  # only a command without keys can define the first index
             reply = self._run(context, argv)
@@ -290,6 +322,7 @@ class GrowthLimit:
             growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
             if growth:
                 self._charge(context, key_ref, growth)
+                changes[key_ref] = growth
         return reply
 
     def _charge_string(self, context: Context, database: Database, key: bytes, size: int) -> None:
@@ -317,7 +350,7 @@ class GrowthLimit:
             added = _index_bytes(context, database, keys) - before
         self.grown += added
         if keys:
-            self._indexed_bytes += added
+            _charge_indexes(context, added)
         return reply
 
     def _charge(self, context: Context, key_ref: _KeyRef, size: int) -> None:
@@ -337,21 +370,31 @@ def _writes_only_its_first_key(command: Command) -> bool:
     return is_regular and command.keys == (1, 1, 1) and command.cross_database is never
 
 
-def _index_limit(context: Context, argv: Argv) -> int:
-    """Return what a script or transaction may add to indexes under tiering, or 0 if that does not concern ``argv``.
-
-    Indexes cannot move to disk, and a script can copy every cold value into one.
-    """
-    if context.version not in INDEX_METERING or not (limit := held_bytes_max(context) // 2):
-        return 0
-    return limit if _written_keys(context, argv) and lookup(argv).write else 0
+def _argument_bytes(argv: Argv) -> int:
+    return sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
 
 
-def _too_much_indexed(limit: int) -> LimitError:
-    return LimitError(
-        f"this script or transaction has added more than {limit} bytes to indexes. Write fewer documents at once",
-        code="OOM",
-    )
+def _as_write(argv: Argv) -> Command | None:
+    """Return the declaration of a valid call that may write."""
+    try:
+        command = lookup(argv)
+    except CommandError:
+        return None
+    return command if command.write else None
+
+
+def _charge_keys(
+    memory: RequestMemory, command: Command, argv: Argv, keys: list[_KeyRef], changes: dict[_KeyRef, int]
+) -> None:
+    """Charge for the keys of a write that has run. ``changes`` has the growth of those that were measured."""
+    size, names = _argument_bytes(argv[2:]), command.keys_of(argv)
+    uses = [*zip(names, key_flags_for_call(command, argv, len(names)), strict=True)]
+    written = {name: "OW" in flags for name, flags in uses if "RO" not in flags}
+    for database, key in dict.fromkeys(keys):
+        if written.get(key) and command.growth is _AMPLIFYING:
+            memory.after_write(database, key, total_bytes(key, database.raw(key)), is_replaced=True)
+        elif key in written:
+            memory.after_write(database, key, max(size, changes.get((database, key), 0)))
 
 
 def _written_keys(context: Context, argv: Argv) -> list[_KeyRef]:
@@ -380,6 +423,12 @@ def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
         return direct_bytes(key, value), None
     container = database.unshared(key)  # or the command would replace it on some replicas only
     return direct_bytes(key, container), container
+
+
+@versioned
+def _charge_indexes(context: Context, added: int) -> None:
+    if context.memory is not None:
+        context.memory.held += added
 
 
 @versioned

@@ -634,7 +634,7 @@ class StateMachine:
             keyspace.loads.reset()
         context = Context(keyspace, 0, self.index, rng, None if self.runner.refusal is None else self.runner)
         context.on_denied, context.monitor, context.on_caught_error = self.refused, self.monitor, self.on_caught_error
-        context.applied_index = self.applied_index
+        context.applied_index, context.growth = self.applied_index, self.runner.growth
         return context
 
     def run(self, context: Context, database: int, commands: Sequence[Argv]) -> list[Reply]:

@@ -15,7 +15,9 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands import atomicity
+from raftkv.commands.allocation import new_budget
 from raftkv.commands.blocking import can_undo
+from raftkv.commands.held_values import admit_values
 from raftkv.commands.registry import TABLE, Argv, Context, Reactions, lookup, unknown_command_message
 from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import decode_scalars, parse
@@ -298,6 +300,8 @@ class Runner:
                 keyspace.reads_only = argv[0] in self._reads or (
                     argv[0] not in self._direct and "readonly" in lookup(argv).flags
                 )
+            if keyspace.job_limits is not None and keyspace.job_limits.command_bytes_max and len(argv) > 3:
+                admit_values(context, argv)
             if (found := self._direct.get(argv[0])) is None:
                 return self._run_any(context, argv)
             function, arity = found
@@ -346,7 +350,7 @@ class Runner:
         """
         context.db_index, parsed, is_shared = request.database, request.parsed, request.is_shared
         if request.group is not None:
-            values = self.run(context, parsed or commands_in(request.group))
+            values = self._run_reads(context, parsed or commands_in(request.group))
             return [values], values.count(None)
         if parsed and len(parsed) > GENERAL_PATH_MAX and not _SCRIPTS.issuperset(map(_NAME, parsed)):
             parsed = None
@@ -381,6 +385,17 @@ class Runner:
             results.append(result.as_row(room))
             misses += result.misses
         return results, misses
+
+    def _run_reads(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
+        """Run a read-only transaction. If its replies exceed the budget, each of them is that error."""
+        if len(commands) == 1 or (memory := new_budget(context)) is None:
+            return self.run(context, commands)
+        replies = []
+        for argv in commands:
+            replies.append(self.run_one(context, argv))
+            if (refusal := memory.hold_replies(replies[-1:])) is not None:
+                return [refusal] * len(commands)
+        return replies
 
     def _run_single_commands(
         self, context: Context, request: Requester, commands: list[Argv], results: RowResults, *, writes: bool

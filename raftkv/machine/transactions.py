@@ -15,10 +15,9 @@ from raftkv.machine.batch import Group, WatchedKey
 from raftkv.machine.runner import SCALAR_COMMANDS, Runner, reply_too_large
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
-from raftkv.protocol.sizes import exceeds, payload_bytes
+from raftkv.protocol.sizes import exceeds
 from raftkv.protocol.string_pool import StringPool
 from raftkv.rules import versioned
-from raftkv.store.database.loads import too_much_cold_data
 from raftkv.store.keyspace import Keyspace
 from raftkv.versions import ALL_OR_NOTHING_TRANSACTIONS, LOGGED_PUBLISH
 
@@ -31,8 +30,10 @@ ALL_OR_NOTHING: Final = b"RAFT.ALLORNOTHING"
 """Follows the writes of a transaction whose AFTER hooks wait for its last write, such as a plugin call. It has no
 reply, and clients cannot send it.
 """
-PLAIN_COMMANDS: Final = SCALAR_COMMANDS - {b"XADD", b"xadd"}
-"""Common commands that meet no limit of raftkv's own. A test calls each to check this."""
+PLAIN_COMMANDS: Final = SCALAR_COMMANDS - {b"XADD", b"xadd", b"APPEND", b"append"}
+"""Common commands that meet no limit of raftkv's own. A test calls each to check this. With APPEND, each
+GET of a transaction could return another copy of a long string.
+"""
 _RETURNING_VALUES: Final = frozenset(b"GET GETDEL GETEX HGET LPOP RPOP".split())
 _NAME: Final = itemgetter(0)
 
@@ -122,7 +123,7 @@ def run_admitted(
             refusal = refusal or runner.run_postponed(context, commands[-1], react)
     finally:
         context.in_transaction = False
-        runner.growth.end_transaction()
+        runner.growth.end_transaction(context)
     if refusal is None and reply_bytes_max and exceeds(replies, reply_bytes_max):
         refusal = reply_too_large(reply_bytes_max)
     return discarded(refusal) if atomicity.end(savepoint, is_refused=refusal is not None) else replies
@@ -152,9 +153,10 @@ def _run_commands(
 ) -> tuple[list[Reply], CommandError | None]:
     """Return the replies, and the refusal at which the commands have stopped because they can be rolled back."""
     stepper, share = runner.stepper, StringPool().share
-    held, held_max = 0, held_bytes_max(context)
-    # Replicas differ in the cold values at which the fast path stops, and only the other replies are counted.
-    replies = [] if held_max else runner.run_scalars(context, raw, commands)
+    memory = None if context.keyspace.savepoint is None else context.memory
+    replies = runner.run_scalars(context, raw, commands)
+    if memory is not None and (refusal := memory.hold_replies(replies)) is not None:
+        return replies, refusal
     for argv in commands[len(replies) :]:
         if stepper is not None:
             stepper.enter(len(replies))
@@ -169,9 +171,8 @@ def _run_commands(
             if context.keyspace.savepoint is not None:
                 if isinstance(reply, CommandError) and is_refusal(reply):
                     return replies, reply
-                # With tiering, the replies keep values in memory that did not fit there.
-                if held_max and (held := held + payload_bytes(reply)) > held_max:
-                    return replies, too_much_cold_data(held_max)
+                if memory is not None and (refusal := memory.hold_replies((reply,))) is not None:
+                    return replies, refusal
             if runner.after_command is not None:
                 runner.after_command()
     return replies, None

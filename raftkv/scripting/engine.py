@@ -23,12 +23,21 @@ from typing import Any, ClassVar, Final, NamedTuple
 
 from lupa.lua51 import LuaRuntime
 
-from raftkv.errors import CommandError, LimitError
+from raftkv.errors import CommandError, LimitError, RefusedError
 from raftkv.protocol.replies import OK as OK_REPLY
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.scripting.bytecode import instrument
-from raftkv.scripting.program import CACHED_CODE_BYTES_MAX, SEED, AclCheck, Call, Declaration, Log, Program
+from raftkv.scripting.program import (
+    CACHED_CODE_BYTES_MAX,
+    SEED,
+    AclCheck,
+    Call,
+    Declaration,
+    Log,
+    MemoryBudget,
+    Program,
+)
 from raftkv.scripting.values import (
     CHARGE,
     ENDED,
@@ -74,7 +83,14 @@ _FILES: Final = (
     "run",
     "version5",
 )
-_EXTENDED_IN_V6: Final = frozenset({"core", "json", "msgpack", "redis", "run"})
+_EXTENSIONS: Final = {
+    "version6": ("core", "json", "msgpack", "redis", "run"),
+    "version11": ("core", "standard", "redis", "run"),
+}
+"""The files that each folder extends."""
+_SMALL_SPARE_BYTES: Final = 128 * 1024 * 1024
+_SMALL_SHARED_KIB: Final = 8 * 1024
+"""The shared state's limit on nodes with less spare RAM. A script can use twice that before it asks the budget."""
 _COMPILED_MAX: Final = 1000
 _STACK_ARGS_MAX: Final = 200
 """Above this count, keys and arguments are passed as tables instead of on the stack."""
@@ -123,9 +139,14 @@ def _source(name: str) -> bytes:
 @versioned
 def _library(_version: int) -> list[bytes]:
     """Return the Lua sources of the library, in the order in which they run."""
+    return _extended_by(*_EXTENSIONS)
+
+
+def _extended_by(*folders: str) -> list[bytes]:
     sources = {name: _source(name) for name in _FILES}
-    for name in _EXTENDED_IN_V6:
-        sources[name] = sources[name].removesuffix(b"return core\n") + _source(f"version6/{name}")
+    for folder in folders:
+        for name in _EXTENSIONS[folder]:
+            sources[name] = sources[name].removesuffix(b"return core\n") + _source(f"{folder}/{name}")
     return [*sources.values()]
 
 
@@ -244,6 +265,13 @@ class Engine:
         self._fault: BaseException | None = None
         self.steps_spent = 0
         """The steps of the last run, the same on every replica. It is kept only if ``steps_max`` was given."""
+        self.budget: MemoryBudget | None = None
+        """The budget that the next run charges for its heap."""
+        self._is_small = False
+        self._heap_bytes = 0
+        self._over_budget: LimitError | None = None
+        self.on_refusal: Callable[[RefusedError], None] = lambda _error: None
+        """Receives the refusals of Lua's library, with a part of their text."""
 
     # ------------------------------------------------------------ runs
     def check(self, program: Program) -> None:
@@ -269,6 +297,10 @@ class Engine:
         """
         self._recorded_bytes = self._lines_logged = self._pending_steps = 0
         self._resp = 2
+        # A stored library is examined again at any time, and must declare the same functions.
+        is_small = self.budget is not None and self.budget.spare < _SMALL_SPARE_BYTES and not self._examining
+        if is_small is not self._is_small:
+            self._shared, self._is_small = None, is_small
         try:
             state = self._shared or self._shared_state()
             result = state.examine(program) if self._examining else state.start(program, args, count)
@@ -299,7 +331,11 @@ class Engine:
 
     @property
     def _limits(self) -> Limits:
-        return LIMITS if self._steps_max is None else LIMITS._replace(steps=self._steps_max)
+        return Limits(self._steps_max or LIMITS.steps, self._shared_kib, LIMITS.private_kib)
+
+    @property
+    def _shared_kib(self) -> int:
+        return min(LIMITS.shared_kib, _SMALL_SHARED_KIB) if self._is_small else LIMITS.shared_kib
 
     def _host(self) -> dict[bytes, Callable[..., Any]]:
         """Return the functions that the library may call."""
@@ -311,6 +347,9 @@ class Engine:
             b"log": lambda level, text: self._call_guarded(self._write_log, level, text),
             b"seed": lambda: 0 if self._examining else self._command(SEED),
             b"set_resp": self._set_resp,
+            b"refused": lambda text: self.on_refusal(RefusedError(text.decode())),
+            b"hold_heap": self._hold_heap,
+            b"fits": self._fits,
         }
 
     def _new_state(self, *, private: bool) -> State:
@@ -327,19 +366,20 @@ class Engine:
             raise fault
 
     def _restart(self, program: Program, args: list[bytes], count: int) -> Any:
-        if self._shared_state().settle() > LIMITS.shared_kib // 2:
+        if self._shared_state().settle() > self._shared_kib // 2:
             self._shared = None  # the compiled scripts alone use too much memory
         self._buffered.clear()
         self._replay.extend(self._recorded)
         self._recorded.clear()
         self._lines_to_skip = self._lines_logged
-        self._resp, self._pending_steps = 2, 0
+        self._resp, self._pending_steps, self._over_budget = 2, 0, None
         try:
             state = self._private = self._new_state(private=True)
             result = state.examine(program) if self._examining else state.start(program, args, count)
         finally:
             self._private, self._lines_to_skip = None, 0
             self._replay.clear()
+            self._hold_heap(0)
         self._raise_fault()
         if self._steps_max is not None:
             self.steps_spent = int(state.core[b"spent"]())
@@ -362,6 +402,9 @@ class Engine:
             return error_reply(text)
         if result[1] == b"host":
             raise MemoryError("Lua could not allocate memory")
+        refusal, self._over_budget = self._over_budget, None
+        if refusal is not None:
+            return refusal
         steps, _, memory_kib = self._limits
         limit = f"after {steps} steps" if result[1] == b"steps" else f"at {memory_kib // 1024} MiB of memory"
         return ScriptStoppedError(limit, program.digest.decode())
@@ -424,16 +467,33 @@ class Engine:
         self._pending_steps += items * _ITEM_STEPS + size // BYTES_PER_STEP
         memory = size + items * _ITEM_BYTES
         self._recorded_bytes += memory
-        if self._private is None and self._recorded_bytes > LIMITS.shared_kib * 1024:
+        if self._private is None and self._recorded_bytes > self._shared_kib * 1024:
             # Too many replies are recorded. Restart the script in a private Lua state, where none need to be.
             return b"restart", ENDED
-        if memory > LIMITS.private_kib * 1024:
+        if memory > LIMITS.private_kib * 1024 or (memory > self._shared_kib * 1024 and not self._fits(memory)):
             return b"memory", ENDED
         values = to_lua(reply, self._resp, (self._private or self._shared_state()).table)
         if self._pending_steps < self._pending_steps_max and size <= LONG_BYTES:
             return values
         steps, self._pending_steps = self._pending_steps, 0
         return (steps, CHARGE, memory, *values)
+
+    def _fits(self, size: int) -> bool:
+        try:
+            if self.budget is not None and size > 0:
+                self.budget.require(size)
+        except LimitError as error:
+            self._over_budget = error.with_traceback(None)
+            return False
+        return True
+
+    def _hold_heap(self, kib: float) -> bool:
+        """Set the size that the budget holds for the heap, and return whether that fits."""
+        more = int(max(kib, 0) * 1024) - self._heap_bytes
+        if (fits := self._fits(more)) and self.budget is not None:
+            self.budget.hold(more)
+            self._heap_bytes += more
+        return fits
 
     def _call_guarded(self, function: Callable[..., Any], *arguments: Any) -> Any:
         try:

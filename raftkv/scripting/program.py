@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.protocol.replies import Reply
 
@@ -13,9 +13,9 @@ AclCheck = Callable[[list[bytes]], int | None]
 """Returns 1 if the script's user may run a command, 0 if not, and None if the command does not exist."""
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""
-OpenedDatabase = tuple[Any, tuple[Any, ...], Any, Any]
+OpenedDatabase = tuple[Any, tuple[Any, ...], Any, Any, Any]
 """What commands need to run in C (native/calls.c): the selected database, its parts, the permit of a restricted user or
-None, and the growth meter or None.
+None, and the growth meter and the memory budget, or None for each.
 """
 OpenDatabase = Callable[[], OpenedDatabase | None]
 """Returns None if all further commands of the script must go through :data:`Call`."""
@@ -30,6 +30,15 @@ CACHED_CODE_BYTES_MAX: Final = 16 << 20
 """The total source code in a cache of compiled programs. No cache counts against ``maxmemory``."""
 SEED: Final = b"\0SEED"
 """A pseudo-command that returns the seed of ``math.random``."""
+
+
+class MemoryBudget(Protocol):
+    """See :class:`raftkv.commands.request_memory.RequestMemory`."""
+
+    spare: int
+
+    def require(self, size: int) -> None: ...
+    def hold(self, size: int) -> None: ...
 
 
 class Program(NamedTuple):

@@ -20,9 +20,9 @@ class JobLimits(msgspec.Struct, frozen=True, array_like=True):
     pending_bytes_max: int
     """The size that all other indexes may have together, for a logged command to use one of them."""
     command_bytes_max: int = 0
-    """With tiering, the size of the values that one command may hold (:mod:`raftkv.commands.held_values`)."""
+    """0 without tiering. In cluster version 10, the size of the values that one command may hold."""
     request_bytes_max: int = 0
-    """What one script or transaction may add beyond ``maxmemory`` (:mod:`raftkv.machine.request_budget`)."""
+    """What one request may use beyond ``maxmemory`` (:mod:`raftkv.commands.request_memory`)."""
 
     @property
     def fields(self) -> tuple[object, ...]:

@@ -698,6 +698,11 @@ class Stream:
     def __contains__(self, entry_id: Id) -> bool:
         return self._find(entry_id) is not None
 
+    def estimate_between(self, low: Id, high: Id) -> tuple[int, int]:
+        """Return about how many entries a stream that is not empty has in a range, and how many fields each has."""
+        first, last = self._block_index(low), self._block_index(high)
+        return len(self) * (last + 1 - first) // len(self.blocks), len(self.blocks[first].readable().fields)
+
     def between(self, low: Id, high: Id, count: int | None = None, *, reverse: bool = False) -> list[Entry]:
         """Return up to ``count`` entries with IDs from ``low`` to ``high`` inclusive, newest first if ``reverse`` is
         set.

@@ -28,9 +28,9 @@ def keep_loaded_values():
 
 
 def log_every_command():
-    from raftkv.server.writes import forwarding
+    from raftkv.machine import runner
 
-    inject(forwarding, "screen_cold_values", lambda request, _machine: [request])
+    inject(runner, "admit_values", lambda _context, _argv: None)
 
 
 def keep_default_output_limit():

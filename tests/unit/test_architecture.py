@@ -51,7 +51,7 @@ MAY_IMPORT: Final = {
     "raftkv.hooks": "errors protocol documents scripting store commands access",
     "raftkv.schemas": "errors fast protocol documents store commands hooks",
     "raftkv.machine": "errors fast protocol documents indexes store commands access history branches hooks schemas",
-    "raftkv.legacy.server": "errors protocol commands machine legacy consensus server",
+    "raftkv.legacy.server": "errors protocol store commands access machine legacy consensus server",
     "raftkv.legacy": "errors util fast protocol vectors geo documents indexes scripting store commands access history branches hooks schemas machine",
     "raftkv.eventual": "errors util fast protocol store commands machine",
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftkv.commands import costs, longdouble
+from raftkv.commands.allocation import require_elements
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, wrong_arity
 from raftkv.commands.events import emits
 from raftkv.commands.hash_scan import alternated, scan_cost, scan_page
@@ -12,6 +13,7 @@ from raftkv.commands.hashes.access import fields_at, fields_of, hash_at, put, re
 from raftkv.commands.hashes.options import parse_fields
 from raftkv.commands.random_draws import REPEATS_MAX, check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.commands.traits import NewOptions, always
 from raftkv.errors import CommandError
@@ -215,17 +217,23 @@ _READ_ALL: Final[dict[str, Any]] = {
 @command("HGETALL", summary="Get all fields and values of a hash.", **_READ_ALL)
 def hgetall(ctx: Context, argv: Argv) -> Reply:
     # Return a copy: inside a transaction, the reply is encoded only after later commands have run.
-    return dict(fields_at(ctx, argv[1]).items())
+    return dict(_all_fields(ctx, argv[1], PAIR_BYTES).items())
+
+
+def _all_fields(ctx: Context, key: bytes, each: int) -> HashValue | LiveFields:
+    fields = fields_at(ctx, key)
+    require_elements(ctx, len(fields), each)
+    return fields
 
 
 @command("HKEYS", summary="Get the field names of a hash.", **_READ_ALL)
 def hkeys(ctx: Context, argv: Argv) -> Reply:
-    return list(fields_at(ctx, argv[1]))
+    return list(_all_fields(ctx, argv[1], ELEMENT_BYTES))
 
 
 @command("HVALS", summary="Get the values of a hash.", **_READ_ALL)
 def hvals(ctx: Context, argv: Argv) -> Reply:
-    return list(fields_at(ctx, argv[1]).values())
+    return list(_all_fields(ctx, argv[1], ELEMENT_BYTES).values())
 
 
 @command(
@@ -316,6 +324,7 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
     fields = fields_at(ctx, argv[1])
     if not fields or count == 0:
         return []
+    require_elements(ctx, min(count, len(fields)), PAIR_BYTES)
     picked = _random_fields(ctx, fields, count)
     check_repeated(count, picked)
     if not with_values:

@@ -78,7 +78,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     library = ctx.keyspace.library
     runtime = get_runtime(library, ctx.version)
-    script = runtime.scripts[argv[1]]
+    script = runtime.script(ctx, argv[1])
     if script.program.digest not in library.scripts:
         library.cache_transient(script.program.digest, argv[1])
     reads = script.flags is not None and b"no-writes" in script.flags
@@ -99,7 +99,7 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
 def eval_ro(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     runtime = get_runtime(ctx.keyspace.library, ctx.version)
-    script = runtime.scripts[argv[1]]
+    script = runtime.script(ctx, argv[1])
     return runtime.run(ctx, script.program, argv, count, script.flags, reads=_is_read_only(script, read_only=True))
 
 
@@ -162,7 +162,7 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
 def script_load(ctx: Context, argv: Argv) -> Reply:
     library = ctx.keyspace.library
     name = digest_of(argv[2])
-    get_runtime(library, ctx.version).scripts[argv[2]]  # raises if it does not compile
+    get_runtime(library, ctx.version).script(ctx, argv[2])  # raises if it does not compile
     library.load(name, argv[2])
     return name
 

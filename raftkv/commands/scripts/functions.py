@@ -9,6 +9,9 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import (
+    new_budget,
+)
 from raftkv.commands.args import parse_int
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob
@@ -17,7 +20,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries
-from raftkv.commands.scripts.runtime import keys_of_script, number_of_keys
+from raftkv.commands.scripts.runtime import COMPILER_FACTOR, get_runtime, keys_of_script, number_of_keys
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import OK, Reply, SetReply
@@ -129,8 +132,7 @@ def function_load(ctx: Context, argv: Argv) -> Reply:
         raise CommandError(f"Library '{name.decode()}' already exists")
     others = {item: code for item, code in library.functions.items() if item != name}
     libraries = {**others, name: argv[-1]}
-    check_may_set_libraries(ctx.keyspace, libraries)
-    set_libraries(library, libraries, ctx.version)
+    _load_libraries(ctx, library, libraries)
     return name
 
 
@@ -274,8 +276,7 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
             raise CommandError(f"Library {name.decode()} already exists")
         libraries.pop(name, None)
         libraries[name] = code
-    check_may_set_libraries(ctx.keyspace, libraries)
-    set_libraries(library, libraries, ctx.version)
+    _load_libraries(ctx, library, libraries)
     return OK
 
 
@@ -290,3 +291,17 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
 )
 def function_help(ctx: Context, _argv: Argv) -> Reply:
     return data_help(ctx, "FUNCTION")
+
+
+def _load_libraries(ctx: Context, library: Library, libraries: dict[bytes, bytes]) -> None:
+    """Replace all libraries, and run the new ones within the request's budget. Raises CommandError."""
+    check_may_set_libraries(ctx.keyspace, libraries)
+    engine = get_runtime(library, ctx.version).engine
+    if (memory := ctx.memory or new_budget(ctx)) is not None:
+        stored = get_function_index(library, ctx.version).by_code  # built first, because only some replicas have it
+        memory.require(COMPILER_FACTOR * sum([len(code) for code in libraries.values() if code not in stored]))
+    engine.budget = memory
+    try:
+        set_libraries(library, libraries, ctx.version)
+    finally:
+        engine.budget = None

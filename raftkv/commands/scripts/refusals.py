@@ -7,11 +7,9 @@ from typing import Final
 
 from raftkv.errors import CommandError, LimitError, OutOfMemoryError, RefusedError
 from raftkv.protocol.replies import Reply
-from raftkv.scripting.engine import ScriptStoppedError
 
 _BEGINNING: Final = re.compile(r"[ -~]{0,64}")
 """The part of a message that passes through Lua unchanged."""
-_RAISED_IN_LUA: Final = "so only redis.REPL_ALL is possible"
 
 
 class Refusals:
@@ -21,7 +19,7 @@ class Refusals:
 
     def __init__(self) -> None:
         self._limit: LimitError | None = None
-        self._marks = {_RAISED_IN_LUA}
+        self._marks: set[str] = set()
         """For each refusal, a text by which an error that passes it on is recognized."""
 
     def note(self, error: CommandError, *, in_transaction: bool) -> None:
@@ -38,7 +36,7 @@ class Refusals:
             return LimitError(reply.message, code=reply.code)  # which names the place in the script
         if limit is not None and not reads:
             return limit
-        if isinstance(reply, ScriptStoppedError):
+        if isinstance(reply, LimitError):  # the interpreter has stopped it
             return reply
         if isinstance(reply, CommandError) and any(mark in str(reply) for mark in self._marks):
             return RefusedError(reply.message, code=reply.code)

@@ -10,11 +10,17 @@ from hashlib import sha1
 from typing import Any, Final
 
 from raftkv.commands import atomicity
+from raftkv.commands.allocation import (
+    hold,
+    new_budget,
+    require,
+)
 from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
 from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import TABLE, Argv, Command, Context
+from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.scripts.refusals import Refusals
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
@@ -32,6 +38,9 @@ from raftkv.store.library import Library
 from raftkv.util.bounded_cache import BoundedCache
 
 PROGRAMS_MAX: Final = 1000
+COMPILER_FACTOR: Final = 16
+"""The memory that compiling takes, for each byte of source code."""
+_UNCHECKED_CODE_BYTES_MAX: Final = 64 * 1024
 _DECLARED_ARGS_MAX: Final = 32
 _SMALL_COUNTS: Final = {b"%d" % count: count for count in range(10)}
 _LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
@@ -96,7 +105,9 @@ class ScriptRuntime:
     @versioned
     def _new_engine(self, version: int, steps_max: int | None) -> Engine:
         host = self._call, self._acl_check, _log_from_script
-        return EngineV6(*host, version, self._open_database, _fast_costs(version), steps_max)
+        engine = EngineV6(*host, version, self._open_database, _fast_costs(version), steps_max)
+        engine.on_refusal = self._note_refusal
+        return engine
 
     def _cost_of(self, command: Command) -> Cost | None:
         return None if command.script_cost is no_cost else command.script_cost or DEFAULT_COST
@@ -109,6 +120,12 @@ class ScriptRuntime:
         except CommandError as error:
             raise CommandError(f"Error compiling script (new function): {error.message}") from None
         return script
+
+    def script(self, ctx: Context, text: bytes) -> Script:
+        """Return the compiled form of a client's text. Raises CommandError."""
+        if len(text) > _UNCHECKED_CODE_BYTES_MAX:  # whether it is cached differs between replicas
+            require(ctx, COMPILER_FACTOR * len(text))
+        return self.scripts[text]
 
     def run(
         self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, *, reads: bool
@@ -124,6 +141,9 @@ class ScriptRuntime:
         self._ctx, self._read_only, self._time_us, self._refusals = ctx, reads, 0, None
         ctx.in_script = True
         reply: Reply = None
+        if (outer := ctx.memory) is None and ctx.keyspace.job_limits is not None:
+            ctx.memory = new_budget(ctx)
+        self.engine.budget = ctx.memory
         try:
             if is_sharded := ctx.keyspace.slot_states is not None:
                 if flags is not None and b"no-cluster" in flags:
@@ -148,6 +168,7 @@ class ScriptRuntime:
             return reply
         finally:
             ctx.db_index, ctx.out_of_memory, ctx.in_script = database, full, False
+            ctx.memory, self.engine.budget = outer, None
             if self._error_counts:
                 self._report_errors(reply)
 
@@ -189,7 +210,8 @@ class ScriptRuntime:
             return None
         # The first write to an empty database is left to Python, so that a read does not allocate its slots.
         states = None if ctx.keyspace.slot_states is None else self._slot.states
-        return db, db._fast_path_args([], states, writes=db.size > 0 and not self._read_only), permit, ctx.meter
+        parts = db._fast_path_args([], states, writes=db.size > 0 and not self._read_only)
+        return db, parts, permit, ctx.meter, ctx.meter and ctx.memory
 
     def _call(self, argv: Argv) -> Reply:
         """Execute a command for ``redis.call``. Raises CommandError, or returns it."""
@@ -206,6 +228,9 @@ class ScriptRuntime:
 
     def _note_error(self, error: CommandError) -> None:
         self._error_counts[error.code] += 1
+        self._note_refusal(error)
+
+    def _note_refusal(self, error: CommandError) -> None:
         self._refusals = self._refusals or Refusals()
         self._refusals.note(error, in_transaction=self._ctx.in_transaction)
 
@@ -504,6 +529,7 @@ def _echo(_ctx: Context, argv: Argv) -> Reply:
 def _publish(ctx: Context, argv: Argv) -> Reply:
     """Publish to this node's subscribers. The reply is always 0, because subscriber counts differ between replicas."""
     _check_arg_count(argv, 3, 3)
+    hold(ctx, PAIR_BYTES + len(argv[1]) + len(argv[2]))  # it waits for the commit
     if ctx.publish is not None:
         ctx.publish(argv[0].upper(), argv[1], argv[2])
     return 0

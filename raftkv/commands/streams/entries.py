@@ -12,8 +12,12 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import (
+    require,
+)
 from raftkv.commands.args import parse_int, syntax_error, wrong_arity
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.streams.args import (
     POLICIES,
     check_trim,
@@ -28,7 +32,7 @@ from raftkv.commands.traits import Cost, NewOptions
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.rules import versioned
-from raftkv.store.stream import ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_of, id_text
+from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_of, id_text
 from raftkv.store.value_types.streams import STREAM
 from raftkv.versions import V8
 
@@ -46,6 +50,14 @@ def _trim_cost(steps: int, per_entry: int) -> Cost:
 def entries_reply(entries: list[Entry]) -> list[Reply]:
     """Convert stream entries to their reply form, ``[id, [field, value, ...]]``."""
     return [[id_text(entry_id), fields] for entry_id, fields in entries]
+
+
+def entries_bytes(stream: Stream, low: Id, high: Id, count: int | None) -> int:
+    """Estimate the memory of a reply with up to ``count`` entries of a range. Those of one block count nothing."""
+    if (most := min(count or len(stream), len(stream))) <= BLOCK_ENTRIES:
+        return 0
+    entries, fields = stream.estimate_between(low, high)
+    return min(entries, most) * (2 * PAIR_BYTES + fields * ELEMENT_BYTES)
 
 
 def create_stream(ctx: Context, key: bytes) -> Stream:
@@ -145,7 +157,10 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
     if stream is None:
         return []
-    return NIL_ARRAY if count == 0 else entries_reply(stream.between(low, high, count, reverse=reverse))
+    if count == 0:
+        return NIL_ARRAY
+    require(ctx, entries_bytes(stream, low, high, count))
+    return entries_reply(stream.between(low, high, count, reverse=reverse))
 
 
 @_stream_command(

@@ -13,10 +13,14 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import (
+    require_elements,
+)
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.streams.args import (
     active_consumer,
@@ -298,6 +302,7 @@ def xpending(ctx: Context, argv: Argv) -> Reply:
         if entry.claimable_at_ms(idle_ms) <= ctx.now_ms:
             count_reply = counter_reply(ctx, entry.delivery_count)
             found.append([id_text(entry.entry_id), entry.owner, _idle_ms(ctx, entry), count_reply])
+            require_elements(ctx, len(found), PAIR_BYTES + ELEMENT_BYTES)
     return found
 
 

@@ -13,17 +13,20 @@ from itertools import islice, takewhile
 from typing import Final
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import (
+    require,
+)
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.streams.args import active_consumer, counter_reply, group_at, parse_id, seen_consumer
-from raftkv.commands.streams.entries import entries_reply
+from raftkv.commands.streams.entries import entries_bytes, entries_reply
 from raftkv.commands.traits import Growth, KeywordKeys, NewOptions
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
 from raftkv.rules import versioned
 from raftkv.store.consumers import UNKNOWN, Consumer, Group
-from raftkv.store.stream import ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_before, id_text
+from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_before, id_text
 from raftkv.versions import LATEST, V8
 
 REPEATED_BYTES_MAX: Final = 16 << 20
@@ -250,9 +253,10 @@ def xread(ctx: Context, argv: Argv) -> Reply:
             )
         wanted.append((key, stream, _read_after(ctx, stream, raw)))
     _check_repeats(ctx, options.keys)
-    found = NamedPairs()
+    found, size = NamedPairs(), 0
     for key, stream, after in wanted:
         if stream is not None and stream.last_entry_id > after:
+            require(ctx, size := size + entries_bytes(stream, after, ID_MAX, options.count))
             entries = stream.between(id_after(after) or ID_MAX, ID_MAX, options.count)
             found.append((key, entries_reply(entries)))
     return found or NIL_ARRAY
@@ -297,6 +301,8 @@ def xreadgroup(ctx: Context, argv: Argv) -> Reply:
         stream, group = _group_to_read(ctx, key, options.group)
         wanted.append((key, stream, group, _NEW if raw == b">" else _history_after(ctx, raw)))
     _check_repeats(ctx, options.keys)
+    if not 0 < (options.count or 0) <= BLOCK_ENTRIES:
+        require(ctx, sum([_delivery_bytes(*item[1:], options) for item in wanted]))
     found = NamedPairs()
     for key, stream, group, after in wanted:
         entries = _read_as_consumer(ctx, key, stream, group, after, options)
@@ -327,6 +333,14 @@ def _read_as_consumer(
         return _history(ctx, stream, group, consumer, after, options.count)
     entries = [] if options.claim_ms is None else _claim(ctx, stream, group, options, options.claim_ms)
     return entries + _deliver_new(ctx, stream, group, options, options.count and options.count - len(entries))
+
+
+def _delivery_bytes(stream: Stream, group: Group, after: Id, options: _Options) -> int:
+    """Estimate the memory of the entries that a consumer gets from one stream."""
+    size = entries_bytes(stream, group.last_id, ID_MAX, options.count) if after == _NEW else 0
+    if len(group) and (after != _NEW or options.claim_ms is not None):
+        size += entries_bytes(stream, ID_MIN, ID_MAX, min(options.count or len(group), len(group)))
+    return size
 
 
 def _claim(ctx: Context, stream: Stream, group: Group, options: _Options, idle_ms: int) -> list[Reply]:

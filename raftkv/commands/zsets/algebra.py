@@ -13,13 +13,16 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
+from itertools import repeat
 from typing import Any, Final, TypeAlias
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import require_elements
 from raftkv.commands.args import INT64_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.key_finders import counted_keys, stored_keys
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
 from raftkv.commands.traits import Growth, NewOptions
 from raftkv.commands.zsets.members import members_reply
 from raftkv.errors import CommandError, WrongTypeError
@@ -84,13 +87,19 @@ def _weighted_score(score: float, weight: float) -> float:
 class _Unscored(Mapping[bytes, float]):
     """A view of an input in which every member has score 1, so that a sum counts the inputs that have the member."""
 
-    def __init__(self, scores: Mapping[bytes, float]) -> None:
+    def __init__(self, scores: Mapping[bytes, float] | IndexedSet) -> None:
         self._scores = scores
 
     def __getitem__(self, member: bytes) -> float:
         if member not in self._scores:
             raise KeyError(member)
         return SET_SCORE
+
+    def __contains__(self, member: Any) -> bool:
+        return member in self._scores
+
+    def items(self) -> Any:
+        return zip(self._scores, repeat(SET_SCORE))
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._scores)
@@ -108,7 +117,7 @@ def _scores_at(ctx: Context, key: bytes) -> Mapping[bytes, float]:
     if isinstance(found, ZSet):
         return found.scores
     if isinstance(found, IndexedSet):
-        return dict.fromkeys(found, SET_SCORE)
+        return _Unscored(found)
     raise WrongTypeError
 
 
@@ -202,14 +211,21 @@ def _difference(request: Request) -> Folded:
 Fold: TypeAlias = Callable[[Request], Folded]
 
 
+def _folded(ctx: Context, request: Request, fold: Fold) -> Folded:
+    sizes = [*map(len, request.inputs)]
+    most = sum(sizes) if fold is _union else min(sizes) if fold is _intersection else sizes[0]
+    require_elements(ctx, most, PAIR_BYTES + ELEMENT_BYTES)
+    return fold(request)
+
+
 def _reply(ctx: Context, argv: Argv, fold: Fold) -> Reply:
     request = _parse(ctx, argv, 1, Form.REPLY, weighted=fold is not _difference)
-    entries = sorted_in_chunks((score, member) for member, score in fold(request).items())
+    entries = sorted_in_chunks((score, member) for member, score in _folded(ctx, request, fold).items())
     return members_reply([(member, score) for score, member in entries], with_scores=request.with_scores)
 
 
 def _store(ctx: Context, argv: Argv, fold: Fold) -> Reply:
-    result = ZSet(fold(_parse(ctx, argv, 2, Form.STORE, weighted=fold is not _difference)))
+    result = ZSet(_folded(ctx, _parse(ctx, argv, 2, Form.STORE, weighted=fold is not _difference), fold))
     ctx.db.store(argv[1], result)
     return len(result)
 

@@ -11,9 +11,15 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
 from raftkv.commands import costs
+from raftkv.commands.allocation import (
+    UNCHECKED_ELEMENTS_MAX,
+    hold,
+    require_elements,
+)
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
 from raftkv.commands.zsets.members import members_reply, zset_at
@@ -90,7 +96,7 @@ class Query:
                 raise syntax_error()
             at += 1
 
-    def select(self, zset: ZSet, bounds: Bounds) -> list[tuple[bytes, float]]:
+    def select(self, ctx: Context, zset: ZSet, bounds: Bounds) -> list[tuple[bytes, float]]:
         """Return the members and scores within ``bounds``, in the requested order.
 
         LIMIT does not apply to a query by rank. A negative LIMIT offset selects nothing.
@@ -108,6 +114,7 @@ class Query:
                     start, stop = (start, max(stop - skip, start)) if reverse else (min(start + skip, stop), stop)
             if 0 <= self.limit < stop - start:
                 start, stop = (stop - self.limit, stop) if reverse else (start, start + self.limit)
+        require_elements(ctx, stop - start, PAIR_BYTES)
         found = zset.slice(start, stop)
         return found[::-1] if reverse else found
 
@@ -129,7 +136,7 @@ def span_of(zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, 
 # -------------------------------------------------------------------- parsing
 def _range(ctx: Context, argv: Argv, query: Query) -> Reply:
     bounds, zset = query.parse(argv, 2), ctx.db.typed(argv[1], ZSet)
-    return [] if zset is None else members_reply(query.select(zset, bounds), with_scores=query.with_scores)
+    return [] if zset is None else members_reply(query.select(ctx, zset, bounds), with_scores=query.with_scores)
 
 
 # -------------------------------------------------------------------- read
@@ -233,7 +240,7 @@ def zrangestore(ctx: Context, argv: Argv) -> Reply:
     query = Query()
     bounds = query.parse(argv, 3, store=True)
     source = zset_at(ctx, argv[2])
-    found = [] if source is None else query.select(source, bounds)
+    found = [] if source is None else query.select(ctx, source, bounds)
     ctx.db.store(argv[1], ZSet(found))
     return len(found)
 
@@ -242,7 +249,10 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     zset = zset_at(ctx, key)
     if zset is None:
         return 0
-    removed = len(zset.pop_span(*span_of(zset, bounds)))
+    start, stop = span_of(zset, bounds)
+    hold(ctx, (removed := max(stop - start, 0)) * PAIR_BYTES)
+    for left in range(removed, 0, -UNCHECKED_ELEMENTS_MAX):  # in parts, so that freeing memory needs little
+        zset.pop_span(start, start + min(left, UNCHECKED_ELEMENTS_MAX))
     if removed:
         ctx.db.touch_or_drop(key, zset)
     return removed

@@ -5,7 +5,7 @@
 
 enum { COMMAND_STEPS = 370, ARG_STEPS = 80, ITEM_STEPS = 45, BYTES_PER_STEP = 8, LONG_BYTES = 1024 }; /* as in Python */
 enum { ARGUMENT_OVERHEAD_BYTES = 48 }; /* as in raftkv/machine/growth.py */
-enum { OPENED_DATABASE, OPENED_PARTS, OPENED_PERMIT, OPENED_METER, OPENED_ITEMS }; /* OpenedDatabase in program.py */
+enum { OPENED_DATABASE, OPENED_PARTS, OPENED_PERMIT, OPENED_METER, OPENED_MEMORY, OPENED_ITEMS }; /* as in program.py */
 
 /* ---------------------------------------------------------------- the database */
 /* Return the items of Database._fast_path_args in what `open` returned, or NULL if it returned no database. */
@@ -18,10 +18,19 @@ static PyObject *const *parts_of(PyObject *opened)
 }
 
 /* Return false on an exception. */
-static int read_room(Calls *calls, PyObject *meter)
+static int read_room(Calls *calls, PyObject *memory)
 {
-    PyObject *room = meter == Py_None ? NULL : PyObject_GetAttr(meter, name_room);
+    PyObject *room = memory == Py_None ? NULL : PyObject_GetAttr(memory, name_room);
     calls->room = room ? PyNumber_AsSsize_t(room, NULL) : PY_SSIZE_T_MAX;
+    Py_XDECREF(room);
+    return !PyErr_Occurred();
+}
+
+static int write_room(const Calls *calls, PyObject *memory)
+{
+    PyObject *room = memory == Py_None ? NULL : PyLong_FromSsize_t(calls->room);
+    if (room)
+        (void)PyObject_SetAttr(memory, name_room, room);
     Py_XDECREF(room);
     return !PyErr_Occurred();
 }
@@ -32,7 +41,7 @@ static Outcome attach(Calls *calls)
     PyObject *opened = PyObject_CallNoArgs(calls->open);
     PyObject *const *parts = opened ? parts_of(opened) : NULL;
     if (parts && read_parts(&calls->run, 2, parts) && usable(&calls->run) && !calls->run.eventual &&
-        read_room(calls, PyTuple_GET_ITEM(opened, OPENED_METER))) {
+        read_room(calls, PyTuple_GET_ITEM(opened, OPENED_MEMORY))) {
         calls->opened = opened;
         return DONE;
     }
@@ -75,6 +84,8 @@ int detach(Calls *calls)
         Py_XDECREF(result);
     }
     if (!PyErr_Occurred() && calls->grown && !add_to_meter(PyTuple_GET_ITEM(opened, OPENED_METER), calls->grown))
+        result = NULL;
+    if (!PyErr_Occurred() && !write_room(calls, PyTuple_GET_ITEM(opened, OPENED_MEMORY)))
         result = NULL;
     calls->grown = 0;
     Py_DECREF(opened);
@@ -176,11 +187,16 @@ static int add_to_journal(Calls *calls, long cost)
            buffer_add(&calls->journal, line, (size_t)size);
 }
 
+static inline Py_ssize_t argument_bytes(const Request *request)
+{
+    return request->bytes + ARGUMENT_OVERHEAD_BYTES * request->call.count;
+}
+
 /* Count a command that has run, as GrowthLimit._charge_arguments does. Return false on an exception. */
 static int charge(Calls *calls, const Request *request)
 {
     PyObject *meter = PyTuple_GET_ITEM(calls->opened, OPENED_METER), *charges, *key, *owned_key, *total;
-    Py_ssize_t growth = request->bytes + ARGUMENT_OVERHEAD_BYTES * request->call.count;
+    Py_ssize_t growth = argument_bytes(request);
     int charged;
     if (meter == Py_None)
         return 1;
@@ -211,7 +227,7 @@ Outcome execute(Calls *calls, Request *request, Buffer *scratch)
     Outcome outcome = !price ? FALLBACK : calls->opened ? DONE : attach(calls);
     if (outcome != DONE)
         return outcome;
-    if ((request->command->writes && !run->changed) || calls->grown > calls->room ||
+    if ((request->command->writes && (!run->changed || argument_bytes(request) > calls->room)) ||
         !permits(PyTuple_GET_ITEM(calls->opened, OPENED_PERMIT), command_names[request->command - COMMANDS], call->argv, call->count))
         return FALLBACK;
     if (request->command->run == xadd && !encode_request(scratch, request))
@@ -228,6 +244,8 @@ Outcome execute(Calls *calls, Request *request, Buffer *scratch)
         cost = price->steps + price->steps_per_arg * call->count + price->steps_per_change * labs(after - before) +
                price->steps_per_item * (*reply == '*' ? (long)next_number(&reply) : 0);
         request->steps += (double)cost;
+        if (request->command->writes)
+            calls->room -= argument_bytes(request);
         if (!add_to_journal(calls, cost) || (price->takes_space && !charge(calls, request)))
             outcome = FAILED;
     }

@@ -23,7 +23,7 @@ typedef struct {
     PyObject *opened; /* what `open` returned, or NULL if Python may have changed the database since */
     Run run;
     Py_ssize_t grown; /* the bytes to add to the meter, when the database is detached */
-    Py_ssize_t room;  /* once `grown` exceeds this, Python must check the request's budget */
+    Py_ssize_t room;  /* RequestMemory.room, which is written back then too */
     Price prices[COMMAND_COUNT];
     Buffer journal; /* for a restart: each reply, followed by its command's script_cost as an integer reply */
     size_t journaled, journal_max;

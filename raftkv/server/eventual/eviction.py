@@ -26,6 +26,7 @@ from raftkv.eventual.replication import EventualReplicator
 from raftkv.eventual.runner import EventualRunner
 from raftkv.machine.forced_eviction import in_common_order
 from raftkv.server.memory import EvictionSelector, MemoryBudget
+from raftkv.store.jobs import JobLimits
 
 KEYS_PER_STEP: Final = 500
 """One eviction step evicts at most this many keys, plus two for each write operation since the previous step, so that
@@ -99,10 +100,12 @@ class Evictor:
         ``maxmemory``.
         """
         budget, growth = self._budget, self._runner.growth
-        room = None
+        room = limits = None
         if budget.limit:
             self._measure()
             room = budget.eventual_headroom
+            limits = JobLimits(False, (), budget.limit, 0, budget.spare_bytes)
+        self._exchange.store.keyspace.job_limits = limits
         self._runner.set_full(full=room is not None and room < 0)
         evict = self._evict_within_pipeline if budget.evicts and budget.eventual_evicts else None
         growth.set_ceiling(None if room is None else growth.grown + room, evict)

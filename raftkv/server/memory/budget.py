@@ -60,7 +60,7 @@ MAX_HEADROOM_BYTES: Final = 1 << 60
 PROCESS_BYTES: Final = 128 * 1024 * 1024
 """The approximate memory overhead of a busy node, besides its data."""
 REQUEST_BYTES_MIN: Final = 16 * 1024 * 1024
-"""What a script or transaction may add beyond ``maxmemory``, however little RAM is left."""
+"""What a request may use beyond ``maxmemory``, however little RAM is left."""
 TIER_BURST_SHARE: Final = 4
 """Under tiering, the entries in flight may add this fraction of the machine's memory, or ``maxmemory`` if that is more.
 Values are spilled after each entry, so this ceiling only keeps a single entry from exhausting the machine.
@@ -122,6 +122,8 @@ class MemoryBudget:
         """The lowest ``maxmemory`` among the peers that tier, or 0 if none does."""
         self.peer_is_full = False
         """Whether a peer that tiers reports :attr:`is_overfilled`. A node that does not tier cannot measure that."""
+        self.peer_spare_bytes = MAX_HEADROOM_BYTES
+        """The lowest :attr:`spare_bytes` among the peers."""
         self.on_settings: Callable[[], None] = lambda: None
         self.draw_keys: DrawKeys | None = None
         """Replaces the ledger's sampling, which follows key hashes and so differs between processes."""
@@ -242,6 +244,13 @@ class MemoryBudget:
         higher still, keys are evicted or writes are refused immediately.
         """
         return max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)
+
+    @property
+    def spare_bytes(self) -> int:
+        """The RAM that one request may use beyond ``maxmemory`` (:mod:`raftkv.commands.request_memory`)."""
+        limit = self.tier_limit or self.limit
+        excess = max(self.pinned - limit, 0) // REQUEST_BYTES_MIN * REQUEST_BYTES_MIN  # so that it seldom changes
+        return max(self.available - limit - excess - PROCESS_BYTES, self.available // REQUEST_SHARE, REQUEST_BYTES_MIN)
 
     @property
     def min_eviction_bytes(self) -> int:
@@ -372,13 +381,12 @@ class MemoryBudget:
                 admitted.append((number, index.fingerprint))
             else:
                 allowed += index.memory
-        spare = self.available - (self.tier_limit or self.limit) - PROCESS_BYTES
         limits = JobLimits(
             room <= 0,
             tuple(admitted),
             max(0, min(allowed, self.limit + self.slack, MAX_HEADROOM_BYTES)),
             min(self.tier_limit + self.available // REQUEST_SHARE, MAX_HEADROOM_BYTES) if self.tiers else 0,
-            max(spare, REQUEST_BYTES_MIN) if version in REQUEST_BUDGET else 0,
+            min(self.spare_bytes, self.peer_spare_bytes) if version in REQUEST_BUDGET else 0,
         )
         if (
             logged is not None

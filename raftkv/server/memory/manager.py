@@ -18,7 +18,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.machine.memory import MemoryState
 from raftkv.serialization import encode_msgpack
-from raftkv.server.memory.budget import PROCESS_BYTES, MemoryBudget
+from raftkv.server.memory.budget import MAX_HEADROOM_BYTES, PROCESS_BYTES, MemoryBudget
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import Preface, Proposer, Ticker
@@ -42,6 +42,8 @@ class _Report(msgspec.Struct, array_like=True):
     """Whether the sender moves values to disk at its limit, once the cluster version allows that."""
     is_full: bool = False
     """Whether the sender tiers, and holds more than its limit in memory that cannot move."""
+    spare_bytes: Annotated[int, msgspec.Meta(ge=1)] = MAX_HEADROOM_BYTES
+    """The RAM that one request may use on the sender."""
 
 
 _decode = msgspec.msgpack.Decoder(_Report).decode
@@ -75,6 +77,8 @@ class MemoryManager(Component):
         self._limits: dict[str, tuple[int, bool]] = {}
         """The limit of each reachable peer, and whether the peer is set to tier."""
         self._full_peers: set[str] = set()
+        self._spare_bytes: dict[str, int] = {}
+        """What each peer has last reported. One that is away counts too, because it will have to apply the log."""
         self._busy = False
         self._is_dormant = False
         """Whether the last step found no limit in force, and left nothing to undo or to log."""
@@ -165,6 +169,9 @@ class MemoryManager(Component):
         budget = self._budget
         reads = {number: usage.ledger.take_reads() for number, usage in budget.usages.items() if usage.ledger}
         report = _Report(budget.own_limit, self._memory.revision, reads, bool(budget.tier_limit), budget.is_overfilled)
+        report.spare_bytes = budget.spare_bytes
+        spare = [self._spare_bytes.get(peer, MAX_HEADROOM_BYTES) for peer in self._raft.replica.core.other_members]
+        budget.peer_spare_bytes = min(spare, default=MAX_HEADROOM_BYTES)
         data = MEMORY_MARK + encode_msgpack(report)
         for peer in list(self._raft.links.info):
             self._raft.send_application(peer, data)
@@ -180,6 +187,7 @@ class MemoryManager(Component):
             raise ProtocolError(msg) from error
         if report.revision == self._memory.revision:
             self._set_peer_limit(peer, report.limit, tiers=report.tiers, is_full=report.is_full)
+            self._spare_bytes[peer] = report.spare_bytes
         else:
             self._set_peer_limit(peer, 0)
         for number, usage in self._budget.usages.items():

@@ -130,7 +130,7 @@ class Forwarder(Component):
     def submit(self, request: PendingRequest) -> None:
         """Send a write to the leader, whichever node that is."""
         if self._machine.spills:
-            for kept in screen_cold_values(request, self._machine):
+            for kept in screen_cold_values(request, self._machine, self._machine.cluster_version):
                 self._route(kept)
         else:
             self._route(request)

@@ -10,7 +10,7 @@ As in :mod:`raftkv.store.dump`, the keyspace must not change between the first a
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby
 from typing import Any, Final, Literal, TypeAlias
 
@@ -43,13 +43,15 @@ def for_modules(value: Any, modules: Modules) -> Any:
     return value_type.without_module(value)
 
 
-def payload(value: Any) -> bytes:
+def payload(value: Any, require: Callable[[int], object] = int) -> bytes:
     """Serialize a value as a DUMP payload: type, content, version and checksum.
 
     The inverse is :func:`raftkv.store.rdb.payloads.decode_payload`.
     """
     value_type = value_type_of(value)
-    return with_footer(b"".join([bytes([value_type.rdb_type]), *value_type.write_rdb(value)]), value_type.rdb_version)
+    parts = [bytes([value_type.rdb_type]), *value_type.write_rdb(value)]
+    require(3 * sum(map(len, parts)))  # the copies below
+    return with_footer(b"".join(parts), value_type.rdb_version)
 
 
 def dump(

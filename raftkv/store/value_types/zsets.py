@@ -12,7 +12,7 @@ from typing import ClassVar, Final, TypeAlias
 from raftkv.fast import ZSet
 from raftkv.store.parts import pack_parts, unpack_parts
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
-from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
+from raftkv.store.rdb.primitives import ReadElements, Reader, in_chunks, length, read_packed_pairs
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
 from raftkv.store.value_types.registry import register
 
@@ -107,10 +107,8 @@ class SortedSetType(ContainerType[ZSet]):
         return f'"{text(member)}": {_score_text(score).decode()}'
 
     def write_rdb(self, value: ZSet, /) -> list[bytes]:
-        rows = [length(len(value))]
-        for member, score in value.scores.items():
-            rows += (length(len(member)), member, struct.pack("<d", score))
-        return rows
+        rows = ((length(len(member)), member, struct.pack("<d", score)) for member, score in value.scores.items())
+        return [length(len(value)), *in_chunks(rows)]
 
 
 ZSET: Final = register(SortedSetType())

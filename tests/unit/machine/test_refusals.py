@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import tracemalloc
-from random import Random
 
 import pytest
 
-from chaos.fuzz.calls import Generator
 from raftkv.access.scripts import as_unrestricted
-from raftkv.commands.registry import TABLE, Context
-from raftkv.errors import CommandError, LimitError, RefusedError
+from raftkv.errors import CommandError, LimitError
 from raftkv.machine import idempotency, machine
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, SessionRequest
 from raftkv.machine.catalog import Run, catalog_group
-from raftkv.machine.memory import ceiling_group, full_group, jobs_group
+from raftkv.machine.memory import full_group, jobs_group
 from raftkv.machine.shards import transactions
 from raftkv.machine.shards.transaction_orders import Commit, Decide, Part, Prepare, TransactionId, transaction_group
-from raftkv.machine.transactions import PLAIN_COMMANDS, may_be_refused
 from raftkv.protocol.encoder import encode_commands
 from raftkv.scripting import engine
 from raftkv.server.shards.transactions.parts import PartsBuilder
@@ -68,6 +64,7 @@ def test_a_script_that_uses_another_slot_loses_no_job(call, version, left):
         "local first = redis.pcall('INFO') redis.pcall('SET', 'k', 2) return first",
         "redis.call('MEMORY', 'STATS')",
         "redis.set_repl(redis.REPL_NONE)",
+        "string.dump(function() end)",
     ],
 )
 def test_a_script_that_passes_on_a_refusal_is_rolled_back(ending):
@@ -76,7 +73,14 @@ def test_a_script_that_passes_on_a_refusal_is_rolled_back(ending):
     assert node.read("DBSIZE") == 0
 
 
-@pytest.mark.parametrize("ending", ["redis.pcall('SET', 'k', 1) error('mine')", "return redis.error_reply('OOM mine')"])
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "redis.pcall('SET', 'k', 1) error('mine')",
+        "return redis.error_reply('OOM mine')",
+        "error('so only redis.REPL_ALL is possible')",
+    ],
+)
 def test_the_error_of_a_script_itself_keeps_its_transaction(ending):
     node = Node("HOOK.ADD h k CHECK refuse")
     assert node.apply("INCR n", script(f"redis.call('INCR', 'n') {ending}"), kind=TXN)[0] == 1
@@ -96,88 +100,6 @@ def test_on_a_full_disk_the_hook_of_a_deletion_can_write():
     assert (refused.split()[0], refused.endswith("The script was rolled back.")) == ("NOSPACE", True)
     assert (node.write("DEL k"), node.log()) == (1, ["k: DEL k"])
     assert error_of(node.write("SET k 1")).startswith("NOSPACE")
-
-
-# ------------------------------------------------------------------ the memory of a request
-def limited(*commands, tiers=False):
-    node = Node(*commands)
-    node.apply_group(ceiling_group(0, 20 * KIB))
-    node.apply_group(jobs_group(JobLimits(False, (), 20 * KIB, 100 * KIB * tiers, 80 * KIB)))
-    return node
-
-
-def loop(call, count=200):
-    return script(f"local v = string.rep('x', 1000) for n = 1, {count} do {call} end")
-
-
-@pytest.mark.parametrize(
-    "call", ["redis.call('SET', n, v)", "redis.pcall('RPUSH', 'list', v)", "redis.call('COPY', 'template', n)"]
-)
-def test_a_script_cannot_outgrow_its_budget(call):
-    node = limited(["SET", "template", "x" * 1000])
-    assert error_of(node.write(loop(call))).startswith("OOM this script or transaction needs more than 102400 bytes")
-    assert (node.read("KEYS *"), node.machine.runner.growth.grown, node.machine.runner.full) == (
-        [b"template"],
-        0,
-        False,
-    )
-    node.restart()
-    assert node.machine.keyspace.job_limits.request_bytes_max == 80 * KIB
-    assert node.write(loop(call, 70)) is None
-
-
-@pytest.mark.parametrize(
-    "call",
-    [
-        "redis.call('SET', 'k', v)",
-        "redis.call('SET', n, v) redis.call('DEL', n)",
-        "redis.call('RPUSH', 'list', v, v) redis.call('LTRIM', 'list', 0, 2)",
-    ],
-)
-def test_what_a_script_has_removed_again_does_not_count(call):
-    assert limited().write(loop(call, 2000)) is None
-
-
-def test_what_the_tier_can_take_does_not_count():
-    assert limited(tiers=True).write(loop("redis.call('SET', n, v)", 400)) is None
-    assert error_of(limited(tiers=True).write(loop("redis.call('SET', n, v:sub(800))", 400))).startswith("OOM")
-
-
-def test_a_transaction_cannot_outgrow_its_budget():
-    node = limited(["SET", "template", "x" * 1000])
-    reply = node.apply(*(f"COPY template {number}" for number in range(200)), kind=TXN)
-    assert error_of(reply).startswith("EXECABORT Transaction discarded because of: OOM this script or transaction")
-    assert node.read("DBSIZE") == 1
-
-
-@pytest.mark.parametrize(
-    ("write", "call"), [("SADD {} {}", "'SUNION', 0, 1, 2"), ("JSON.SET {} $ '\"{}\"'", "'JSON.MGET', 0, 1, 2, '$'")]
-)
-def test_with_tiering_a_script_counts_the_real_size_of_the_values_that_it_holds(write, call):
-    node = limited(*(write.format(number, "x" * 40 * KIB) for number in range(3)), tiers=True)
-    assert "needs more than 102400 bytes of values" in error_of(node.write(script(f"redis.call({call})")))
-    assert node.write(script(f"redis.call({call})"), version=V10) is None
-    node.write("DEL 2")
-    assert node.write(script(f"redis.call({call})")) is None
-
-
-def test_with_tiering_the_replies_of_a_transaction_are_bounded():
-    node = limited(*(["SET", number, "x" * 40 * KIB] for number in range(3)), tiers=True)
-    commands = [line for number in range(3) for line in (f"RENAME {number} new{number}", f"GET new{number}")]
-    assert "needs more than 102400 bytes of values" in error_of(node.apply(*commands, kind=TXN))
-    assert node.read("EXISTS 0 1 2") == 3
-    assert len(node.apply(*commands[:4], kind=TXN)) == 4
-
-
-def test_a_transaction_that_opens_no_savepoint_meets_no_refusal():
-    node, generator = limited(tiers=True), Generator(Random(0))
-    node.apply_group(jobs_group(JobLimits(True, (), 0, 1, 1)))
-    context = Context(node.machine.keyspace)
-    calls = [generator.call(TABLE[name]) for _ in range(40) for name in sorted(PLAIN_COMMANDS) if name.isupper()]
-    calls = [argv for argv in calls if sum(map(len, argv)) < 100 * KIB]
-    for argv, reply in zip(calls, node.apply(*calls), strict=True):
-        assert not isinstance(reply, RefusedError), argv
-        assert may_be_refused(context, [argv], 1) or not isinstance(reply, bytes | list), argv
 
 
 # ------------------------------------------------------------------ replies that would have to be kept
@@ -282,7 +204,7 @@ def test_a_hook_that_changes_its_verdict_after_prepare_does_not_refuse_commit():
 
 
 def test_the_undo_of_a_flush_takes_memory_only_for_the_slots_in_use():
-    node, flushes = limited(), 200
+    node, flushes = Node(), 200
     tracemalloc.start()
     try:
         node.apply(*[[b"SET", b"a", b"1"], [b"FLUSHDB"]] * flushes, kind=TXN)

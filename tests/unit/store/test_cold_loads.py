@@ -14,7 +14,7 @@ from raftkv.store.cold import ColdStore, is_cold
 from raftkv.store.database.loads import LOADS_PER_KEY_MAX
 from raftkv.store.index_builds import all_indexes
 from raftkv.store.jobs import JobLimits
-from raftkv.versions import V10
+from raftkv.versions import LATEST, V10
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node
 
@@ -78,12 +78,30 @@ def test_values_that_a_command_still_holds_are_not_spilled():
         "SORT ids GET k* STORE out",
     ],
 )
-def test_replicas_refuse_alike_what_exceeds_the_logged_limit(command):
+def test_replicas_refuse_alike_what_exceeds_the_limit_of_version_10(command):
     setup = [*(["SET", key, VALUE] for key in KEYS), ["RPUSH", "ids", *range(len(KEYS))]]
     for node in (spilled(*setup)[0], Node(*setup)):
         node.apply_group(jobs_group(JobLimits(False, (), 0, 59_999)))
-        assert error_of(node.write(command)).startswith("OOM this command needs more than 59999 bytes")
+        assert error_of(node.write(command, version=V10)).startswith("OOM this command needs more than 59999 bytes")
         node.apply_group(jobs_group(JobLimits(False, (), 0, 60_000)))
+        assert node.write(command, version=V10) > 0
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["BITOP", "OR", "out", *KEYS],
+        ["EVAL", "return redis.call('BITOP', 'OR', 'out', unpack(ARGV))", 0, *KEYS],
+        ["EVAL", "return #redis.call('MGET', unpack(ARGV))", 0, *KEYS],
+        "SORT ids GET k* STORE out",
+    ],
+)
+def test_replicas_refuse_alike_the_values_that_exceed_the_budget(command):
+    setup = [*(["SET", key, 2 * VALUE] for key in KEYS), ["RPUSH", "ids", *range(len(KEYS))]]
+    for node in (spilled(*setup)[0], Node(*setup)):
+        node.apply_group(jobs_group(JobLimits(False, (), 0, 1, 119_999)))
+        assert error_of(node.write(command)).startswith("OOM this request needs more than 119999 bytes")
+        node.apply_group(jobs_group(JobLimits(False, (), 0, 1, 120_000)))
         assert node.write(command) > 0
 
 
@@ -185,7 +203,7 @@ def limited(*commands, paused=False, free=0, held=1 << 30, **bodies):
     advance_builds(node.machine, 1000)
     admitted = tuple((0, index.fingerprint) for _, index in all_indexes(node.machine.keyspace))
     node.apply_group(ceiling_group(0, 1 << 30))
-    node.apply_group(jobs_group(JobLimits(paused, admitted, free, held)))
+    node.apply_group(jobs_group(JobLimits(paused, admitted, free, held, held)))
     return node
 
 
@@ -229,7 +247,7 @@ def test_the_index_limit_applies_to_each_script_and_transaction_alone():
     script = "redis.call('DEL', 'job') return redis.call('COPY', KEYS[1], KEYS[2])"
     assert node.apply(*[["EVAL", script, 2, key, b"new" + key] for key in KEYS]) == [1] * len(KEYS)
     copies = [["COPY", key, b"newer" + key] for key in KEYS]
-    assert "more than 10000 bytes to indexes" in error_of(node.apply(*copies, kind=TXN))
+    assert "needs more than 20000 bytes" in error_of(node.apply(*copies, kind=TXN))
     assert node.read("KEYS newer*") == []
     replies = node.apply(*copies, kind=TXN, version=V10)
     assert replies[0] == 1
@@ -245,12 +263,14 @@ def test_the_index_limit_applies_to_each_script_and_transaction_alone():
         (DOCUMENTS, "JSON.INDEX ADD i $.f PREFIX new", "'COPY', 'k' .. i, 'new' .. i"),
     ],
 )
-def test_a_script_cannot_copy_all_cold_values_into_an_index(data, index, call):
+@pytest.mark.parametrize(("version", "error"), [(V10, "10000 bytes to indexes"), (LATEST, "more than 30000 bytes")])
+def test_a_script_cannot_copy_all_cold_values_into_an_index(data, index, call, version, error):
     nodes = spilled(*data, index)[0], Node(*data, index)
     advance_builds(nodes[1].machine, 1000)
     for node in nodes:
         node.apply_group(ceiling_group(0, 1 << 30))
-        node.apply_group(jobs_group(JobLimits(False, (), 0, 20_000)))
-        assert "more than 10000 bytes to indexes" in error_of(node.write(["EVAL", for_each_key(call), 0]))
+        node.apply_group(jobs_group(JobLimits(False, (), 0, 20_000, 30_000)))
+        assert node.write(["EVAL", for_each_key(call.replace("new", "unindexed")), 0], version=version) is None
+        assert error in error_of(node.write(["EVAL", for_each_key(call), 0], version=version))
         assert node.write(["EVAL", "return redis.call('COPY', 'k59', 'new59')", 0]) == 1
     assert nodes[0].machine.digest() == nodes[1].machine.digest()

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from xxhash import xxh3_64_intdigest
 
+from raftkv.commands.allocation import new_budget
 from raftkv.commands.args import printable_arg
 from raftkv.commands.events import default_event, emits
 from raftkv.commands.registry import Argv, Context, lookup
@@ -86,6 +87,7 @@ class Evaluation:
         self._scratch = _scratch_like(machine.keyspace, now_ms)
         self._ctx = _CountingContext(self._scratch, index=machine.index, runner=self, on_denied=machine.refused)
         self._ctx.publish = self._publish
+        self._ctx.memory = new_budget(Context(machine.keyspace, growth=machine.runner.growth))
         self._changed: dict[KeyRef, None] = {}
         self._declared: Collection[KeyRef] = ()
         """The keys of the running script."""

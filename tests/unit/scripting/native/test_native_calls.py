@@ -6,8 +6,10 @@ from random import Random
 
 import pytest
 
+from raftkv.commands import allocation
+from raftkv.commands.request_memory import RequestMemory
 from raftkv.commands.scripts.runtime import FAST_COMMANDS
-from raftkv.errors import ApplyFailedError
+from raftkv.errors import ApplyFailedError, LimitError
 from raftkv.fast import FORM
 from raftkv.machine import blocked_clients
 from raftkv.machine.batch import encode_group, header
@@ -15,6 +17,7 @@ from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import ANY, NONE
 from raftkv.scripting import engine, native
+from raftkv.store.jobs import JobLimits
 from raftkv.store.stream import BLOCK_ENTRIES
 from raftkv.versions import LATEST
 from tests.repetition import in_soak, scaled
@@ -262,6 +265,26 @@ def test_permissions_growth_and_events_are_the_same_in_c(pair: Pair, rules: str)
         assert growth_of(pair.fast.machine) == growth_of(pair.plain.machine)
     pair.check_state()
     assert seen[0] == seen[1] != []
+    assert len(pair.fast.python_commands) < len(pair.plain.python_commands) - 50
+
+
+@needs_extension
+def test_replicas_charge_the_memory_budget_alike(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
+    budgets: list[RequestMemory] = []
+    monkeypatch.setattr(allocation, "RequestMemory", lambda *args: budgets.append(RequestMemory(*args)) or budgets[-1])
+    refused = 0
+    for seed in range(120):
+        for replica in pair.replicas:
+            runner = replica.machine.runner
+            runner.set_full(full=False)
+            runner.growth.set_ceiling(runner.growth.grown)
+            replica.machine.keyspace.job_limits = JobLimits(False, (), 0, 0, 1000 << seed % 8)
+        budgets.clear()
+        refused += isinstance(pair.eval(SCRIPT, *random_calls(Random(seed))), LimitError)
+        charges = [(budget.held, budget.room) for budget in budgets]
+        assert charges == 2 * charges[:1] != []
+    pair.check_state()
+    assert 10 < refused < 100
     assert len(pair.fast.python_commands) < len(pair.plain.python_commands) - 50
 
 

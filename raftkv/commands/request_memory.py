@@ -1,0 +1,131 @@
+"""The memory budget of a request, which keeps one command, script or transaction from exhausting the RAM.
+
+``maxmemory`` is checked only between requests, as in Redis. Within one, each part charges this budget for what it
+allocates, and a LimitError rolls the request back. Memory is either *held* until the request ends, or only *required*
+while one command runs:
+
+========  ==============================================================================================
+held      new data and index entries, the undo log, Lua's heap, messages, and the replies of a transaction
+required  the elements that a command reads or sorts at once, and the values that it needs from the tier
+========  ==============================================================================================
+
+Every replica must refuse the same requests. So the limit comes from the log (:class:`raftkv.store.jobs.JobLimits`), and
+sizes are computed from lengths. Changing one needs a new cluster version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from raftkv.errors import LimitError
+from raftkv.protocol.replies import Reply
+from raftkv.protocol.sizes import SMALL
+from raftkv.scripting.values import measure
+from raftkv.store.cold import KEY_BYTES_MAX, RECORD_BYTES_MAX, SPILL_BYTES_MIN
+from raftkv.store.keyspace import Database
+from raftkv.store.sizes import direct_bytes, is_container
+from raftkv.store.value_types.registry import value_type_of
+
+ELEMENT_BYTES: Final = 56
+"""A short string in a list."""
+PAIR_BYTES: Final = 160
+"""An element with its value or score, or with its entry in a hash table or the undo log."""
+WRITE_BYTES: Final = 96
+"""What each write leaves behind for its undo and its notifications, besides the key's name."""
+_PREPAID_SHARE: Final = 8
+_SPILLED_SHARE: Final = 2
+"""A value is loaded and spilled whole, so one above this fraction of the budget counts even with tiering."""
+
+
+class _Written(NamedTuple):
+    """What a request has written to one key, and gets back if it replaces or deletes the value."""
+
+    size: int = 0
+    held: int = 0
+    """Either ``size``, or 0 if the tier can take the value."""
+    length: int = -1
+    length_max: int = -1
+
+
+class RequestMemory:
+    """The budget of one request: the ``spare`` RAM of the smallest member, plus what is ``free`` under ``maxmemory``."""
+
+    __slots__ = ("_written", "held", "limit", "room", "spare", "tiers")
+
+    def __init__(self, spare: int, free: int, tiers: bool) -> None:
+        self.spare, self.tiers = spare, tiers
+        self.limit = limit = spare if tiers or free < 0 else spare + free  # the tier keeps the memory full
+        self.held = self.room = 0 if tiers else limit // _PREPAID_SHARE
+        """``room`` is the unused part of a share that is held from the start. The first writes of a script only take the
+        size of their arguments from it, which scripting/native/calls.c does too.
+        """
+        self._written: dict[tuple[Database, bytes], _Written] = {}
+
+    def require(self, size: int) -> None:
+        """Raise LimitError unless ``size`` more bytes fit."""
+        if self.held - self.room + size > self.limit:
+            raise LimitError(
+                f"this request needs more than {self.limit} bytes, the most that the node's RAM can hold, so nothing "
+                "was changed. Use less data at once, or give the nodes more RAM",
+                code="OOM",
+            )
+
+    def hold(self, size: int) -> None:
+        """Take ``size`` bytes until the request ends, or give them back if it is negative. Raises LimitError."""
+        if size > 0:
+            self.require(size)
+        self.held += size
+
+    def hold_replies(self, replies: Iterable[Reply]) -> LimitError | None:
+        """Count replies that are kept until their transaction ends, and return the error if they do not fit."""
+        try:
+            for reply in replies:
+                if type(reply) not in SMALL:
+                    items, size = measure(reply)
+                    self.hold(items * ELEMENT_BYTES + size)
+        except LimitError as error:
+            return error.with_traceback(None)
+        return None
+
+    def before_write(self, database: Database, key: bytes) -> None:
+        """Give up the refund for a value that has been flushed or renamed, because it is still in memory."""
+        if (written := self._written.get((database, key))) is not None:
+            value = database.stored(key)
+            if value is None or len(value) != written.length:
+                del self._written[database, key]
+
+    def after_write(self, database: Database, key: bytes, added: int, *, is_replaced: bool = False) -> None:
+        """Count a write that has added at most ``added`` bytes to a key. This may exceed the limit.
+
+        The value from before the request is never refunded, because the savepoint keeps it. Neither are the edits of a
+        collection, which its undo log keeps.
+        """
+        size, held, _, length_max = self._written.pop((database, key), _NOTHING)
+        self.held += WRITE_BYTES + len(key) - held
+        if (value := database.stored(key)) is None:
+            return
+        spills = self.tiers and _may_spill(key, value)
+        if not is_container(value):
+            size = min(size + added, direct_bytes(key, value))
+        elif is_replaced:
+            size = added
+        elif spills and len(value) > length_max:
+            size += added
+        else:
+            self.held += added
+        held = 0 if spills and size <= min(self.limit // _SPILLED_SHARE, RECORD_BYTES_MAX) else size
+        self.held += held
+        if size:
+            self._written[database, key] = _Written(size, held, len(value), max(len(value), length_max))
+            self.held += PAIR_BYTES * (length_max < 0)
+        if self.held > 2 * self.limit // _PREPAID_SHARE:  # so that a later DEL comes here too, for its refund
+            self.held, self.room = self.held - self.room, 0
+
+
+_NOTHING: Final = _Written()
+
+
+def _may_spill(key: bytes, value: Any) -> bool:
+    length_min = 0 if is_container(value) else SPILL_BYTES_MIN
+    return len(key) <= KEY_BYTES_MAX and length_min <= len(value) <= value_type_of(value).spill_length_max

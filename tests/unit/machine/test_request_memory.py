@@ -1,0 +1,185 @@
+"""One budget bounds all the memory of a script or transaction, and every replica refuses alike."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from chaos.fuzz.calls import Generator
+from raftkv.commands.registry import TABLE, Context
+from raftkv.errors import CommandError, RefusedError
+from raftkv.machine.batch import TXN
+from raftkv.machine.memory import ceiling_group, jobs_group
+from raftkv.machine.transactions import PLAIN_COMMANDS, may_be_refused
+from raftkv.store.jobs import JobLimits
+from raftkv.versions import V10
+from tests.unit.history.command_node import error_of
+from tests.unit.hooks.hook_node import Node, library
+from tests.unit.machine.test_refusals import script
+
+KIB, MIB = 1024, 1024 * 1024
+
+
+def limited(*commands, tiers=False):
+    node = Node(*commands)
+    node.apply_group(ceiling_group(0, 20 * KIB))
+    node.apply_group(jobs_group(JobLimits(False, (), 20 * KIB, 100 * KIB * tiers, 80 * KIB)))
+    return node
+
+
+def loop(call, count=200, size=1000):
+    return script(f"local v = string.rep('x', {size}) for n = 1, {count} do {call} end")
+
+
+@pytest.mark.parametrize(
+    "call", ["redis.call('SET', n, v)", "redis.pcall('RPUSH', 'list', v)", "redis.call('COPY', 'template', n)"]
+)
+def test_a_script_cannot_outgrow_its_budget(call):
+    node = limited(["SET", "template", "x" * 1000])
+    assert error_of(node.write(loop(call))).startswith("OOM this request needs more than 102400 bytes")
+    assert (node.read("KEYS *"), node.machine.runner.growth.grown, node.machine.runner.full) == (
+        [b"template"],
+        0,
+        False,
+    )
+    node.restart()
+    assert node.machine.keyspace.job_limits.request_bytes_max == 80 * KIB
+    assert node.write(loop(call, 70)) is None
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "redis.call('SET', 'k', v)",
+        "redis.call('SET', n, v) redis.call('DEL', n)",
+        "redis.call('SUNIONSTORE', 'temporary', 'set')",
+    ],
+)
+def test_what_a_script_has_removed_again_does_not_count(call):
+    assert limited(["SADD", "set", "x" * 20_000]).write(loop(call, 100, 20_000)) is None
+
+
+def test_what_the_tier_can_take_does_not_count():
+    assert limited(tiers=True).write(loop("redis.call('SET', n, v)", 200, 2000)) is None
+    assert error_of(limited(tiers=True).write(loop("redis.call('SET', n, v:sub(800))", 400))).startswith("OOM")
+
+
+def test_a_transaction_cannot_outgrow_its_budget():
+    node = limited(["SET", "template", "x" * 1000])
+    reply = node.apply(*(f"COPY template {number}" for number in range(200)), kind=TXN)
+    assert error_of(reply).startswith("EXECABORT Transaction discarded because of: OOM this request")
+    assert node.read("DBSIZE") == 1
+
+
+@pytest.mark.parametrize(
+    ("write", "call"), [("SADD {} {}", "'SUNION', 0, 1, 2"), ("JSON.SET {} $ '\"{}\"'", "'JSON.MGET', 0, 1, 2, '$'")]
+)
+def test_with_tiering_a_script_counts_the_real_size_of_the_values_that_it_holds(write, call):
+    node = limited(*(write.format(number, "x" * 40 * KIB) for number in range(3)), tiers=True)
+    assert "needs more than 81920 bytes" in error_of(node.write(script(f"redis.call({call})")))
+    assert node.write(script(f"redis.call({call})"), version=V10) is None
+    node.write("DEL 2")
+    assert node.write(script(f"redis.call({call})")) is None
+
+
+def test_with_tiering_the_replies_of_a_transaction_are_bounded():
+    node = limited(*(["SET", number, "x" * 30 * KIB] for number in range(3)), tiers=True)
+    commands = [line for number in range(3) for line in (f"RENAME {number} new{number}", f"GET new{number}")]
+    assert "needs more than 81920 bytes" in error_of(node.apply(*commands, kind=TXN))
+    assert node.read("EXISTS 0 1 2") == 3
+    assert len(node.apply(*commands[:4], kind=TXN)) == 4
+
+
+def test_a_transaction_that_opens_no_savepoint_meets_no_refusal():
+    node, generator = limited(tiers=True), Generator(Random(0))
+    node.apply_group(jobs_group(JobLimits(True, (), 0, 1, 1)))
+    context = Context(node.machine.keyspace)
+    calls = [generator.call(TABLE[name]) for _ in range(40) for name in sorted(PLAIN_COMMANDS) if name.isupper()]
+    calls = [argv for argv in calls if sum(map(len, argv)) < 100 * KIB]
+    for argv, reply in zip(calls, node.apply(*calls), strict=True):
+        assert not isinstance(reply, RefusedError), argv
+        assert may_be_refused(context, [argv], 1) or not isinstance(reply, bytes | list), argv
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "redis.call('RPUSH', 'list', v) redis.call('RPOP', 'list')",
+        "redis.call('LSET', 'list', 0, v)",
+        "redis.call('SET', 'k', v) redis.call('FLUSHDB')",
+        "redis.call('SET', 'k', v) redis.call('RENAME', 'k', n)",
+        "redis.call('SET', 'k', v) redis.call('MOVE', 'k', 1) redis.call('FLUSHALL')",
+        "redis.call('SET', v .. n, 1) redis.call('DEL', v .. n)",
+        "redis.call('COPY', 'old1', 'old' .. n + 1, 'REPLACE')",
+        "redis.call('LTRIM', 'list', 20, -1)",
+        "redis.call('PUBLISH', 'channel', v)",
+    ],
+)
+def test_what_a_script_leaves_for_its_rollback_or_commit_counts(call):
+    node = limited(["RPUSH", "list", *range(5000)], *(["SET", f"old{number}", "x" * 1000] for number in range(202)))
+    node.write(["SCRIPT", "LOAD", loop(call)[1]])
+    before = node.machine.digest()[0]
+    assert error_of(node.write(loop(call))).startswith("OOM this request needs more than")
+    assert node.machine.digest()[0] == before
+    assert node.write(loop(call), version=V10) is None
+
+
+def test_with_tiering_one_value_cannot_outgrow_the_budget():
+    assert error_of(limited(tiers=True).write(loop("redis.call('RPUSH', 'list', v)"))).startswith("OOM")
+    assert limited(tiers=True).write(loop("redis.call('RPUSH', n % 10, v)")) is None
+
+
+@pytest.mark.parametrize("commands", [["GETRANGE k 1 -1"], ["APPEND k x", "GET k"], ["LRANGE list 0 -1"]])
+def test_the_replies_of_a_transaction_count(commands):
+    node = limited("SETRANGE k 10000 x", ["RPUSH", "list", *range(200)])
+    assert "because of: OOM this request" in error_of(node.apply("INCR n", *commands * 20, kind=TXN))
+    assert node.apply("INCR n", *commands * 5, kind=TXN)[0] == 1
+
+
+# ------------------------------------------------------------------ Lua
+LONG = "local v, t = string.rep('x', 2 ^ 20), {} "
+REPEATED = LONG + "for n = 1, 30 do t[n] = v end "
+
+
+def with_spare(mib):
+    node = Node()
+    node.apply_group(ceiling_group(0, 0))
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, mib * MIB)))
+    return node
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        LONG + "for n = 1, 30 do t[n] = v .. n end",
+        LONG + "pcall(function() for n = 1, 5 do v = v .. v end end)",
+        REPEATED + "return t",
+        REPEATED + "redis.call('EXISTS', unpack(t))",
+        REPEATED + "redis.acl_check_cmd('EXISTS', unpack(t))",
+        "--" + "x" * 2 * MIB,
+    ],
+    ids=["heap", "caught", "reply", "arguments", "permission", "source"],
+)
+def test_the_memory_of_lua_counts(text):
+    node, writing = with_spare(24), script(f"redis.call('SET', 'k', 1) {text}")
+    assert error_of(node.write(writing)).startswith("OOM this request needs more than")
+    assert error_of(node.read(["EVAL_RO", text, 0])).startswith("OOM this request needs more than")
+    assert node.read("DBSIZE") == 0
+    assert not isinstance(with_spare(120).write(writing), CommandError)
+
+
+def test_the_heap_and_the_writes_of_a_script_share_the_budget():
+    heap, writes = "for n = 1, 20 do t[n] = v .. n end ", "for n = 1, 20 do redis.call('SET', n, v) end "
+    assert with_spare(45).apply(script(LONG + heap), script(LONG + writes), kind=TXN) == [None, None]
+    for both in (heap + writes, writes + heap):
+        assert error_of(with_spare(45).write(script(LONG + both))).startswith("OOM")
+
+
+def test_only_a_new_library_must_load_within_the_budget():
+    code = f"#!lua name=big\n{LONG} for n = 1, 60 do t[n] = v .. n end redis.register_function('f', function() end)"
+    assert "OOM this request" in error_of(with_spare(24).write(["FUNCTION", "LOAD", code]))
+    node = Node(["FUNCTION", "LOAD", code])
+    node.apply_group(jobs_group(JobLimits(False, (), 0, 0, 24 * MIB)))
+    node.restart()
+    assert "Function f already exists" in error_of(node.write(library("other", f="return 1")))
