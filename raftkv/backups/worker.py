@@ -8,7 +8,6 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 from persistence.errors import PersistenceError, StorageError
 from persistence.files import join
@@ -40,7 +39,7 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
 from raftkv.offline.repository import LOG
 from raftkv.util.clock import SystemClock
-from raftkv.util.forked import die_with
+from raftkv.util.forked import die_first_without_memory, die_with
 
 
 class Service:
@@ -139,8 +138,7 @@ def main() -> None:
     """Run the child of the process whose id is the argument."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a service manager sends it to every process of the node
     die_with(int(sys.argv[1]))
-    with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")  # if memory runs out, the node is to survive
+    die_first_without_memory()
     with suppress(EOFError, ConnectionError):
         serve(Channel(socket.socket(fileno=sys.stdin.fileno())))
 

@@ -77,7 +77,7 @@ def value_digest(value: Any) -> int:
         return xxh3_64_intdigest(value)
     if type(value) is ColdValue:
         return value.digest
-    return int.from_bytes(hash_parts(list(value_type_of(value).digest_parts(value)))[:8], "little")
+    return int.from_bytes(hash_parts(value_type_of(value).digest_parts(value))[:8], "little")
 
 
 def matches(stub: ColdValue, value: Any) -> bool:

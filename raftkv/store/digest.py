@@ -52,7 +52,7 @@ def _kind_and_payload(value: Any) -> tuple[int, bytes]:
     if type(value) is bytes:
         return (0, value) if len(value) < _LONG_BYTES else (LONG_STRING_NUMBER, xxh3_128_digest(value))
     kind = value_type_of(value)
-    return kind.number, hash_parts(list(kind.digest_parts(value)))
+    return kind.number, hash_parts(kind.digest_parts(value))
 
 
 # ------------------------------------------------------------------ one slot

@@ -1,14 +1,21 @@
-"""Packs a list of byte strings into one for snapshots: the count, each length, then the contents."""
+"""Packs a list of byte strings into one for snapshots: the count, each length, then the contents.
+
+A short element takes many times its size as an object, so a large collection is processed in chunks.
+"""
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
-from itertools import accumulate, pairwise
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, chain, islice, pairwise
+from typing import Any, Final
 
-from xxhash import xxh3_128_digest
+from xxhash import xxh3_128, xxh3_128_digest
 
 from raftkv.errors import InvariantError
+
+CHUNK_PARTS: Final = 1024
+_LONG_BYTES: Final = 256
 
 
 def corrupt_snapshot(what: str) -> InvariantError:
@@ -16,15 +23,43 @@ def corrupt_snapshot(what: str) -> InvariantError:
     return InvariantError(f"snapshot data is damaged: {what}. Restore this node from a peer or an older snapshot")
 
 
-def pack_parts(parts: Sequence[bytes | bytearray]) -> bytes:
+def pack_parts(parts: Iterable[bytes | bytearray]) -> bytes:
     """Serialize a list of byte strings."""
-    return b"".join([struct.pack(f"<I{len(parts)}I", len(parts), *map(len, parts)), *parts])
+    if len(chunk := [*islice(rest := iter(parts), CHUNK_PARTS)]) < CHUNK_PARTS:
+        return b"".join([struct.pack(f"<I{len(chunk)}I", len(chunk), *map(len, chunk)), *chunk])
+    lengths, contents = [], []
+    while chunk:
+        lengths.append(struct.pack(f"<{len(chunk)}I", *map(len, chunk)))
+        contents += _compacted(chunk)
+        chunk = [*islice(rest, CHUNK_PARTS)]
+    return b"".join([struct.pack("<I", sum(map(len, lengths)) // 4), *lengths, *contents])
 
 
-def hash_parts(parts: list[bytes]) -> bytes:
+def hash_parts(parts: Iterable[bytes]) -> bytes:
     """Hash a list of byte strings. The lengths are hashed too, so that different lists never yield the same input."""
-    lengths = struct.pack(f"<{len(parts)}Q", *map(len, parts))
-    return xxh3_128_digest(lengths + b"".join(parts))
+    if len(chunk := [*islice(rest := iter(parts), CHUNK_PARTS)]) < CHUNK_PARTS:
+        return xxh3_128_digest(struct.pack(f"<{len(chunk)}Q", *map(len, chunk)) + b"".join(chunk))
+    hashed, contents = xxh3_128(), []
+    while chunk:
+        hashed.update(struct.pack(f"<{len(chunk)}Q", *map(len, chunk)))
+        contents += _compacted(chunk)
+        chunk = [*islice(rest, CHUNK_PARTS)]
+    for content in contents:
+        hashed.update(content)
+    return hashed.digest()
+
+
+def compacted(parts: Iterable[bytes]) -> list[bytes]:
+    """Return fewer byte strings with the same concatenation."""
+    rest, found = iter(parts), []
+    while chunk := [*islice(rest, CHUNK_PARTS)]:
+        found += _compacted(chunk)
+    return found
+
+
+def _compacted(chunk: list[Any]) -> list[bytes]:
+    """Join short parts. Long ones are shared with their collection."""
+    return [b"".join(chunk)] if sum(map(len, chunk)) < _LONG_BYTES * len(chunk) else chunk
 
 
 def unpack_parts(raw: bytes) -> tuple[list[bytes], int]:
@@ -32,6 +67,20 @@ def unpack_parts(raw: bytes) -> tuple[list[bytes], int]:
     (count,) = struct.unpack_from("<I", raw)
     lengths = struct.unpack_from(f"<{count}I", raw, 4)
     return split_by_lengths(raw, lengths, 4 + 4 * count)
+
+
+def each_part(raw: bytes) -> Iterable[bytes]:
+    """Like :func:`unpack_parts`, for a caller that keeps no part as an object."""
+    return unpack_parts(raw)[0] if len(raw) < 4 * CHUNK_PARTS else chain.from_iterable(_unpack_chunks(raw))
+
+
+def _unpack_chunks(raw: bytes) -> Iterator[list[bytes]]:
+    (count,) = struct.unpack_from("<I", raw)
+    at = 4 + 4 * count
+    for first in range(0, count, CHUNK_PARTS):
+        lengths = struct.unpack_from(f"<{min(count - first, CHUNK_PARTS)}I", raw, 4 + 4 * first)
+        parts, at = split_by_lengths(raw, lengths, at)
+        yield parts
 
 
 def split_by_lengths(raw: bytes, lengths: Iterable[int], start: int) -> tuple[list[bytes], int]:

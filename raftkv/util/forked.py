@@ -81,6 +81,12 @@ def die_with(parent: int) -> None:
         os._exit(1)
 
 
+def die_first_without_memory() -> None:
+    """Make the kernel kill this child instead of the node if memory runs out. The node then repeats its work."""
+    with suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")
+
+
 def _work_and_exit(
     parent: int, what: str, work: Callable[[], object], keep: Collection[int], loans: list[Loan]
 ) -> None:
@@ -91,6 +97,7 @@ def _work_and_exit(
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, signal.SIG_DFL)
         die_with(parent)
+        die_first_without_memory()
         _close_inherited({*keep, *(loan.descriptor for loan in loans)})
         for loan in loans:
             loan.enter_child()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain
 from typing import Any, Final, Protocol, TypeAlias
 
+from raftkv.store.parts import compacted
 from raftkv.store.rdb.encodings import Unpack
 
 MODULE: Final = 7
@@ -17,8 +18,6 @@ MODULE_STRING: Final = 5
 MODULE_ENCODING_MASK: Final = 0x3FF
 """The bits of a module ID that hold the encoding version. The others hold the name."""
 
-_CHUNK_ELEMENTS: Final = 256
-_CHUNK_BYTES_MAX: Final = 256 * 1024
 _MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 _MODULE_SHIFTS: Final = range(58, 9, -6)
 _SHORT: Final = tuple(bytes([size]) for size in range(1 << 6))
@@ -50,16 +49,7 @@ def length(size: int) -> bytes:
 
 def write_strings(strings: Iterable[bytes], count: int) -> list[bytes]:
     """Encode an element count, followed by each string with its length."""
-    return [length(count), *in_chunks((length(len(string)), string) for string in strings)]
-
-
-def in_chunks(elements: Iterable[tuple[bytes, ...]]) -> list[bytes]:
-    """Join the short parts of many elements. As separate objects, they would take many times their size."""
-    rows: list[bytes] = []
-    rest = iter(elements)
-    while parts := [*chain.from_iterable(islice(rest, _CHUNK_ELEMENTS))]:
-        rows += [b"".join(parts)] if sum(map(len, parts)) <= _CHUNK_BYTES_MAX else parts
-    return rows
+    return [length(count), *compacted(chain.from_iterable((length(len(string)), string) for string in strings))]
 
 
 # ------------------------------------------------------------------ reading

@@ -8,7 +8,7 @@ from itertools import chain, islice
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import HashValue
-from raftkv.store.parts import pack_parts, unpack_parts
+from raftkv.store.parts import each_part, pack_parts
 from raftkv.store.rdb.encodings import listpack, ziplist, zipmap
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed_pairs, write_strings
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
@@ -48,14 +48,15 @@ class HashType(ContainerType[HashValue]):
         return b"listpack" if small else b"hashtable"
 
     def pack(self, value: HashValue, /) -> bytes:
-        return pack_parts(list(chain.from_iterable(value.items())))
+        return pack_parts(chain.from_iterable(value.items()))
 
     def unpack(self, raw: bytes, /) -> HashValue:
-        parts = unpack_parts(raw)[0]
-        return HashValue(zip(parts[::2], parts[1::2], strict=True))
+        parts = iter(each_part(raw))
+        return HashValue(zip(parts, parts, strict=True))
 
     def digest_parts(self, value: HashValue, /) -> Iterable[bytes]:
-        return list(chain.from_iterable(sorted(value.items())))
+        names = sorted(value)
+        return chain.from_iterable(zip(names, map(value.__getitem__, names), strict=True))
 
     def element_bytes(self, value: HashValue, /) -> int:
         return _ELEMENT_BYTES * len(value) + sum(map(len, value)) + sum(map(len, value.values()))

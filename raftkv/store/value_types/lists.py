@@ -8,7 +8,7 @@ from itertools import islice
 from typing import ClassVar, Final
 
 from raftkv.fast import ListValue
-from raftkv.store.parts import pack_parts, unpack_parts
+from raftkv.store.parts import each_part, pack_parts
 from raftkv.store.rdb.encodings import listpack, ziplist
 from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed, read_strings, write_strings
 from raftkv.store.value_types.base import ContainerType
@@ -52,10 +52,10 @@ class ListType(ContainerType[ListValue]):
         return b"quicklist"
 
     def pack(self, value: ListValue, /) -> bytes:
-        return pack_parts(list(value))
+        return pack_parts(value)
 
     def unpack(self, raw: bytes, /) -> ListValue:
-        return ListValue(unpack_parts(raw)[0])
+        return ListValue(each_part(raw))
 
     def digest_parts(self, value: ListValue, /) -> Iterable[bytes]:
         return value

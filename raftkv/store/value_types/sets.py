@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 
 from raftkv.fast import IndexedSet
 from raftkv.store.listpack import integer_in
-from raftkv.store.parts import pack_parts, unpack_parts
+from raftkv.store.parts import each_part, pack_parts
 from raftkv.store.rdb.encodings import intset, listpack
 from raftkv.store.rdb.primitives import ReadElements, read_packed, read_strings, write_strings
 from raftkv.store.value_types.base import ContainerType
@@ -39,10 +39,10 @@ class SetType(ContainerType[IndexedSet]):
         return b"intset" if small else b"hashtable"
 
     def pack(self, value: IndexedSet, /) -> bytes:
-        return pack_parts(list(value))
+        return pack_parts(value)
 
     def unpack(self, raw: bytes, /) -> IndexedSet:
-        return IndexedSet(unpack_parts(raw)[0])
+        return IndexedSet(each_part(raw))
 
     def digest_parts(self, value: IndexedSet, /) -> Iterable[bytes]:
         return sorted(value)

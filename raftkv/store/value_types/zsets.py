@@ -7,12 +7,13 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice
+from operator import itemgetter
 from typing import ClassVar, Final, TypeAlias
 
 from raftkv.fast import ZSet
-from raftkv.store.parts import pack_parts, unpack_parts
+from raftkv.store.parts import compacted, pack_parts, unpack_parts
 from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
-from raftkv.store.rdb.primitives import ReadElements, Reader, in_chunks, length, read_packed_pairs
+from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
 from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
 from raftkv.store.value_types.registry import register
 
@@ -79,16 +80,15 @@ class SortedSetType(ContainerType[ZSet]):
     def pack(self, value: ZSet, /) -> bytes:
         # Insertion order is observable, for example in DUMP.
         scores = value.scores
-        return pack_parts(list(scores)) + struct.pack(f"<{len(scores)}d", *scores.values())
+        return pack_parts(scores) + struct.pack(f"<{len(scores)}d", *scores.values())
 
     def unpack(self, raw: bytes, /) -> ZSet:
         members, at = unpack_parts(raw)
         return ZSet(zip(members, struct.unpack_from(f"<{len(members)}d", raw, at), strict=True))
 
     def digest_parts(self, value: ZSet, /) -> Iterable[bytes]:
-        entries = list(value.items())
-        scores = struct.pack(f"<{len(entries)}d", *[score for _, score in entries])
-        return [scores, *[member for member, _ in entries]]
+        scores = struct.pack(f"<{len(value)}d", *map(itemgetter(1), value.items()))
+        return chain((scores,), map(itemgetter(0), value.items()))
 
     def element_bytes(self, value: ZSet, /) -> int:
         return _ELEMENT_BYTES * len(value) + sum(map(len, value.scores))
@@ -108,7 +108,7 @@ class SortedSetType(ContainerType[ZSet]):
 
     def write_rdb(self, value: ZSet, /) -> list[bytes]:
         rows = ((length(len(member)), member, struct.pack("<d", score)) for member, score in value.scores.items())
-        return [length(len(value)), *in_chunks(rows)]
+        return [length(len(value)), *compacted(chain.from_iterable(rows))]
 
 
 ZSET: Final = register(SortedSetType())
