@@ -14,7 +14,9 @@ from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.allocation import (
+    require,
     require_elements,
+    take_elements,
 )
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
@@ -33,12 +35,12 @@ from raftkv.commands.streams.args import (
     seen_consumer,
     subcommand_error,
 )
-from raftkv.commands.streams.entries import create_stream
+from raftkv.commands.streams.entries import create_stream, entries_bytes
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.rules import versioned
 from raftkv.store.consumers import UNKNOWN, Group, PendingEntry
-from raftkv.store.stream import ID_MIN, Id, Stream, id_text
+from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_text
 
 _ATTEMPTS_FACTOR: Final = 10
 """The number of pending entries that XAUTOCLAIM scans per entry that it may claim."""
@@ -208,6 +210,7 @@ def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     _, group = _group_of(ctx, argv)
     if argv[4] not in group.consumers:
         return 0
+    take_elements(ctx, len(group.consumers[argv[4]].pending), PAIR_BYTES)
     ctx.db.touch(argv[2])
     return group.drop(argv[4])
 
@@ -434,6 +437,7 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     start = parse_start(argv[5])
     count, ids_only = _parse_autoclaim(argv[6:])
     stream, group = group_at(ctx, argv[1], argv[2])
+    require(ctx, entries_bytes(stream, start, ID_MAX, min(count, len(group) + 1)))
     ctx.db.touch(argv[1])
     _begin_claim(ctx, group, argv[3])
     seen, next_id = _candidates(ctx, stream, group, start, count, max(idle_ms, 0))
