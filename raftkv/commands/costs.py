@@ -11,19 +11,21 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.commands.registry import TABLE, Argv
+from raftkv.commands.registry import TABLE, Argv, Context
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.protocol.replies import Reply
+from raftkv.rules import versioned
 from raftkv.store.cold import is_cold
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import charged_length
 from raftkv.store.value_types.probabilistic import ProbabilisticType
 from raftkv.store.value_types.registry import known_type_of
 from raftkv.store.value_types.strings import STRING
+from raftkv.work import JSON_COMMAND, SEARCH_QUERY, WorkBudget
 
 PUBLISH_STEPS: Final = 500
-JSON_WORK_STEPS: Final = 150
-"""The script steps charged per unit of work of a JSON command (:mod:`raftkv.documents.budget`)."""
+DOCUMENT_LIMITS: Final = (JSON_COMMAND, SEARCH_QUERY)
+"""The work that a declared ``script_cost``, such as that of FT.TAGVALS, already includes."""
 
 
 def size_of(db: Database, key: bytes) -> int:
@@ -149,6 +151,14 @@ def copy_of(per_element: int) -> Cost:
 
 
 DEFAULT_COST: Final = fixed(1500)
-"""The steps that a script is charged for a command that declares no ``script_cost``. A JSON command is also charged for
-the work that it counted (:mod:`raftkv.documents.budget`).
-"""
+"""The steps that a script is charged for a command that declares no ``script_cost``."""
+
+
+@versioned
+def counted_steps(_ctx: Context, cost: Cost | None, budgets: list[WorkBudget]) -> int:
+    """Return what a script pays for the budgets of a command, in addition to its ``cost``."""
+    steps = 0
+    for work in budgets:
+        if cost is DEFAULT_COST or work.limit not in DOCUMENT_LIMITS:
+            steps += work.steps
+    return steps

@@ -11,13 +11,12 @@ from typing import Any, Final
 
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import total_bytes
+from raftkv.work import INDEX_FILTER
 
 _DOCUMENT_STEPS: Final = 3000
 _FIELD_STEPS: Final = 500
 _READ_BYTES_PER_STEP: Final = 2
 _CHANGED_BYTE_STEPS: Final = 30
-_CHECKING_STEPS: Final = 100
-"""For each step of a placement, whose work is done both here and in the index."""
 _INVALID_BYTE_STEPS: Final = 20
 """Reading a JSON array can fail at its last value, and then has no size."""
 
@@ -45,7 +44,7 @@ class IndexCost:
         for index, key, before, was in self._before:
             after, now = index.read(value_at(key)), index.placement(key, value_at(key))
             is_moved = (was.is_accepted, was.language) != (now.is_accepted, now.language)
-            steps += _CHECKING_STEPS * (was.steps + now.steps)
+            steps += INDEX_FILTER.unit_steps * (was.steps + now.steps)
             if after.failure is not None and index.on_json and index.schema.format > 1:
                 steps += _INVALID_BYTE_STEPS * total_bytes(key, value_at(key))
             steps += _DOCUMENT_STEPS + (before.size + after.size) // _READ_BYTES_PER_STEP

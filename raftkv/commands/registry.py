@@ -34,6 +34,7 @@ from raftkv.indexes.collection import Collection
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.versions import LATEST, V1
+from raftkv.work import UNLIMITED, Limit, WorkBudget
 
 if TYPE_CHECKING:
     from raftkv.commands.request_memory import RequestMemory
@@ -174,7 +175,7 @@ class Context:
     """
     monitor: Monitor | None = None
     examined: int = 0
-    """The number of elements that a command examined without returning them. Scripts are charged for this work."""
+    """The number of elements that a command examined without returning them, for its ``script_cost``."""
     added_bytes: int = 0
     """The running total of the bytes that commands with ``Growth.REPORTED`` have added in this context, and that
     probabilistic values have reserved.
@@ -183,8 +184,8 @@ class Context:
     """The size of the values that this log entry has made unfit for the disk tier (:mod:`raftkv.commands.held_values`)."""
     _pinned_keys: set[KeyRef] | None = None
     follow_ups: FollowUps | None = None
-    gate_steps: int = 0
-    """The running total of the steps that the write gate has spent in this context. Scripts are charged for them."""
+    work: list[WorkBudget] | None = None
+    """The budgets that the running command has opened, if a script pays for it (:mod:`raftkv.work`)."""
     is_undo: bool = False
     """Whether the commands put back what a blocking command took for a client that never got it."""
     can_await_index: bool = False
@@ -245,6 +246,11 @@ class Context:
         if self._pinned_keys is None:
             self._pinned_keys = set()
         return self._pinned_keys
+
+    def charge(self, units: int, limit: Limit = UNLIMITED) -> None:
+        """Charge the running script, if any, for work that is never refused: steps, or the units of ``limit``."""
+        if self.work is not None:
+            WorkBudget(limit, self).charge(units)
 
     @contextmanager
     def seeded(self, seed: int) -> Iterator[None]:

@@ -56,7 +56,7 @@ def write_all(ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
     check_writes(ctx, db_index, writes)
     db = ctx.keyspace.databases[db_index]
     if ctx.in_script:
-        ctx.examined += sum([_index_steps(db, write) for write in writes])
+        ctx.charge(2 * sum([_index_steps(db, write) for write in writes]))  # this estimate, and the update
     # A script has paid for its index updates. Those of an atomic merge or revert could block the node for many seconds.
     with nullcontext() if ctx.in_script else deferred_indexing(db):
         _store(ctx, db, writes)

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.patterns import matches
+from raftkv.work import WorkBudget
 
 NUMBERS: Final = (int, float)
 _CHARS_PER_STEP: Final = 1024

@@ -6,11 +6,11 @@ import re
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.evaluator import Expression, Location, Operation, PathEvaluator, Query, Segment, Segments
 from raftkv.documents.patterns import COMPILE_STEPS
 from raftkv.errors import CommandError, LimitError
 from raftkv.rules import versioned
+from raftkv.work import WorkBudget
 
 PATH_BYTES_MAX: Final = 4096
 _CACHED_BYTES_MAX: Final = 256

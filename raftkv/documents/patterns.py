@@ -7,7 +7,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Any, Final
 
-from raftkv.documents.budget import STEPS_MAX, WorkBudget
+from raftkv.work import JSON_COMMAND, WorkBudget
 
 PATTERN_CHARS_MAX: Final = 512
 INSTRUCTIONS_MAX: Final = 5000
@@ -24,7 +24,7 @@ def try_compile(pattern: str) -> Any:
     return _compile(pattern) if len(pattern) <= PATTERN_CHARS_MAX else None
 
 
-@lru_cache(maxsize=STEPS_MAX // COMPILE_STEPS)  # as many as one command's budget can compile
+@lru_cache(maxsize=JSON_COMMAND.units // COMPILE_STEPS)  # as many as one command's budget can compile
 def _compile(pattern: str) -> Any:
     import re2
 
@@ -46,7 +46,7 @@ def matches(value: Any, pattern: Any, work: WorkBudget, *, whole: bool) -> bool:
         return False
     if pattern not in work.patterns:
         work.spend(COMPILE_STEPS)
-        work.patterns.add(pattern)
+        work.patterns |= {pattern}
     program = _compile(pattern)
     if program is None:
         return False

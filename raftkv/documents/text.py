@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import CommandError
+from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 DEPTH_MAX: Final = 128
 """The maximum nesting depth of arrays and objects, as in RedisJSON."""
@@ -116,14 +116,14 @@ class Layout(NamedTuple):
     def _pieces(self, value: Any, margin: bytes, work: WorkBudget) -> Iterator[bytes]:
         if type(value) not in (dict, list) or not value:
             text = write(value)
-            work.spend(1 + len(text) // BYTES_PER_STEP)
+            work.spend(1 + len(text) // BYTES_PER_UNIT)
             yield text
             return
         inner, is_object = margin + self.indent, type(value) is dict
         yield b"{" if is_object else b"["
         for at, item in enumerate(value):
             head = (b"," if at else b"") + inner + (write(item) + b":" + self.space if is_object else b"")
-            work.spend(1 + len(head) // BYTES_PER_STEP)
+            work.spend(1 + len(head) // BYTES_PER_UNIT)
             yield head
             yield from self._pieces(value[item] if is_object else item, inner, work)
         yield margin + (b"}" if is_object else b"]")

@@ -6,21 +6,22 @@ there. So every value type and every TTL behaves as it did, without a second imp
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import TABLE, Argv, Command, Context, command
 from raftkv.commands.traits import ExecutedCommand, always
-from raftkv.documents.budget import metered
 from raftkv.errors import CommandError
-from raftkv.history.limits import WorkLimit
+from raftkv.history.limits import admit_key
 from raftkv.history.lookup import covering_rule, find_history, parse_point
 from raftkv.history.versions import Point
 from raftkv.protocol.replies import Reply
 from raftkv.store.scratch import ScratchKeyspace
 from raftkv.store.timeseries.series import TimeSeries
 from raftkv.versions import LATEST, V9
+from raftkv.work import HISTORY_READ, WorkBudget
 
 _INNER: Final = slice(3, None)
 _ACCESS_STATISTICS: Final = frozenset({"OBJECT IDLETIME", "OBJECT FREQ"})
@@ -73,13 +74,13 @@ def _linked_series(inner: Command, argv: Argv, value: object) -> list[bytes]:
 def _past_context(ctx: Context, point: Point, inner: Command, argv: Argv) -> Context:
     """Return a context whose database holds the keys that a call reads, as they were at ``point``."""
     keyspace = ScratchKeyspace(ctx.db_index + 1, 0)  # the clock is set last, so that no deadline removes its key
-    db, limit = keyspace.databases[ctx.db_index], WorkLimit(ctx, "Read fewer keys at a time")
+    db, work, positions = keyspace.databases[ctx.db_index], WorkBudget(HISTORY_READ, ctx), count()
     clocks: dict[bytes, int] = {}
 
     def load(key: bytes) -> None:
         rule = covering_rule(ctx, key)
         version = rule.version_at(key, point)
-        limit.admit(0 if version is None else len(version.packed))
+        admit_key(ctx, work, next(positions), 0 if version is None else len(version.packed))
         if rule.prefix not in clocks:
             clocks[rule.prefix] = rule.time_at(point)
         if version is not None and not version.is_deleted:
@@ -110,7 +111,7 @@ def _past_context(ctx: Context, point: Point, inner: Command, argv: Argv) -> Con
     key_finder=_inner_keys,
     wraps=lambda argv: argv[_INNER],
     ignores_values=always,
-    script_cost=lambda run: 5000 + run.examined,
+    script_cost=costs.fixed(5000),
 )
 def read_at(ctx: Context, argv: Argv) -> Reply:
     find_history(ctx)
@@ -118,13 +119,12 @@ def read_at(ctx: Context, argv: Argv) -> Reply:
     inner = _read_command(inner_argv, ctx.version)
     past = _past_context(ctx, point, inner, inner_argv)
     reply: Reply = None
-    with metered() as budgets:
-        try:
-            reply = inner.function(past, inner_argv)
-        finally:
-            if ctx.in_script:  # which pays for the inner command as if it had called it
-                size = costs.size_of(past.db, inner_argv[1])
-                run = ExecutedCommand(past.db, inner_argv, reply, size, past.examined, ctx.version)
-                ctx.examined += (inner.script_cost or costs.DEFAULT_COST)(run)
-                ctx.examined += costs.JSON_WORK_STEPS * sum(work.spent for work in budgets)
+    past.work = []
+    try:
+        reply = inner.function(past, inner_argv)
+    finally:
+        if ctx.in_script:  # which pays for the inner command as if it had called it
+            size = costs.size_of(past.db, inner_argv[1])
+            run = ExecutedCommand(past.db, inner_argv, reply, size, past.examined, ctx.version)
+            ctx.charge((inner.script_cost or costs.DEFAULT_COST)(run) + sum(work.steps for work in past.work))
     return reply

@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
+from raftkv.commands import costs
 from raftkv.commands.events import GENERIC, emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Route, Routing
 from raftkv.commands.traits import Growth, KeyPrefix, KeywordKeys
 from raftkv.commands.write_sets import KeyWrite, check_writes, write_all
 from raftkv.errors import CommandError
-from raftkv.history.limits import WorkLimit
+from raftkv.history.limits import admit_key
 from raftkv.history.lookup import covering_rule, parse_point
 from raftkv.history.rule import Rule
 from raftkv.history.versions import Point, Version
@@ -25,12 +26,13 @@ from raftkv.store.keyspace import Database
 from raftkv.store.sizes import is_container
 from raftkv.store.value_types.registry import value_type_of
 from raftkv.versions import V9
+from raftkv.work import HISTORY_REVERT, WorkBudget
 
 _SYNTAX: Final = "<INDEX index | TIME unix-time-milliseconds> <KEY key | PREFIX prefix> [DRYRUN]"
 _KEY_FLAGS: Final = "RW access update delete"
 _ELEMENT_BYTES: Final = 16
 """What an element of a current value counts toward the work limit. The real size is unknown while a value is cold."""
-_SCANNED_VERSION_STEPS: Final = 10
+_SCANNED_VERSION_STEPS: Final = 20
 
 
 def _restored(db: Database, key: bytes, version: Version | None) -> KeyWrite:
@@ -59,12 +61,12 @@ def _same(one: Any, other: Any) -> bool:
 
 
 def _plan(ctx: Context, rule: Rule, point: Point, keys: Iterable[bytes]) -> list[KeyWrite]:
-    db, limit = ctx.db, WorkLimit(ctx, "Revert longer prefixes one at a time")
+    db, work = ctx.db, WorkBudget(HISTORY_REVERT, ctx)
     writes = []
-    for key in keys:
+    for position, key in enumerate(keys):
         version, current = rule.version_at(key, point), db.stored(key)
         replaced = 0 if current is None else len(current) * (_ELEMENT_BYTES if is_container(current) else 1)
-        limit.admit(replaced + (0 if version is None else len(version.packed)))
+        admit_key(ctx, work, position, replaced + (0 if version is None else len(version.packed)))
         write = _restored(db, key, version)
         if not _is_current(db, write):
             writes.append(write)
@@ -91,7 +93,7 @@ def _target(kind: bytes, argv: Argv) -> list[bytes]:
     keyword_keys=(KeywordKeys(_KEY_FLAGS, "KEY", 3),),
     key_prefixes=lambda argv: [KeyPrefix(prefix, _KEY_FLAGS) for prefix in _target(b"PREFIX", argv)],
     events=emits_or_deletes(b"restore", GENERIC),
-    script_cost=lambda run: 2000 + 2 * run.examined,
+    script_cost=costs.fixed(2000),
     checks_writes=True,
     growth=Growth.REPORTED,
     routing=Routing(Route.PREFIX),
@@ -105,7 +107,7 @@ def revert(ctx: Context, argv: Argv) -> Reply:
     keys: Iterable[bytes] = [name]
     if kind == b"PREFIX":
         keys = rule.changed_since(point, name)
-        ctx.examined += _SCANNED_VERSION_STEPS * rule.versions
+        ctx.charge(_SCANNED_VERSION_STEPS * rule.versions)
     writes = _plan(ctx, rule, point, keys)
     if not options:
         write_all(ctx, ctx.db_index, writes)

@@ -31,7 +31,7 @@ from raftkv.hooks.arguments import as_executed, destination, key_modes, key_span
 from raftkv.hooks.checks import violation, why_unchecked
 from raftkv.hooks.failures import FailureLog
 from raftkv.hooks.hook import AFTER, BEFORE, CHECK, LUA, Hook, HookIndex, RejectedError
-from raftkv.hooks.limits import CALL_STEPS_MAX, CHAIN_STEPS_MAX, DEPTH_MAX, Budget
+from raftkv.hooks.limits import DEPTH_MAX
 from raftkv.hooks.lua import LuaCalls, ReadCallback
 from raftkv.hooks.outcomes import KEYSPACE_STEPS, Outcome, outcome_of
 from raftkv.hooks.streams import Arrivals, stream_at
@@ -39,6 +39,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.store.library import Library
 from raftkv.store.stream import Stream
+from raftkv.work import COMMAND_HOOKS, HOOK_CALL, HOOK_LOOP, WorkBudget
 
 _BUILT_IN_STEPS: Final = 200
 _QUEUE_STEPS: Final = 500
@@ -90,7 +91,7 @@ class HookGate:
         self._failures = failures
         self._before = self._checks = self._after = HookIndex()
         self._has_stream_hooks = False
-        self._budget = Budget()
+        self._budget = WorkBudget(COMMAND_HOOKS, None)
         """That of the client's command, which the commands of its AFTER hooks share."""
         self._current: _Write | None = None
         """None outside handlers, as during expiry and eviction."""
@@ -99,7 +100,7 @@ class HookGate:
         self._running: tuple[Hook, ...] = ()
         """The causes of the running AFTER hook, and then that hook. Empty if none is running."""
         self._queue: deque[_Reaction] = deque()
-        """The rest of the running chain."""
+        """The rest of the running chain, which is an AFTER hook and all those that its writes set off."""
         self._has_loop = False
         """Whether a hook of the running chain has set itself off, directly or through others."""
 
@@ -120,13 +121,9 @@ class HookGate:
         command = lookup(argv)
         if "write" not in command.flags or not _has_keys(ctx, command):  # a script's commands come here one by one
             return command.function(ctx, argv)
-        if self._running:
-            return self._write(ctx, command, argv)
-        self._budget.spent = 0
-        try:
-            return self._write(ctx, command, argv)
-        finally:
-            ctx.gate_steps += self._budget.spent
+        if not self._running:
+            self._budget = WorkBudget(COMMAND_HOOKS, ctx)
+        return self._write(ctx, command, argv)
 
     def _write(self, ctx: Context, command: Command, sent: Argv) -> Reply:
         argv = sent
@@ -167,7 +164,7 @@ class HookGate:
         if write.replaced:
             reactions += self._reactions_to_entries(ctx, write)
         if self._running:
-            self._budget.spent += _QUEUE_STEPS * len(reactions)  # which bounds the queue
+            self._budget.charge(_QUEUE_STEPS * len(reactions))  # which bounds the queue
             self._has_loop |= any(reaction.hook in self._running for reaction in reactions)
             ctx.keyspace.on_rollback(_truncate, self._queue, len(self._queue))
             self._queue += reactions
@@ -200,7 +197,7 @@ class HookGate:
         try:
             yield partial(self._react, ctx, reactions)
         finally:
-            self._postponed, self._budget.spent = None, 0
+            self._postponed, self._budget = None, WorkBudget(COMMAND_HOOKS, None)
 
     # ------------------------------------------------------------ BEFORE
     def _transform(self, ctx: Context, command: Command, sent: Argv, on_read: ReadCallback | None = None) -> Argv:
@@ -260,9 +257,9 @@ class HookGate:
     def steps_of(self, ctx: Context, db_index: int, write: KeyWrite) -> int:
         entries = len(write.value) if type(write.value) is Stream else 0
         after = sum(1 + entries * ("XADD" in hook.commands) for hook in self._after.find(db_index, write.key))
-        steps = CALL_STEPS_MAX * (len(self._before.find(db_index, write.key)) + after)
+        steps = HOOK_CALL.units * (len(self._before.find(db_index, write.key)) + after)
         if self._checks.find(db_index, write.key):
-            budget, self._budget = self._budget, Budget()
+            budget, self._budget = self._budget, WorkBudget(COMMAND_HOOKS, None)
             try:
                 with suppress(CommandError):  # the write itself will report it
                     self._check(ctx, outcome_of(ctx, db_index, [write], self._checks))
@@ -288,9 +285,9 @@ class HookGate:
                 continue
             for hook in self._checks.find(database, key):
                 if hook.kind != LUA:
-                    self._budget.admit(_BUILT_IN_STEPS)
+                    self._budget.spend(_BUILT_IN_STEPS)
                     reason, steps = violation(hook, value)
-                    self._budget.spent += steps
+                    self._budget.charge(steps)
                 elif (reason := why_unchecked(value)) is None:
                     self._lua.check(ctx, hook, outcome.keyspace, database, key, self._budget)
                 if reason is not None:
@@ -334,14 +331,14 @@ class HookGate:
 
     def _react(self, ctx: Context, reactions: Sequence[_Reaction]) -> CommandError | None:
         for first in reactions:
-            limit = self._budget.spent + CHAIN_STEPS_MAX
+            limit = self._budget.spent + HOOK_LOOP.units
             self._has_loop = False
             self._queue.append(first)
             while self._queue:
                 hook, database, key, args, causes = self._queue.popleft()
                 self._running = (*causes, hook)
                 try:
-                    self._admit(limit)
+                    self._admit(ctx, limit)
                     self._lua.after(ctx, hook, database, key, args, self._budget)
                 except CommandError as error:
                     if (refusal := self._fail(ctx, database, hook, key, args, error)) is not None:
@@ -367,14 +364,11 @@ class HookGate:
         self._failures.add(ctx, database, hook, key, args, error)
         return None
 
-    def _admit(self, chain_limit: int) -> None:
+    def _admit(self, ctx: Context, chain_limit: int) -> None:
         if len(self._running) > DEPTH_MAX:
             raise LimitError(
                 f"the hook did not run, because {DEPTH_MAX} hooks in a row have set each other off; check whether one "
                 "writes to keys that match its own pattern"
             )
         if self._has_loop and self._budget.spent > chain_limit:
-            raise LimitError(
-                "the hook did not run, because hooks that set each other off in a loop have used up their "
-                f"{CHAIN_STEPS_MAX} steps"
-            )
+            raise HOOK_LOOP.error(ctx.version)

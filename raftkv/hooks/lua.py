@@ -14,16 +14,16 @@ from typing import Final, TypeAlias
 from raftkv.access.scripts import RestrictedCaller
 from raftkv.commands.registry import Argv, Caller, Command, Context, lookup
 from raftkv.commands.scripts.runtime import ScriptRuntime
-from raftkv.errors import CommandError, LimitError
+from raftkv.errors import CommandError
 from raftkv.hooks.arguments import rewritten, visible_to
 from raftkv.hooks.hook import Hook, RejectedError
-from raftkv.hooks.limits import CALL_STEPS_MAX, Budget
 from raftkv.protocol.replies import Reply
 from raftkv.rules import versioned
 from raftkv.scripting import Engine, Program, parse_library_shebang
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import Library
 from raftkv.versions import V9
+from raftkv.work import HOOK_CALL, WorkBudget
 
 _START_STEPS: Final = 1500
 _ARG_STEPS: Final = 10
@@ -102,7 +102,7 @@ class LuaCalls:
         key: bytes,
         command: Command,
         args: Argv,
-        budget: Budget,
+        budget: WorkBudget,
         *,
         on_read: ReadCallback | None,
         database: int | None = None,
@@ -128,7 +128,7 @@ class LuaCalls:
             raise RejectedError(hook, key, "the user who added the hook may not run the command that it returned")
         return argv
 
-    def check(self, ctx: Context, hook: Hook, result: Keyspace, database: int, key: bytes, budget: Budget) -> None:
+    def check(self, ctx: Context, hook: Hook, result: Keyspace, database: int, key: bytes, budget: WorkBudget) -> None:
         """Raise CommandError unless the function accepts the value that ``key`` has in the keyspace ``result``."""
         value_type = result.databases[database].type_at(key)
         assert value_type is not None
@@ -141,7 +141,7 @@ class LuaCalls:
         if verdict != 1:  # a script's false and nil are the same reply, so accepting must be explicit
             raise RejectedError(hook, key, "the function did not return true")
 
-    def after(self, ctx: Context, hook: Hook, database: int, key: bytes, args: Argv, budget: Budget) -> None:
+    def after(self, ctx: Context, hook: Hook, database: int, key: bytes, args: Argv, budget: WorkBudget) -> None:
         """Run the function in the context of the command that set it off. Raises CommandError if it fails."""
         saved = ctx.db_index, ctx.caller, ctx.version, ctx.in_script, ctx.out_of_memory, ctx.examined
         # As for a script that has begun to write, full memory does not stop the second half of an atomic change.
@@ -155,26 +155,26 @@ class LuaCalls:
 
     @versioned
     def _call_with_command(
-        self, ctx: Context, hook: Hook, key: bytes, command: Command, args: Argv, budget: Budget, *, reads: bool
+        self, ctx: Context, hook: Hook, key: bytes, command: Command, args: Argv, budget: WorkBudget, *, reads: bool
     ) -> tuple[Reply, Argv]:
         """Call a function with what its creator may see of a command. Return the result, and what it saw."""
         if hook.rules is not None:
-            budget.admit(_RIGHTS_STEPS * len(args))
+            budget.spend(_RIGHTS_STEPS * len(args))
         shown = visible_to(hook, key, command, args)
         return self._call(ctx, hook, key, shown, budget, reads=reads), shown
 
-    def _call(self, ctx: Context, hook: Hook, key: bytes, args: Argv, budget: Budget, *, reads: bool) -> Reply:
+    def _call(self, ctx: Context, hook: Hook, key: bytes, args: Argv, budget: WorkBudget, *, reads: bool) -> Reply:
         """Return the function's result or error. Raises CommandError if ``budget`` does not allow the call."""
-        budget.admit(_START_STEPS + _ARG_STEPS * len(args) + sum(map(len, args)) // _BYTES_PER_STEP)
+        budget.spend(_START_STEPS + _ARG_STEPS * len(args) + sum(map(len, args)) // _BYTES_PER_STEP)
         runtime = self._runtimes.get((ctx.version, reads))
         if runtime is None:
-            runtime = self._runtimes[ctx.version, reads] = ScriptRuntime(ctx.version, CALL_STEPS_MAX)
+            runtime = self._runtimes[ctx.version, reads] = ScriptRuntime(ctx.version, HOOK_CALL.units)
         result = runtime.run(ctx, self._program(hook), [b"FCALL", hook.source, b"1", key, *args], 1, None, reads=reads)
         assert isinstance(runtime.engine, Engine)
         steps = runtime.engine.steps_spent
-        budget.spent += steps
-        if steps > CALL_STEPS_MAX and isinstance(result, CommandError):
-            return LimitError(f"the function was stopped after {CALL_STEPS_MAX} steps, the most for a hook")
+        budget.charge(steps)
+        if steps > HOOK_CALL.units and isinstance(result, CommandError):
+            return HOOK_CALL.error(ctx.version)
         return result
 
     def _program(self, hook: Hook) -> Program:
@@ -196,4 +196,6 @@ def _version_for(ctx: Context) -> int:
 
 def _reading_context(ctx: Context, keyspace: Keyspace, database: int, caller: Caller | None) -> Context:
     """Return a context with its own random generator, so that a hook does not change what the command draws."""
-    return Context(keyspace, database, ctx.index, version=_version_for(ctx), caller=caller, growth=ctx.growth)
+    return Context(
+        keyspace, database, ctx.index, version=_version_for(ctx), caller=caller, work=ctx.work, growth=ctx.growth
+    )

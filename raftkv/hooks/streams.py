@@ -10,9 +10,9 @@ from typing import Final
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError, LimitError
-from raftkv.hooks.limits import Budget
 from raftkv.store.keyspace import Database
 from raftkv.store.stream import Stream, id_text
+from raftkv.work import WorkBudget
 
 ENTRIES_MAX: Final = 20_000
 """The most entries that one command passes to hooks. It affects how the log replays."""
@@ -29,7 +29,7 @@ def stream_at(db: Database, key: bytes) -> Stream:
 class Arrivals:
     """Compares the streams of one command with those that they replace."""
 
-    def __init__(self, budget: Budget) -> None:
+    def __init__(self, budget: WorkBudget) -> None:
         self._budget, self._left = budget, ENTRIES_MAX
 
     def as_commands(self, key: bytes, old: Stream, new: Stream) -> Iterator[Argv]:
@@ -44,7 +44,7 @@ class Arrivals:
             block = stored.opened()
             if before is not None and block == before.opened():  # the cost must not depend on which blocks are sealed
                 continue
-            self._budget.admit(_ENTRY_STEPS * block.live)
+            self._budget.spend(_ENTRY_STEPS * block.live)
             for entry_id, pairs in block.entries(0, block.live):
                 if (known := old.get(entry_id)) == pairs:
                     continue

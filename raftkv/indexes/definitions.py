@@ -7,7 +7,6 @@ documents, and builds a new index at its own pace (:mod:`raftkv.store.index_buil
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -15,7 +14,6 @@ from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from xxhash import xxh3_64_intdigest
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.evaluator import Segments, is_definite
 from raftkv.documents.paths import Path, parse_index_path
@@ -24,6 +22,7 @@ from raftkv.indexes.collection import NAME_BYTES_MAX, RANKS, Build, Collection, 
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.serialization import encode_msgpack
+from raftkv.work import UNLIMITED, WorkBudget
 
 INDEXES_MAX: Final = 64
 """The maximum number of JSON indexes per database, and also of search indexes."""
@@ -64,7 +63,7 @@ class Index(SortedIndex):
         """Update the index entries of ``key``. ``box`` is a one-element list that holds the root of the key's current
         document, or None if the document was removed.
         """
-        locations = () if box is None else self.path.find(box, WorkBudget(math.inf))
+        locations = () if box is None else self.path.find(box, WorkBudget(UNLIMITED, None))
         self.set_values(key, [location.value for location in locations if type(location.value) in RANKS])
 
 

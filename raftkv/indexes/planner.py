@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.evaluator import Expression, Literals, Operation, Query
 from raftkv.indexes.collection import RANKS, AfterAllKeys
 from raftkv.indexes.definitions import Index, JsonCollection
+from raftkv.work import WorkBudget
 
 _MIRRORED: Final = {"==": "==", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _ENTRIES_PER_STEP: Final = 4

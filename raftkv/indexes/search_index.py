@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import math
 from array import array
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, Self
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.paths import parse_index_path
 from raftkv.indexes.collection import Collection
 from raftkv.indexes.expressions.document_filter import DocumentFilter
@@ -18,6 +16,7 @@ from raftkv.indexes.numbering import Numbering
 from raftkv.indexes.schema import parse_number
 from raftkv.indexes.search_definition import SearchDefinition
 from raftkv.indexes.stemming import LANGUAGES, STEMMED_BYTES_MIN, WORD_BYTES_MAX
+from raftkv.work import UNLIMITED, WorkBudget
 
 DOCUMENT_BYTES_MAX: Final = 2 * 1024 * 1024
 """The most that one document may add to an index (:meth:`FieldIndex.size_of`), which takes about a second."""
@@ -152,7 +151,7 @@ class SearchIndex(Collection):
         if name not in self._paths:
             raw: bytes | None = source.get(name)
             return raw
-        found = self._paths[name].find(source, WorkBudget(math.inf))
+        found = self._paths[name].find(source, WorkBudget(UNLIMITED, None))
         value = found[0].value if found else None
         return str(value).encode(errors="surrogatepass") if type(value) in (str, int, float) else None
 

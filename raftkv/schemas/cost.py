@@ -10,9 +10,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftkv.schemas.nodes import Node
+from raftkv.work import WorkBudget
 
-STEPS_MAX: Final = 25_000_000
-"""The budget of one verdict, in the steps of scripts: about 10 ns each."""
 VISIT_STEPS: Final = 80
 NUMBER_STEPS_MAX: Final = 5000
 _MEMBER_STEPS: Final = 20
@@ -21,10 +20,6 @@ _BYTES_PER_STEP: Final = 4
 _WHOLE_VALUE: Final = Node(steps=100, steps_per_byte=1, steps_per_name_byte=1)
 """Stands for ``uniqueItems``, which serializes every part of every item."""
 _WHOLE_VALUE.single.update(items=_WHOLE_VALUE, additionalProperties=_WHOLE_VALUE)
-
-
-class TooCostlyError(Exception):
-    """The budget is used up."""
 
 
 def number_steps(number: float) -> int:
@@ -38,62 +33,49 @@ def _utf8_bytes(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode())
 
 
-class Meter:
-    """Counts the steps of one check."""
+def spend_on(work: WorkBudget, node: Node, value: Any, times: int = 1) -> None:
+    """Spend what validating ``value`` ``times`` times can cost. Raises LimitError."""
+    times *= node.repeats
+    steps, kind = VISIT_STEPS + node.steps, type(value)
+    if kind is str:
+        size = _utf8_bytes(value)
+        steps += size // _BYTES_PER_STEP + size * node.steps_per_byte
+    elif kind is dict or kind is list:
+        steps += node.container_steps + _MEMBER_STEPS * len(value)
+    elif node.comparisons and (kind is int or kind is float):
+        steps += node.comparisons * max(node.comparison_steps, number_steps(value))
+    work.spend(times * steps)
+    for child in node.in_place:
+        spend_on(work, child, value, times)
+    if kind is dict:
+        _spend_on_members(work, node, value, times)
+    elif kind is list:
+        _spend_on_items(work, node, value, times)
 
-    __slots__ = ("limit", "steps")
 
-    def __init__(self) -> None:
-        self.steps = 0
-        self.limit = STEPS_MAX
+def _spend_on_members(work: WorkBudget, node: Node, members: dict[str, Any], times: int) -> None:
+    size = _utf8_bytes("".join(members))
+    work.spend(times * (size // _BYTES_PER_STEP + size * node.steps_per_name_byte))
+    single = node.single
+    additional, names = single.get("additionalProperties"), single.get("propertyNames")
+    possible = [entry.node for entry in node.pattern_properties]  # matching the names would be the work itself
+    if "unevaluatedProperties" in single:
+        possible.append(single["unevaluatedProperties"])
+    for name, member in members.items():
+        if child := node.properties.get(name, additional):
+            spend_on(work, child, member, times)
+        for child in possible:
+            spend_on(work, child, member, times)
+        if names:
+            spend_on(work, names, name, times)
 
-    def spend(self, steps: int) -> None:
-        """Add ``steps``. Raises TooCostlyError beyond the limit."""
-        self.steps += steps
-        if self.steps > self.limit:
-            raise TooCostlyError
 
-    def charge(self, node: Node, value: Any, times: int = 1) -> None:
-        """Spend what validating ``value`` ``times`` times can cost. Raises TooCostlyError."""
-        times *= node.repeats
-        steps, kind = VISIT_STEPS + node.steps, type(value)
-        if kind is str:
-            size = _utf8_bytes(value)
-            steps += size // _BYTES_PER_STEP + size * node.steps_per_byte
-        elif kind is dict or kind is list:
-            steps += node.container_steps + _MEMBER_STEPS * len(value)
-        elif node.comparisons and (kind is int or kind is float):
-            steps += node.comparisons * max(node.comparison_steps, number_steps(value))
-        self.spend(times * steps)
-        for child in node.in_place:
-            self.charge(child, value, times)
-        if kind is dict:
-            self._charge_members(node, value, times)
-        elif kind is list:
-            self._charge_items(node, value, times)
-
-    def _charge_members(self, node: Node, members: dict[str, Any], times: int) -> None:
-        size = _utf8_bytes("".join(members))
-        self.spend(times * (size // _BYTES_PER_STEP + size * node.steps_per_name_byte))
-        single = node.single
-        additional, names = single.get("additionalProperties"), single.get("propertyNames")
-        possible = [entry.node for entry in node.pattern_properties]  # matching the names would be the work itself
-        if "unevaluatedProperties" in single:
-            possible.append(single["unevaluatedProperties"])
-        for name, member in members.items():
-            if child := node.properties.get(name, additional):
-                self.charge(child, member, times)
-            for child in possible:
-                self.charge(child, member, times)
-            if names:
-                self.charge(names, name, times)
-
-    def _charge_items(self, node: Node, items: list[Any], times: int) -> None:
-        for child, item in zip(node.lists.get("prefixItems", ()), items, strict=False):
-            self.charge(child, item, times)
-        children = [node.single[name] for name in ("items", "contains", "unevaluatedItems") if name in node.single]
-        if "uniqueItems" in node.schema:
-            children.append(_WHOLE_VALUE)
-        for child in children:
-            for item in items:
-                self.charge(child, item, times)
+def _spend_on_items(work: WorkBudget, node: Node, items: list[Any], times: int) -> None:
+    for child, item in zip(node.lists.get("prefixItems", ()), items, strict=False):
+        spend_on(work, child, item, times)
+    children = [node.single[name] for name in ("items", "contains", "unevaluatedItems") if name in node.single]
+    if "uniqueItems" in node.schema:
+        children.append(_WHOLE_VALUE)
+    for child in children:
+        for item in items:
+            spend_on(work, child, item, times)

@@ -20,10 +20,10 @@ from raftkv.schemas.dialects import Dialect
 from raftkv.schemas.json_errors import syntax_error
 from raftkv.schemas.nodes import Assertion, Node, PatternProperty
 from raftkv.schemas.wording import escape, quote
+from raftkv.work import SCHEMA_SIZE, WorkBudget
 
 SCHEMA_BYTES_MAX: Final = 256 * 1024
 DEPTH_MAX: Final = 48
-COMPILE_STEPS_MAX: Final = 20_000_000
 _NODE_STEPS: Final = 2000
 _KEYWORD_STEPS: Final = 1000
 
@@ -116,7 +116,7 @@ class _Parser:
         self._root = root
         self._nodes: dict[Location, Node] = {}
         self._open: list[Location] = []
-        self._steps = 0
+        self._work = WorkBudget(SCHEMA_SIZE, None)
 
     def node(self, raw: Any, location: Location) -> Node:
         if location in self._open:
@@ -133,16 +133,12 @@ class _Parser:
     def _spend(self, node: Node, steps: int) -> None:
         """Count work before it is done: for the node with its references expanded, and for this parser."""
         node.compile_steps += steps
-        self._steps += steps
-        self._check_size(max(self._steps, node.compile_steps))
+        self._work.charge(steps)
+        self._check_size(max(self._work.spent, node.compile_steps))
 
     def _check_size(self, steps: int) -> None:
-        if steps > COMPILE_STEPS_MAX:
-            raise _error(
-                self._open[-1],
-                "the schema is too large once its references and the repetitions in its patterns are expanded; "
-                "simplify it, or split it by key pattern",
-            )
+        if steps > SCHEMA_SIZE.units:
+            raise _error(self._open[-1], SCHEMA_SIZE.message)
 
     def _parse(self, raw: Any, location: Location) -> Node:
         node = Node(is_false=raw is False)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.errors import CommandError
+from raftkv.errors import CommandError, LimitError
 from raftkv.schemas import engine
-from raftkv.schemas.cost import STEPS_MAX, Meter, TooCostlyError
+from raftkv.schemas.cost import spend_on
 from raftkv.schemas.dialects import Dialect
 from raftkv.schemas.parser import parse
 from raftkv.schemas.values import NotJsonError, as_json, text_readings
 from raftkv.schemas.violations import explain
+from raftkv.work import SCHEMA_CHECK, WorkBudget
 
 
 class SchemaValidator:
@@ -31,31 +32,26 @@ class SchemaValidator:
 
     def __call__(self, stored: Any) -> tuple[str | None, int]:
         """Return why a value is refused, or None if it is valid, and the steps that the check took."""
-        meter = Meter()
-        reason = self._violation(stored, meter)
-        return reason, min(meter.steps, meter.limit)
-
-    def _is_valid(self, value: Any, meter: Meter) -> bool:
-        meter.charge(self._root, value)
-        return self._accepts(value)
-
-    def _violation(self, stored: Any, meter: Meter) -> str | None:
+        work = WorkBudget(SCHEMA_CHECK, None)
         try:
-            value = as_json(stored, self._root, meter)
-            if self._is_valid(value, meter):
-                return None
-            if self._dialect is Dialect.V10 and (others := text_readings(stored, value, self._root, meter)):
-                if any(self._is_valid(other, meter) for other in others):
-                    return None
+            value = as_json(stored, self._root, work)
+            if self._is_valid(value, work):
+                return None, work.spent
+            if self._dialect is Dialect.V10 and (others := text_readings(stored, value, self._root, work)):
+                if any(self._is_valid(other, work) for other in others):
+                    return None, work.spent
                 value = others[-1]
         except NotJsonError as error:
-            return str(error)
-        except TooCostlyError:
-            return (
-                f"checking the value takes more than {STEPS_MAX} steps; store less in one key, or simplify the schema"
-            )
-        meter.limit = meter.steps + STEPS_MAX
+            return str(error), work.spent
+        except LimitError as error:
+            return error.message, work.spent
+        search = WorkBudget(SCHEMA_CHECK, None)
         try:
-            return explain(self._root, value, meter)
-        except TooCostlyError:
-            return "$ does not match the schema, and is too large to find out where"
+            reason = explain(self._root, value, search)
+        except LimitError:
+            reason = "$ does not match the schema, and is too large to find out where"
+        return reason, work.spent + search.spent
+
+    def _is_valid(self, value: Any, work: WorkBudget) -> bool:
+        spend_on(work, self._root, value)
+        return self._accepts(value)

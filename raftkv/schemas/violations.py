@@ -7,9 +7,10 @@ from typing import Any, Final, NamedTuple
 
 from raftkv.documents.text import TYPE_NAMES
 from raftkv.schemas import engine
-from raftkv.schemas.cost import VISIT_STEPS, Meter
+from raftkv.schemas.cost import VISIT_STEPS, spend_on
 from raftkv.schemas.nodes import Assertion, Node
 from raftkv.schemas.wording import REQUIREMENTS, member_path, quote
+from raftkv.work import WorkBudget
 
 _BUILD_STEPS: Final = 5000
 
@@ -48,19 +49,19 @@ def _is_meant(node: Node, value: Any) -> bool:
 
 
 class Search:
-    """Tests parts of one value against subschemas. Methods raise TooCostlyError."""
+    """Tests parts of one value against subschemas. Methods raise LimitError."""
 
-    def __init__(self, meter: Meter) -> None:
-        self._meter = meter
+    def __init__(self, work: WorkBudget) -> None:
+        self._work = work
         self._predicates: dict[Node, engine.Predicate] = {}
 
     def accepts(self, node: Node, value: Any) -> bool:
         """Return whether ``value`` is valid under a subschema."""
         if node not in self._predicates:
-            self._meter.spend(_BUILD_STEPS + node.compile_steps)
+            self._work.spend(_BUILD_STEPS + node.compile_steps)
             self._predicates[node] = engine.build(node.schema)
-        self._meter.spend(3 * VISIT_STEPS)
-        self._meter.charge(node, value)
+        self._work.spend(3 * VISIT_STEPS)
+        spend_on(self._work, node, value)
         return self._predicates[node](value)
 
     def explain(self, part: _Part) -> str:
@@ -69,7 +70,7 @@ class Search:
         if node.is_false:
             return f"{path} is not allowed ({applied_by})"
         for assertion in node.assertions:
-            self._meter.spend(_BUILD_STEPS + assertion.compile_steps)
+            self._work.spend(_BUILD_STEPS + assertion.compile_steps)
             if not engine.build(assertion.schema)(value):
                 return _describe(assertion, value, path)
         for inner in self._required_parts(part):
@@ -82,7 +83,7 @@ class Search:
         node, value, path, applied_by = part
         if type(value) is dict:
             for name, member in value.items():
-                self._meter.spend(VISIT_STEPS * (2 + len(node.pattern_properties)))
+                self._work.spend(VISIT_STEPS * (2 + len(node.pattern_properties)))
                 inner = member_path(path, name)
                 if names := node.single.get("propertyNames"):
                     yield _Part(names, name, f"the name of {inner}", "propertyNames")
@@ -137,6 +138,6 @@ class Search:
         return f"{path} has a member that is not allowed (unevaluatedProperties)"
 
 
-def explain(root: Node, value: Any, meter: Meter) -> str:
-    """Return the path and keyword of a violation in an invalid value. Raises TooCostlyError."""
-    return Search(meter).explain(_Part(root, value, "$", "false"))
+def explain(root: Node, value: Any, work: WorkBudget) -> str:
+    """Return the path and keyword of a violation in an invalid value. Raises LimitError."""
+    return Search(work).explain(_Part(root, value, "$", "false"))

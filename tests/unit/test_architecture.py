@@ -29,13 +29,14 @@ MAY_IMPORT: Final = {
     "raftkv.health": "",
     "raftkv.serialization": "",
     "raftkv.grpc": "",
+    "raftkv.work": "errors",
     "raftkv.util": "errors",
     "raftkv.fast": "util",
     "raftkv.replicator": "errors",
     "raftkv.vectors": "errors util",
     "raftkv.geo": "errors fast",
-    "raftkv.documents": "errors fast util",
-    "raftkv.indexes": "errors fast vectors geo documents",
+    "raftkv.documents": "errors work fast util",
+    "raftkv.indexes": "errors work fast vectors geo documents",
     "raftkv.config": "errors util",
     "raftkv.tls": "errors util",
     "raftkv.protocol": "errors util fast",
@@ -43,16 +44,16 @@ MAY_IMPORT: Final = {
     "raftkv.routing": "protocol",
     "raftkv.client": "errors protocol routing tls",
     "raftkv.consensus": "errors util fast replicator tls",
-    "raftkv.store": "errors util fast protocol vectors documents indexes",
-    "raftkv.commands": "errors util fast protocol vectors geo documents indexes store scripting",
+    "raftkv.store": "errors work util fast protocol vectors documents indexes",
+    "raftkv.commands": "errors work util fast protocol vectors geo documents indexes store scripting",
     "raftkv.access": "errors util fast protocol scripting commands",
-    "raftkv.history": "errors util protocol documents store commands access",
+    "raftkv.history": "errors work util protocol documents store commands access",
     "raftkv.branches": "errors fast protocol indexes store commands",
-    "raftkv.hooks": "errors protocol documents scripting store commands access",
-    "raftkv.schemas": "errors fast protocol documents store commands hooks",
+    "raftkv.hooks": "errors work protocol documents scripting store commands access",
+    "raftkv.schemas": "errors work fast protocol documents store commands hooks",
     "raftkv.machine": "errors fast protocol documents indexes store commands access history branches hooks schemas",
     "raftkv.legacy.server": "errors protocol store commands access machine legacy consensus server",
-    "raftkv.legacy": "errors util fast protocol vectors geo documents indexes scripting store commands access history branches hooks schemas machine",
+    "raftkv.legacy": "errors work util fast protocol vectors geo documents indexes scripting store commands access history branches hooks schemas machine",
     "raftkv.eventual": "errors util fast protocol store commands machine",
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",
@@ -156,6 +157,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
 """The only packages that may import each of these modules."""
 
 PURE: Final = (
+    "raftkv.work",
     "raftkv.health",
     "raftkv.protocol",
     "raftkv.routing",
@@ -205,6 +207,11 @@ OTHER_VERSIONS: Final = (
     "raftkv.operator.rotation",
 )
 """Where ``version`` is that of a format, of HTTP or of a Kubernetes object."""
+
+WORK_METER: Final = re.compile(
+    r"def spend\(|class \w+\(WorkBudget|\bLimit\(|\bContextVar\b|\b(?:self|ctx|context)\.\w*(?:steps|spent) [-+]="
+)
+"""The signs of a meter or a limit of work outside :mod:`raftkv.work`."""
 
 _MACHINE_ROOTS: Final = ("wo" + "rk", "ro" + "ot", r"home/\w+", "Us" + "ers", "tmp" + "/v")
 MACHINE_PATH: Final = re.compile(rf"(?<![\w./-])/(?:{'|'.join(_MACHINE_ROOTS)})/[\w.]")
@@ -337,6 +344,14 @@ def stale_secrets(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{number}: the settings hold a secret's value from startup; use access.secrets"
 
 
+def work_meters(source: Source) -> Iterator[str]:
+    is_exempt = source.module == "raftkv.work" or within(source.module, "raftkv.store.rdb")  # limits decoded items
+    if not is_exempt and any(within(source.module, layer) for layer in PURE):
+        for number, line in enumerate(source.text.splitlines(), 1):
+            if WORK_METER.search(line):
+                yield f"{source.path}:{number}: a second meter of work; add a Limit to raftkv/work.py, and use WorkBudget"
+
+
 def is_current_code(source: Source) -> bool:
     return within(source.module, "raftkv") and not any(within(source.module, name) for name in KNOW_VERSIONS)
 
@@ -401,7 +416,7 @@ def branching(sources: Iterable[Source]) -> set[str]:
     return found
 
 
-RULES: Final = (layers, server_layers, owners, purity, paths, reasons, stale_secrets, version_numbers)
+RULES: Final = (layers, server_layers, owners, purity, paths, reasons, stale_secrets, work_meters, version_numbers)
 
 
 @cache
@@ -495,6 +510,11 @@ def test_a_cycle_is_found():
 
 
 INJECTED: Final[list[tuple[Rule, str, str, str]]] = [
+    (work_meters, "raftkv/store/x.py", "def spend(self, steps): ...", "a second meter"),
+    (work_meters, "raftkv/store/x.py", "class Mine(WorkBudget): ...", "a second meter"),
+    (work_meters, "raftkv/store/x.py", "MINE = Limit(1, 1, '')", "a second meter"),
+    (work_meters, "raftkv/store/x.py", "from contextvars import ContextVar", "a second meter"),
+    (work_meters, "raftkv/hooks/x.py", "ctx.gate_steps += 1", "a second meter"),
     (
         layers,
         "raftkv/store/x.py",

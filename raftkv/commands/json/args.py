@@ -9,12 +9,12 @@ from typing import Any, Final
 from raftkv.commands.args import wrong_arity
 from raftkv.commands.registry import Argv, Context
 from raftkv.documents import text
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document, Edit
 from raftkv.documents.evaluator import Location
 from raftkv.documents.paths import Path, parse_path
 from raftkv.errors import CommandError, RefusedError
 from raftkv.rules import versioned
+from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 _FORMAT_OPTIONS: Final = frozenset((b"FORMAT", name) for name in b"STRING STRINGS JSON EXPAND EXPAND1".split())
 
@@ -59,7 +59,7 @@ def serialize_metered(value: Any, work: WorkBudget) -> bytes:
     because a reply may repeat one large value many times.
     """
     found = text.write(value)
-    work.spend(2 + len(found) // BYTES_PER_STEP)
+    work.spend(2 + len(found) // BYTES_PER_UNIT)
     return found
 
 

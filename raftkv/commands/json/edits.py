@@ -26,13 +26,13 @@ from raftkv.commands.json.reads import as_number
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth
 from raftkv.documents import powers, text
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Edit
 from raftkv.documents.evaluator import NUMBERS, Location
 from raftkv.documents.paths import Path, parse_path
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import ByProtocol, Reply
 from raftkv.versions import V8
+from raftkv.work import JSON_COMMAND, WorkBudget
 
 Planned: TypeAlias = tuple[Reply, list[Edit]]
 
@@ -59,7 +59,7 @@ def _change(
     reply and edits. The edits are applied only after all calls have succeeded. ``adds`` lists the JSON texts that will
     be inserted into each value.
     """
-    editor, work = DocumentEditor(ctx, key), WorkBudget()
+    editor, work = DocumentEditor(ctx, key), WorkBudget(JSON_COMMAND, ctx)
     locations = path.find(editor.box, work)
     targets = {location.identity: location for location in locations if type(location.value) in kinds}
     if path.legacy and not targets:

@@ -6,7 +6,6 @@ These commands have no key arguments, but can read any key of the database.
 from __future__ import annotations
 
 import heapq
-import math
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
@@ -19,7 +18,6 @@ from raftkv.commands.json.reads import text_at
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, CATALOG, add_up, all_shards
 from raftkv.commands.traits import Growth, always
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.evaluator import PathEvaluator
 from raftkv.documents.paths import Path, parse_condition, parse_index_path, parse_path
 from raftkv.errors import CommandError
@@ -31,6 +29,7 @@ from raftkv.store.cold import is_cold
 from raftkv.store.index_builds import add_index
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.json import JSON
+from raftkv.work import BYTES_PER_UNIT, JSON_COMMAND, UNLIMITED, WorkBudget
 
 _query_command = partial(command, group="json", since="raftkv 0.1.0", reads_any_key=always)
 
@@ -185,7 +184,11 @@ def _merge_matches(argv: Argv, replies: list[Any]) -> Reply:
     routing=all_shards(_merge_matches),
 )
 def json_find(ctx: Context, argv: Argv) -> Reply:
-    test, opts, work = parse_condition(argv[2], ctx.version), _parse_find(argv[3:], ctx.version), WorkBudget()
+    test, opts, work = (
+        parse_condition(argv[2], ctx.version),
+        _parse_find(argv[3:], ctx.version),
+        WorkBudget(JSON_COMMAND, ctx),
+    )
     collection = _collections(ctx).by_name.get(argv[1])
     if collection is None:
         raise CommandError(f"no collection '{printable_arg(argv[1])}' in this database; JSON.INDEX ADD makes one")
@@ -193,7 +196,9 @@ def json_find(ctx: Context, argv: Argv) -> Reply:
     ranges = plan(collection, test)
     db, returns_documents = ctx.db, opts.form in (b"", b"RETURN")
     # Looking ahead has its own budget, because the steps of the query must not depend on what is cold.
-    cold = ReadAhead(db, JSON, lambda: candidates(collection, ranges, opts.after, opts.limit, WorkBudget(math.inf)))
+    cold = ReadAhead(
+        db, JSON, lambda: candidates(collection, ranges, opts.after, opts.limit, WorkBudget(UNLIMITED, None))
+    )
     found: dict[bytes, Any] = {}
     examined = 0
     for key in candidates(collection, ranges, opts.after, opts.limit, work):
@@ -203,7 +208,7 @@ def json_find(ctx: Context, argv: Argv) -> Reply:
         if document is None:  # expired but not yet removed
             work.spend(1)
             continue
-        work.spend(2 + document.parsed_bytes // BYTES_PER_STEP)
+        work.spend(2 + document.parsed_bytes // BYTES_PER_UNIT)
         examined += 1
         walk = PathEvaluator(document.open(), work)
         if walk.satisfies(test, walk.root):

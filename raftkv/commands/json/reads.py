@@ -19,11 +19,11 @@ from raftkv.commands.json.args import (
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, Merge, multi_shard
 from raftkv.documents import text
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.evaluator import equal
 from raftkv.documents.paths import Path, parse_path, parse_paths
 from raftkv.protocol.replies import ByProtocol, Reply
+from raftkv.work import BYTES_PER_UNIT, JSON_COMMAND, WorkBudget
 
 _LAYOUT: Final = {b"INDENT": "indent", b"NEWLINE": "newline", b"SPACE": "space"}
 
@@ -51,7 +51,7 @@ def _expect(path: Path, values: list[Any], kind: type) -> None:
 
 
 def _utf8(string: str, work: WorkBudget) -> bytes:
-    work.spend(1 + len(string) // (4 * BYTES_PER_STEP))
+    work.spend(1 + len(string) // (4 * BYTES_PER_UNIT))
     return string.encode()
 
 
@@ -65,11 +65,9 @@ def text_at(document: Document, path: Path, work: WorkBudget) -> bytes | None:
     if not path.segments:
         work.spend(1)
         whole = document.text()
-        # Charge without checking the budget, so that a single document of any size can be read. The next charge checks
-        # it.
-        work.left -= len(whole) // BYTES_PER_STEP
+        work.charge(len(whole) // BYTES_PER_UNIT)  # so that a single document of any size can be read
         return whole if path.legacy else b"[%b]" % whole
-    work.spend(document.parsed_bytes // BYTES_PER_STEP)
+    work.spend(document.parsed_bytes // BYTES_PER_UNIT)
     locations = path.find(document.open(), work)
     if path.legacy:
         return serialize_metered(locations[0].value, work) if locations else None
@@ -105,7 +103,7 @@ def _parse_get(ctx: Context, argv: Argv) -> tuple[dict[str, bytes], list[bytes]]
     summary="Get a document, or the values at one or more paths, as JSON text.",
 )
 def json_get(ctx: Context, argv: Argv) -> Reply:
-    work = WorkBudget()
+    work = WorkBudget(JSON_COMMAND, ctx)
     layout, args = _parse_get(ctx, argv)
     paths = parse_paths(args, work, ctx.version)
     document = ctx.db.typed(argv[1], Document)
@@ -141,7 +139,7 @@ def json_get(ctx: Context, argv: Argv) -> Reply:
     routing=multi_shard(Merge.KEY_ORDER),
 )
 def json_mget(ctx: Context, argv: Argv) -> Reply:
-    path, work = parse_path(argv[-1], ctx.version), WorkBudget()
+    path, work = parse_path(argv[-1], ctx.version), WorkBudget(JSON_COMMAND, ctx)
     return [
         text_at(document, path, work) if type(document) is Document else None
         for document in map(ctx.db.get, argv[1:-1])
@@ -179,7 +177,7 @@ def _as_resp(value: Any, work: WorkBudget) -> Reply:
     summary="Get JSON values as nested RESP arrays, in which [ marks an array and { marks an object.",
 )
 def json_resp(ctx: Context, argv: Argv) -> Reply:
-    path, work = optional_path(ctx, argv), WorkBudget()
+    path, work = optional_path(ctx, argv), WorkBudget(JSON_COMMAND, ctx)
     values = _values(ctx, argv[1], path, work)
     return None if values is None else _path_reply(path, [_as_resp(value, work) for value in values])
 
@@ -198,7 +196,7 @@ def json_resp(ctx: Context, argv: Argv) -> Reply:
 )
 def json_type(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(ctx, argv)
-    values = _values(ctx, argv[1], path, WorkBudget())
+    values = _values(ctx, argv[1], path, WorkBudget(JSON_COMMAND, ctx))
     reply = None
     if values or (values is not None and not path.legacy):
         reply = _path_reply(path, [text.TYPE_NAMES[type(value)].encode() for value in values])
@@ -229,7 +227,7 @@ _LENGTH: Final[dict[str, Any]] = {
     **_LENGTH,
 )
 def json_strlen(ctx: Context, argv: Argv) -> Reply:
-    path, work = optional_path(ctx, argv), WorkBudget()
+    path, work = optional_path(ctx, argv), WorkBudget(JSON_COMMAND, ctx)
     values = _values(ctx, argv[1], path, work)
     if values is None:
         return _missing_key_reply(path)
@@ -240,7 +238,7 @@ def json_strlen(ctx: Context, argv: Argv) -> Reply:
 @command("JSON.ARRLEN", version=3, summary="Get the lengths of the arrays at a path.", **_LENGTH)
 def json_arrlen(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(ctx, argv)
-    values = _values(ctx, argv[1], path, WorkBudget())
+    values = _values(ctx, argv[1], path, WorkBudget(JSON_COMMAND, ctx))
     if values is None:
         return _missing_key_reply(path)
     return _path_reply(path, [len(value) if type(value) is list else None for value in values], "not an array")
@@ -249,7 +247,7 @@ def json_arrlen(ctx: Context, argv: Argv) -> Reply:
 @command("JSON.OBJLEN", version=3, summary="Get the number of members in the objects at a path.", **_LENGTH)
 def json_objlen(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(ctx, argv)
-    values = _values(ctx, argv[1], path, WorkBudget())
+    values = _values(ctx, argv[1], path, WorkBudget(JSON_COMMAND, ctx))
     if path.legacy and not values:
         return None
     if values is None:
@@ -271,7 +269,7 @@ def json_objlen(ctx: Context, argv: Argv) -> Reply:
     summary="Get the member names of the objects at a path, in insertion order.",
 )
 def json_objkeys(ctx: Context, argv: Argv) -> Reply:
-    path, work = optional_path(ctx, argv), WorkBudget()
+    path, work = optional_path(ctx, argv), WorkBudget(JSON_COMMAND, ctx)
     values = _values(ctx, argv[1], path, work)
     if values is None or (path.legacy and not values):
         return _missing_key_reply(path)
@@ -292,7 +290,7 @@ def json_objkeys(ctx: Context, argv: Argv) -> Reply:
     summary="Find the first index of a value in the arrays at a path, or -1. stop is exclusive, and 0 means the end.",
 )
 def json_arrindex(ctx: Context, argv: Argv) -> Reply:
-    path, wanted, work = optional_path(ctx, argv, more=3), text.parse(argv[3]), WorkBudget()
+    path, wanted, work = optional_path(ctx, argv, more=3), text.parse(argv[3]), WorkBudget(JSON_COMMAND, ctx)
     start, stop, *_ = [*map(parse_int, argv[4:]), 0, 0]
     values = _values(ctx, argv[1], path, work)
     if values is None:
@@ -319,7 +317,7 @@ def json_arrindex(ctx: Context, argv: Argv) -> Reply:
     summary="Estimate the memory in bytes of a document, or of each value at a path if stored as its own document.",
 )
 def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
-    path, work = optional_path(ctx, argv, at=3), WorkBudget()
+    path, work = optional_path(ctx, argv, at=3), WorkBudget(JSON_COMMAND, ctx)
     values = _values(ctx, argv[2], path, work)
     if values is None:
         return 0 if path.legacy else []

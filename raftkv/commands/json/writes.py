@@ -22,7 +22,6 @@ from raftkv.commands.json.args import (
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth, NewOptions
 from raftkv.documents import text
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import ABSENT, Document, Edit
 from raftkv.documents.evaluator import PathEvaluator, is_definite, outermost
 from raftkv.documents.paths import Path, parse_path, parse_paths
@@ -31,6 +30,7 @@ from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.store.value_types.json import JSON
 from raftkv.versions import V9
+from raftkv.work import JSON_COMMAND, WorkBudget
 
 _MOVES_PER_STEP: Final = 4096
 """The number of array elements that a deletion can shift for one step of work."""
@@ -137,7 +137,7 @@ def json_set(ctx: Context, argv: Argv) -> Reply:
     if options not in ([], [b"NX"], [b"XX"]):
         raise syntax_error()
     assignment = _Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], text.parse(argv[3]))
-    return OK if _set(ctx, assignment, WorkBudget(), *options) else None
+    return OK if _set(ctx, assignment, WorkBudget(JSON_COMMAND, ctx), *options) else None
 
 
 def _dry_run(ctx: Context, assignments: list[_Assignment], work: WorkBudget) -> None:
@@ -182,14 +182,14 @@ def _dry_run(ctx: Context, assignments: list[_Assignment], work: WorkBudget) -> 
 def json_mset(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 3 != 1:
         raise wrong_arity(argv)
-    work = WorkBudget()
+    work = WorkBudget(JSON_COMMAND, ctx)
     assignments = list(
         map(
             _Assignment, argv[1::3], parse_paths(argv[2::3], work, ctx.version), argv[3::3], map(text.parse, argv[3::3])
         )
     )
     _dry_run(ctx, assignments, work)
-    again = WorkBudget()
+    again = WorkBudget(JSON_COMMAND, ctx)
     for assignment in assignments:
         _set(ctx, assignment, again)
     return OK
@@ -233,10 +233,10 @@ def _merge_edits(at: Edit) -> Iterator[Edit]:
 def json_merge(ctx: Context, argv: Argv) -> Reply:
     assignment = _Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], text.parse(argv[3]))
     if assignment.key not in ctx.db:
-        _set(ctx, assignment, WorkBudget())
+        _set(ctx, assignment, WorkBudget(JSON_COMMAND, ctx))
         return OK
     editor = DocumentEditor(ctx, assignment.key)
-    targets = assignment.edits(editor.box, WorkBudget())
+    targets = assignment.edits(editor.box, WorkBudget(JSON_COMMAND, ctx))
     edits: list[Edit] = []
     for target in targets:
         # Only the members of a patch delete, and only a value that exists is patched. Anything else is stored as it is.
@@ -265,7 +265,7 @@ _DELETE: Final[dict[str, Any]] = {
     **_DELETE,
 )
 def json_del(ctx: Context, argv: Argv) -> Reply:
-    path, work = optional_path(ctx, argv), WorkBudget()
+    path, work = optional_path(ctx, argv), WorkBudget(JSON_COMMAND, ctx)
     if ctx.db.typed(argv[1], Document) is None:
         return 0
     if not path.segments:
@@ -291,7 +291,7 @@ def json_del(ctx: Context, argv: Argv) -> Reply:
     summary="Empty the arrays and objects at a path and set numbers to 0. Returns the number changed.",
 )
 def json_clear(ctx: Context, argv: Argv) -> Reply:
-    path, work = optional_path(ctx, argv), WorkBudget()
+    path, work = optional_path(ctx, argv), WorkBudget(JSON_COMMAND, ctx)
     editor = DocumentEditor(ctx, argv[1])
     empty = {dict: {}, list: [], int: 0, float: 0}
     locations = outermost(

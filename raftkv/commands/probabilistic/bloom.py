@@ -12,6 +12,7 @@ from raftkv.commands.atomicity import all_or_nothing
 from raftkv.commands.probabilistic.chunks import find_table, read_chunk, write_chunk
 from raftkv.commands.probabilistic.common import (
     check_size,
+    check_work,
     declaration,
     existing,
     if_of_kind,
@@ -25,7 +26,8 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError, module_error
 from raftkv.protocol.replies import OK, ByProtocol, Reply
 from raftkv.store.probabilistic.bloom import EXACT_SIZE, NONSCALING, TIGHTENING, WIDE_HASH, BloomFilter, dimensions
-from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Work, check_work
+from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS
+from raftkv.work import SKETCH, WorkBudget
 
 _CAPACITY_MAX: Final = 2**30
 _EXPANSION_MAX: Final = 32768
@@ -57,11 +59,11 @@ def _create(ctx: Context, key: bytes, settings: _Settings, only_item: bytes = b"
     error_rate = min(settings.error_rate, _ERROR_RATE_MAX) * (TIGHTENING if scales else 1)
     if not error_rate:
         raise CommandError("could not create filter")
-    ctx.examined += LOGARITHM_STEPS
+    ctx.charge(LOGARITHM_STEPS, SKETCH)
     first = dimensions(settings.capacity, error_rate)
     check_size(first.size, "Choose a lower capacity or a higher error rate")
     value = BloomFilter(EXACT_SIZE | WIDE_HASH | (0 if scales else NONSCALING), settings.expansion, [first], [0])
-    check_work(value.steps(only_item))  # a refused command must leave no filter behind
+    check_work(ctx, value.steps(only_item))  # a refused command must leave no filter behind
     store(ctx, key, value)
     return value
 
@@ -104,24 +106,24 @@ def bf_reserve(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ adding
-def _grow(ctx: Context, value: BloomFilter) -> None:
+def _grow(ctx: Context, value: BloomFilter, work: WorkBudget) -> None:
     if value.options & NONSCALING:
         raise CommandError("non scaling filter is full")
-    ctx.examined += LOGARITHM_STEPS
+    work.charge(LOGARITHM_STEPS)
     if (following := value.next_filter()) is None:
         raise CommandError("problem inserting into filter")
     check_size(value.table_bytes + following.size, "The filter is full: add further items to another one")
-    reserve(ctx, following.size)
+    reserve(ctx, following.size, work)
     value.grow(following)
 
 
-def _add(ctx: Context, key: bytes, value: BloomFilter, work: Work, item: bytes) -> bool:
+def _add(ctx: Context, key: bytes, value: BloomFilter, work: WorkBudget, item: bytes) -> bool:
     work.spend(value.steps(item))
     start, stride = value.hash(item)
     if value.contains(start, stride):
         return False
     if value.is_full:
-        _grow(ctx, value)
+        _grow(ctx, value, work)
     value.insert(start, stride)
     ctx.db.touch(key)
     return True
@@ -137,7 +139,7 @@ def _add(ctx: Context, key: bytes, value: BloomFilter, work: Work, item: bytes) 
 )
 def bf_add(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.typed(argv[1], BloomFilter) or _create(ctx, argv[1], _Settings(), argv[2])
-    return _add(ctx, argv[1], value, Work(ctx), argv[2])
+    return _add(ctx, argv[1], value, WorkBudget(SKETCH, ctx), argv[2])
 
 
 @command(
@@ -151,7 +153,7 @@ def bf_add(ctx: Context, argv: Argv) -> Reply:
 @all_or_nothing
 def bf_madd(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.typed(argv[1], BloomFilter) or _create(ctx, argv[1], _Settings())
-    return until_error(ctx, argv[2:], partial(_add, ctx, argv[1], value, Work(ctx)))
+    return until_error(ctx, argv[2:], partial(_add, ctx, argv[1], value, WorkBudget(SKETCH, ctx)))
 
 
 @command(
@@ -182,7 +184,9 @@ def bf_insert(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.typed(argv[1], BloomFilter)
     if value is None and not may_create:
         raise module_error(_NOT_FOUND)
-    return until_error(ctx, items, partial(_add, ctx, argv[1], value or _create(ctx, argv[1], settings), Work(ctx)))
+    return until_error(
+        ctx, items, partial(_add, ctx, argv[1], value or _create(ctx, argv[1], settings), WorkBudget(SKETCH, ctx))
+    )
 
 
 def _set_option(settings: _Settings, word: bytes, raw: bytes) -> None:
@@ -208,7 +212,7 @@ def _set_option(settings: _Settings, word: bytes, raw: bytes) -> None:
 def bf_exists(ctx: Context, argv: Argv) -> Reply:
     if (value := if_of_kind(ctx, argv[1], BloomFilter)) is None:
         return False
-    Work(ctx).spend(value.steps(argv[2]))
+    WorkBudget(SKETCH, ctx).spend(value.steps(argv[2]))
     return value.contains(*value.hash(argv[2]))
 
 
@@ -224,7 +228,7 @@ def bf_mexists(ctx: Context, argv: Argv) -> Reply:
     items = argv[2:]
     if (value := if_of_kind(ctx, argv[1], BloomFilter)) is None:
         return [False] * len(items)
-    Work(ctx).spend(sum(map(value.steps, items)))
+    WorkBudget(SKETCH, ctx).spend(sum(map(value.steps, items)))
     return [value.contains(*value.hash(item)) for item in items]
 
 
@@ -251,7 +255,7 @@ def bf_info(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 3:
         raise wrong_arity(argv)
     value = existing(ctx, argv[1], BloomFilter, _NOT_FOUND)
-    ctx.examined += len(value.filters)
+    ctx.charge(len(value.filters), SKETCH)
     figures = (
         sum(sub.capacity for sub in value.filters),
         32 + 64 * len(value.filters) + value.table_bytes,  # the size in Redis
@@ -270,7 +274,7 @@ def bf_info(ctx: Context, argv: Argv) -> Reply:
 @command("BF.DEBUG", arity=2, syntax="key", summary="Describe each sub-filter of a Bloom filter.", **_READ)
 def bf_debug(ctx: Context, argv: Argv) -> Reply:
     value = existing(ctx, argv[1], BloomFilter, _NOT_FOUND)
-    ctx.examined += 10 * len(value.filters)
+    ctx.charge(10 * len(value.filters), SKETCH)
     width = 64 if value.options & WIDE_HASH else 32
     return [b"size:%d" % sum(value.counts)] + [
         b"bytes:%d bits:%d hashes:%d hashwidth:%d capacity:%d size:%d ratio:%g"
@@ -304,7 +308,7 @@ def bf_scandump(ctx: Context, argv: Argv) -> Reply:
 def bf_loadchunk(ctx: Context, argv: Argv) -> Reply:
     key, iterator, chunk = argv[1], integer(argv[2], "ERR Second argument must be numeric"), argv[3]
     if iterator == 1 and key not in ctx.db:
-        ctx.examined += len(chunk)
+        ctx.charge(len(chunk), SKETCH)
         try:
             return store(ctx, key, BloomFilter.from_header(chunk))
         except (ValueError, struct.error):

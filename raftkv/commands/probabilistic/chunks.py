@@ -10,6 +10,7 @@ from typing import Final
 from raftkv.commands.registry import Context
 from raftkv.store.probabilistic.pages import Pages
 from raftkv.store.probabilistic.sketch import Sketch
+from raftkv.work import SKETCH
 
 _CHUNK_BYTES: Final = 4 * 1024 * 1024
 _BYTES_PER_STEP: Final = 256
@@ -27,18 +28,18 @@ def find_table(value: Sketch, iterator: int) -> tuple[Pages, int] | None:
 
 def read_chunk(ctx: Context, value: Sketch, iterator: int) -> tuple[int, bytes] | None:
     """Return the next iterator and its chunk, or None at the end. The first chunk is the header."""
-    ctx.examined += 10 * len(value.tables)
+    ctx.charge(10 * len(value.tables), SKETCH)
     if not iterator:
         return 1, value.header()
     if (found := find_table(value, iterator)) is None:
         return None
     chunk = bytes(found[0].read(found[1], _CHUNK_BYTES))
-    ctx.examined += len(chunk) // _BYTES_PER_STEP
+    ctx.charge(len(chunk) // _BYTES_PER_STEP, SKETCH)
     return iterator + len(chunk), chunk
 
 
 def write_chunk(ctx: Context, key: bytes, table: Pages, offset: int, chunk: bytes) -> None:
     """Overwrite a part of a table of the filter at ``key``."""
-    ctx.examined += 100 + len(chunk) // _BYTES_PER_STEP
+    ctx.charge(100 + len(chunk) // _BYTES_PER_STEP, SKETCH)
     table.write(offset, chunk)
     ctx.db.touch(key)

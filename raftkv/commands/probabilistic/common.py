@@ -5,26 +5,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
+from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_float, parse_int
 from raftkv.commands.registry import Context
-from raftkv.commands.traits import ExecutedCommand, Growth
+from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
 from raftkv.store.probabilistic.sketch import BYTES_MAX, Sketch
 from raftkv.store.value_types.registry import value_type_of
 from raftkv.versions import V10
+from raftkv.work import SKETCH, WorkBudget
 
 _S = TypeVar("_S", bound=Sketch)
 _T = TypeVar("_T")
-_SCRIPT_STEPS: Final = 20
-"""What a script is charged for each step of a command's work."""
 _ALWAYS_FITS_BYTES: Final = 1024 * 1024
 """What one log entry may reserve however little memory is free, like any write that finds memory not yet full."""
-
-
-def _cost(run: ExecutedCommand) -> int:
-    return 600 + _SCRIPT_STEPS * run.examined
 
 
 def declaration(group: str, since: str, flags: str) -> dict[str, Any]:
@@ -35,7 +31,7 @@ def declaration(group: str, since: str, flags: str) -> dict[str, Any]:
         "flags": flags,
         "keys": (1, 1, 1),
         "version": V10,
-        "script_cost": _cost,
+        "script_cost": costs.fixed(600),
         "growth": Growth.AMPLIFYING if "denyoom" in flags else None,
     }
 
@@ -99,19 +95,25 @@ def check_size(size: int, remedy: str) -> None:
         raise LimitError(f"the value would take more than {BYTES_MAX} bytes, the most for one key. {remedy}")
 
 
-def reserve(ctx: Context, size: int) -> None:
+def check_work(ctx: Context, units: int) -> None:
+    """Raise LimitError if a whole budget does not cover this work."""
+    if units > SKETCH.units:
+        raise SKETCH.error(ctx.version)
+
+
+def reserve(ctx: Context, size: int, work: WorkBudget) -> None:
     """Count bytes that are about to be added. Raises OOM if this log entry would exceed the logged free memory."""
     limits = ctx.keyspace.job_limits
     if limits is not None and ctx.added_bytes + size > max(limits.pending_bytes_max, _ALWAYS_FITS_BYTES):
         message = f"maxmemory has no room for another {size} bytes. Raise maxmemory, or choose smaller dimensions"
         raise LimitError(message, code="OOM")
     ctx.added_bytes += size
-    ctx.examined += 100 + size // 256  # snapshots will copy it
+    work.charge(100 + size // 256)  # snapshots will copy it
 
 
 def store(ctx: Context, key: bytes, value: Sketch) -> Reply:
     """Store a new value, whose tables take no memory until they are written. Raises OOM."""
-    reserve(ctx, len(value))
+    reserve(ctx, len(value), WorkBudget(SKETCH, ctx))
     ctx.keyspace.mark_used(value_type_of(value))
     ctx.db.set(key, value)
     return OK

@@ -20,7 +20,8 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import LimitError, module_error
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.probabilistic.count_min import COUNTER, CountMinSketch
-from raftkv.store.probabilistic.sketch import BYTES_MAX, COUNTER_MAX, DEPTH_MAX, LOGARITHM_STEPS, Work, logarithm
+from raftkv.store.probabilistic.sketch import BYTES_MAX, COUNTER_MAX, DEPTH_MAX, LOGARITHM_STEPS, logarithm
+from raftkv.work import SKETCH, WorkBudget
 
 _MISSING: Final = "CMS: key does not exist"
 _CREATE: Final = declaration("cms", "2.0.0", "write denyoom fast")
@@ -79,7 +80,7 @@ def cms_initbyprob(ctx: Context, argv: Argv) -> Reply:
     probability = _single(_fraction(argv[3], "CMS: invalid prob value"))
     if probability in {0, 1}:
         raise module_error("CMS: invalid init arguments")
-    ctx.examined += 2 * LOGARITHM_STEPS
+    ctx.charge(2 * LOGARITHM_STEPS, SKETCH)
     halvings = _single(logarithm(probability, decimal=True)) / _single(logarithm(0.5, decimal=True))
     return _create(ctx, argv[1], math.ceil(min(2 / excess, BYTES_MAX)), math.ceil(_single(halvings)))
 
@@ -96,7 +97,7 @@ def cms_incrby(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 2:
         raise wrong_arity(argv)
     value, items, amounts = existing(ctx, argv[1], CountMinSketch, _MISSING), argv[2::2], []
-    Work(ctx).spend(sum(map(value.steps, items)))
+    WorkBudget(SKETCH, ctx).spend(sum(map(value.steps, items)))
     for raw in argv[3::2]:
         amounts.append(integer(raw, "CMS: Cannot parse number"))
         if amounts[-1] < 0:
@@ -116,7 +117,7 @@ def cms_incrby(ctx: Context, argv: Argv) -> Reply:
 )
 def cms_query(ctx: Context, argv: Argv) -> Reply:
     value = existing(ctx, argv[1], CountMinSketch, _MISSING)
-    Work(ctx).spend(sum(map(value.steps, argv[2:])))
+    WorkBudget(SKETCH, ctx).spend(sum(map(value.steps, argv[2:])))
     return list(map(value.estimate, argv[2:]))
 
 
@@ -146,7 +147,7 @@ def cms_merge(ctx: Context, argv: Argv) -> Reply:
             raise module_error("CMS: width/depth is not equal")
         sources.append((source, weight))
     try:
-        target.merge(sources, Work(ctx))
+        target.merge(sources, WorkBudget(SKETCH, ctx))
     except OverflowError:
         raise module_error("CMS: MERGE overflow") from None
     ctx.db.touch(argv[1])

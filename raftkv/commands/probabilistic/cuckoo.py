@@ -10,6 +10,7 @@ from raftkv.commands.atomicity import all_or_nothing
 from raftkv.commands.probabilistic.chunks import find_table, read_chunk, write_chunk
 from raftkv.commands.probabilistic.common import (
     check_size,
+    check_work,
     declaration,
     existing,
     if_of_kind,
@@ -30,7 +31,7 @@ from raftkv.store.probabilistic.cuckoo import (
     locate,
     power_of_two,
 )
-from raftkv.store.probabilistic.sketch import STEPS_MAX, Work, check_work
+from raftkv.work import SKETCH, WorkBudget
 
 _CAPACITY: Final = 1024
 _CAPACITY_MAX: Final = 2**30
@@ -101,7 +102,7 @@ class _Adder:
             store(ctx, key, value := _new_filter(capacity, _DEFAULTS))
         if len(value.tables) >= _EXPANSIONS_MAX:
             raise module_error(_NO_MORE_EXPANSIONS)
-        self._ctx, self._key, self._value, self._work = ctx, key, value, Work(ctx)
+        self._ctx, self._key, self._value, self._work = ctx, key, value, WorkBudget(SKETCH, ctx)
 
     def add(self, item: bytes, *, if_absent: bool) -> int:
         """Return 1 if the item was added, 0 if it may be present, and -1 if the filter is full."""
@@ -116,7 +117,7 @@ class _Adder:
             if len(value.tables) == FILTERS_MAX:
                 raise module_error(_NO_MORE_EXPANSIONS)
             check_size(value.table_bytes + value.next_size, "The filter is full: add further items to another one")
-            reserve(self._ctx, value.next_size)
+            reserve(self._ctx, value.next_size, self._work)
             value.grow()
         self._ctx.db.touch(self._key)
         return 1
@@ -128,7 +129,7 @@ def _steps(value: CuckooFilter, item: bytes, *, if_absent: bool) -> int:
 
 def _add_one(ctx: Context, argv: Argv, *, if_absent: bool) -> bool:
     if argv[1] not in ctx.db:  # a refused command must leave no filter behind
-        check_work(_steps(_new_filter(_CAPACITY, _DEFAULTS), argv[2], if_absent=if_absent))
+        check_work(ctx, _steps(_new_filter(_CAPACITY, _DEFAULTS), argv[2], if_absent=if_absent))
     outcome = _Adder(ctx, argv[1], _CAPACITY).add(argv[2], if_absent=if_absent)
     if outcome < 0:
         raise module_error("Filter is full")
@@ -221,11 +222,11 @@ def cf_insertnx(ctx: Context, argv: Argv) -> Reply:
 def cf_del(ctx: Context, argv: Argv) -> Reply:
     if (value := if_of_kind(ctx, argv[1], CuckooFilter)) is None:
         raise module_error("Not found")
-    Work(ctx).spend(value.steps(argv[2]))
+    WorkBudget(SKETCH, ctx).spend(value.steps(argv[2]))
     if not value.delete(*locate(argv[2])):
         return False
     if value.needs_compaction:
-        ctx.examined += value.compact(_COMPACTION_STEPS, thorough=False)
+        ctx.charge(value.compact(_COMPACTION_STEPS, thorough=False), SKETCH)
     ctx.db.touch(argv[1])
     return True
 
@@ -241,7 +242,7 @@ def cf_del(ctx: Context, argv: Argv) -> Reply:
 def cf_compact(ctx: Context, argv: Argv) -> Reply:
     if (value := if_of_kind(ctx, argv[1], CuckooFilter)) is None:
         raise module_error("Cuckoo filter was not found")
-    ctx.examined += value.compact(STEPS_MAX, thorough=True)
+    ctx.charge(value.compact(SKETCH.units, thorough=True), SKETCH)
     ctx.db.touch(argv[1])
     return OK
 
@@ -271,7 +272,7 @@ def cf_mexists(ctx: Context, argv: Argv) -> Reply:
     items = argv[2:]
     if (value := if_of_kind(ctx, argv[1], CuckooFilter)) is None:
         return [False] * len(items)
-    Work(ctx).spend(sum(map(value.steps, items)))
+    WorkBudget(SKETCH, ctx).spend(sum(map(value.steps, items)))
     return [value.contains(*locate(item)) for item in items]
 
 
@@ -286,14 +287,14 @@ def cf_mexists(ctx: Context, argv: Argv) -> Reply:
 def cf_count(ctx: Context, argv: Argv) -> Reply:
     if (value := if_of_kind(ctx, argv[1], CuckooFilter)) is None:
         return 0
-    Work(ctx).spend(value.steps(argv[2]))
+    WorkBudget(SKETCH, ctx).spend(value.steps(argv[2]))
     return value.count(*locate(argv[2]))
 
 
 @command("CF.INFO", arity=2, syntax="key", summary="Get the dimensions and the counts of a cuckoo filter.", **_READ)
 def cf_info(ctx: Context, argv: Argv) -> Reply:
     value = existing(ctx, argv[1], CuckooFilter, _NOT_FOUND)
-    ctx.examined += len(value.tables)
+    ctx.charge(len(value.tables), SKETCH)
     return {
         "Size": 40 + 16 * len(value.tables) + value.table_bytes,  # the size in Redis
         "Number of buckets": value.buckets,
@@ -360,5 +361,5 @@ def _load_header(ctx: Context, key: bytes, header: bytes) -> Reply:
         raise module_error("Invalid header") from None
     except ValueError:
         raise module_error("Couldn't create filter!") from None
-    ctx.examined += 10 * len(value.tables)
+    ctx.charge(10 * len(value.tables), SKETCH)
     return store(ctx, key, value)

@@ -12,8 +12,8 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError, LimitError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.probabilistic.distribution import Distribution
-from raftkv.store.probabilistic.sketch import Work
 from raftkv.store.probabilistic.t_digest import COMPRESSION_MAX, NODE_BYTES, TDigest, capacity_for
+from raftkv.work import SKETCH, WorkBudget
 
 _COMPRESSION: Final = 100
 _ESTIMATE_STEPS: Final = 20
@@ -78,7 +78,7 @@ def tdigest_reset(ctx: Context, argv: Argv) -> Reply:
     **declaration("tdigest", "2.4.0", "write denyoom"),
 )
 def tdigest_add(ctx: Context, argv: Argv) -> Reply:
-    value, work, observations = _existing(ctx, argv[1]), Work(ctx), []
+    value, work, observations = _existing(ctx, argv[1]), WorkBudget(SKETCH, ctx), []
     work.spend(20 + 4 * len(argv))
     for raw in argv[2:]:
         observations.append(_number(raw, "val parameter"))
@@ -129,7 +129,7 @@ def tdigest_merge(ctx: Context, argv: Argv) -> Reply:
     if old is not None and not overrides:
         sources.insert(0, old)
         compression = compression or old.compression
-    merged, work = TDigest(compression or max(source.compression for source in sources)), Work(ctx)
+    merged, work = TDigest(compression or max(source.compression for source in sources)), WorkBudget(SKETCH, ctx)
     try:
         for source in sources:
             merged.absorb(source, work)
@@ -137,7 +137,7 @@ def tdigest_merge(ctx: Context, argv: Argv) -> Reply:
         raise _error("overflow detected") from None
     if old is None:
         return store(ctx, argv[1], merged)
-    reserve(ctx, max(len(merged) - len(old), 0))
+    reserve(ctx, max(len(merged) - len(old), 0), work)
     ctx.db.set(argv[1], merged)
     return OK
 
@@ -145,7 +145,7 @@ def tdigest_merge(ctx: Context, argv: Argv) -> Reply:
 # ------------------------------------------------------------------ reading
 def _distribution(ctx: Context, value: TDigest, estimates: int) -> Distribution | None:
     """Return the distribution for a number of estimates, or None if there are no observations."""
-    Work(ctx).spend(value.merge_steps + _ESTIMATE_STEPS * estimates)
+    WorkBudget(SKETCH, ctx).spend(value.merge_steps + _ESTIMATE_STEPS * estimates)
     return value.distribution() if value.weight else None
 
 
@@ -292,7 +292,7 @@ def tdigest_trimmed_mean(ctx: Context, argv: Argv) -> Reply:
 @command("TDIGEST.INFO", arity=2, syntax="key", summary="Get the dimensions and the counts of a t-digest.", **_READ)
 def tdigest_info(ctx: Context, argv: Argv) -> Reply:
     value = _existing(ctx, argv[1])
-    ctx.examined += len(value.means) // 8
+    ctx.charge(len(value.means) // 8, SKETCH)
     capacity, buffered = capacity_for(value.compression), sum(value.weights[value.merged :])
     return {
         "Compression": value.compression,

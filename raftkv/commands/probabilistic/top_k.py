@@ -20,8 +20,9 @@ from raftkv.commands.probabilistic.common import (
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import LimitError, module_error
 from raftkv.protocol.replies import Reply
-from raftkv.store.probabilistic.sketch import DEPTH_MAX, Work
+from raftkv.store.probabilistic.sketch import DEPTH_MAX
 from raftkv.store.probabilistic.top_k import BUCKET, K_MAX, Entry, TopK
+from raftkv.work import SKETCH, WorkBudget
 
 _MISSING: Final = "TopK: key does not exist"
 _DEFAULTS: Final = b"8", b"7", b"0.9"
@@ -59,12 +60,12 @@ def topk_reserve(ctx: Context, argv: Argv) -> Reply:
     if depth > DEPTH_MAX:
         raise LimitError(f"invalid depth: it can be at most {DEPTH_MAX}", code="TopK:")
     check_size(BUCKET.size * width * depth, "Choose a lower width or depth")
-    ctx.examined += k
+    ctx.charge(k, SKETCH)
     return store(ctx, argv[1], TopK([Entry()] * k, width, depth, decay))
 
 
 def _add_all(ctx: Context, key: bytes, increments: Iterable[tuple[bytes, bytes]]) -> Reply:
-    value, work, random = existing(ctx, key, TopK, _MISSING), Work(ctx), ctx.rng.random
+    value, work, random = existing(ctx, key, TopK, _MISSING), WorkBudget(SKETCH, ctx), ctx.rng.random
 
     def add(increment: tuple[bytes, bytes]) -> Reply:
         expelled = value.add(increment[0], integer(increment[1], _BAD_INCREMENT, 0, _INCREMENT_MAX), random, work)
@@ -111,7 +112,7 @@ def topk_incrby(ctx: Context, argv: Argv) -> Reply:
     **_READ,
 )
 def topk_query(ctx: Context, argv: Argv) -> Reply:
-    ctx.examined += len(argv)
+    ctx.charge(len(argv), SKETCH)
     return list(map(existing(ctx, argv[1], TopK, _MISSING).is_listed, argv[2:]))
 
 
@@ -124,7 +125,7 @@ def topk_query(ctx: Context, argv: Argv) -> Reply:
     **_READ,
 )
 def topk_count(ctx: Context, argv: Argv) -> Reply:
-    value, work = existing(ctx, argv[1], TopK, _MISSING), Work(ctx)
+    value, work = existing(ctx, argv[1], TopK, _MISSING), WorkBudget(SKETCH, ctx)
     return [value.estimate(item, work) for item in argv[2:]]
 
 
@@ -142,7 +143,7 @@ def topk_list(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 3 and argv[2].upper() != b"WITHCOUNT":
         raise module_error("WITHCOUNT keyword expected")
     value = existing(ctx, argv[1], TopK, _MISSING)
-    ctx.examined += 2 * len(value.heap)
+    ctx.charge(2 * len(value.heap), SKETCH)
     if len(argv) == 2:
         return [entry.item for entry in value.ranking()]
     return [part for entry in value.ranking() for part in (entry.item, entry.frequency)]

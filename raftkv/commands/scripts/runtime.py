@@ -16,7 +16,7 @@ from raftkv.commands.allocation import (
     require,
 )
 from raftkv.commands.args import parse_int
-from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
+from raftkv.commands.costs import DEFAULT_COST, PUBLISH_STEPS, counted_steps, no_cost, size_of
 from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import TABLE, Argv, Command, Context
@@ -24,8 +24,6 @@ from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.scripts.refusals import Refusals
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
-from raftkv.commands.write_gate import WriteGate
-from raftkv.documents.budget import metered
 from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import versioned
@@ -36,6 +34,7 @@ from raftkv.store.database.savepoint import Savepoint
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
 from raftkv.util.bounded_cache import BoundedCache
+from raftkv.work import WorkBudget
 
 PROGRAMS_MAX: Final = 1000
 COMPILER_FACTOR: Final = 16
@@ -301,29 +300,24 @@ class ScriptRuntime:
             if command.keys != (1, 1, 1) and (examined := check_held_values(ctx, command.values_read(argv))):
                 self.engine.charge(examined)
         if writes and ctx.keyspace.write_gate is not None:
-            return self._call_through_gate(ctx.keyspace.write_gate, argv, cost)
+            return self._call_and_charge(ctx.keyspace.write_gate.run, argv, cost)
         if cost is not None:
             return self._call_and_charge(function, argv, cost)
         return function(ctx, argv) if ctx.runner is None else ctx.runner.call(ctx, argv)
 
-    def _call_through_gate(self, gate: WriteGate, argv: Argv, cost: Cost | None) -> Reply:
+    def _call_and_charge(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost | None) -> Reply:
         ctx = self._ctx
-        steps_before = ctx.gate_steps
-        reply = _reply_of(gate.run, ctx, argv) if cost is None else self._call_and_charge(gate.run, argv, cost)
-        self.engine.charge(ctx.gate_steps - steps_before)
-        return reply
-
-    def _call_and_charge(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost) -> Reply:
-        ctx = self._ctx
-        size_before = size_of(ctx.db, argv[1]) if len(argv) > 1 else 0
-        ctx.examined = 0
-        if cost is DEFAULT_COST:
-            with metered() as budgets:
-                reply = _reply_of(function, ctx, argv)
-            steps = JSON_WORK_STEPS * sum(work.spent for work in budgets)
-        else:
-            reply, steps = _reply_of(function, ctx, argv), 0
-        self.engine.charge(steps + cost(ExecutedCommand(ctx.db, argv, reply, size_before, ctx.examined, ctx.version)))
+        size_before = size_of(ctx.db, argv[1]) if cost and len(argv) > 1 else 0
+        budgets: list[WorkBudget] = []
+        outer, ctx.work, ctx.examined = ctx.work, budgets, 0  # a hook runs inside another script's command
+        try:
+            reply = function(ctx, argv) if ctx.runner is None else ctx.runner.call(ctx, argv)
+        except CommandError as error:
+            reply = error.with_traceback(None)
+        finally:
+            ctx.work = outer
+        steps = cost(ExecutedCommand(ctx.db, argv, reply, size_before, ctx.examined, ctx.version)) if cost else 0
+        self.engine.charge(steps + counted_steps(ctx, cost, budgets) if budgets else steps)
         return reply
 
     def _next_time_us(self) -> int:
@@ -375,13 +369,6 @@ def _fast_costs(version: int) -> FastCosts:
         per_arg, per_item, per_change = (steps - base for steps in others)
         costs[name] = base - 2 * per_arg, per_arg, per_item, per_change, "denyoom" in TABLE[name].flags
     return costs
-
-
-def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Argv) -> Reply:
-    try:
-        return function(ctx, argv) if ctx.runner is None else ctx.runner.call(ctx, argv)
-    except CommandError as error:
-        return error.with_traceback(None)
 
 
 def get_runtime(library: Library, version: int) -> ScriptRuntime:

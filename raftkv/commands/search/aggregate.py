@@ -14,11 +14,11 @@ from raftkv.commands.search.pipeline.rows import ROW_STEPS, Batch, Row
 from raftkv.commands.search.request import Arguments, QueryOptions
 from raftkv.commands.search.results import Result, reply_of
 from raftkv.commands.traits import always
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import RefusedError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.versions import V10
+from raftkv.work import WorkBudget
 
 SCORE: Final = b"__score"
 _UNSUPPORTED: Final = frozenset(b"WITHSCHEMA WITHSCORES WITHSORTKEYS WITHPAYLOADS NOCONTENT EXPLAINSCORE".split())

@@ -8,10 +8,8 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from raftkv.commands.registry import ReadingNode
-from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.search.pipeline.rows import Row
 from raftkv.documents import text
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.paths import Path, parse_index_path
 from raftkv.errors import LimitError, module_error
@@ -25,6 +23,7 @@ from raftkv.store.keyspace import Database
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.value_types.hashes import HASH
 from raftkv.store.value_types.json import JSON
+from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 KEY: Final = b"__key"
 _LOAD_STEPS: Final = 2
@@ -46,7 +45,7 @@ def loader(
         if is_cold(value):
             value = cold.load(key, value)
         if type(value) is Document:
-            work.spend(_LOAD_STEPS + value.parsed_bytes // BYTES_PER_STEP)
+            work.spend(_LOAD_STEPS + value.parsed_bytes // BYTES_PER_UNIT)
             return value
         work.spend(_LOAD_STEPS)
         fields = db.live_fields(value)
@@ -131,15 +130,15 @@ class Documents:
                     if found.text is not None:
                         row.texts[name] = found.text
                         size += len(found.text)
-                work.spend(1 + size // BYTES_PER_STEP)
+                work.spend(1 + size // BYTES_PER_UNIT)
 
-    def load_texts(self, rows: list[Row], content: Content) -> None:
+    def load_texts(self, rows: list[Row], content: Content, work: WorkBudget) -> None:
         """Give the rows their fields for the reply.
 
-        This has a budget of its own. Outside the log, the node's limit on replies bounds the first copy of each
+        It needs a budget of its own. Outside the log, the node's limit on replies bounds the first copy of each
         document instead, so that a long history can be read at once.
         """
-        walk = _Walk(self._db, self._index, rows, work := SearchBudget())
+        walk = _Walk(self._db, self._index, rows, work)
         implied = [*self._distances] if content.has_distances else []
         if content.sorted_by is not None and not self._is_verbatim:
             implied.append(content.sorted_by)
@@ -168,7 +167,7 @@ class Documents:
                 texts[name] = shown = format_number(value) if isinstance(value, float) else value
                 length = len(name) + size_of(shown)
             # All but the longest field are charged in full, because they may be copies of it.
-            walk.work.spend(1 + min(length, largest) // BYTES_PER_STEP)
+            walk.work.spend(1 + min(length, largest) // BYTES_PER_UNIT)
             size, largest = size + length, max(length, largest)
         if content.is_whole:
             fields = {b"$": self._whole(walk.load(row.key))} if schema.on_json else walk.load(row.key)
@@ -237,7 +236,7 @@ class Documents:
             texts = [self._write(item)]
             for other in items[1:]:
                 texts.append(self._write(other))
-                walk.work.spend(1 + len(texts[-1]) // BYTES_PER_STEP)
+                walk.work.spend(1 + len(texts[-1]) // BYTES_PER_UNIT)
             return _Loaded(texts[0] if is_container else from_json(item), b"[%b]" % b",".join(texts))
 
         return read

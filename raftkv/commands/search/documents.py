@@ -8,22 +8,21 @@ from raftkv.commands.hashes.access import fields_at
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Merge, multi_shard
 from raftkv.commands.search.lookup import find_index, open_index
-from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.traits import always
-from raftkv.documents.budget import BYTES_PER_STEP
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.versions import V10
+from raftkv.work import BYTES_PER_UNIT, SEARCH_QUERY, WorkBudget
 
 
 def _documents(ctx: Context, name: bytes, keys: Argv) -> list[Reply]:
     replies: list[Reply] = []
-    work = SearchBudget()
+    work = WorkBudget(SEARCH_QUERY, ctx)
     with open_index(ctx, name) as index:
         for key in keys:
             pairs = fields_at(ctx, key).items() if key in index and not index.on_json else ()
             words = [word for pair in pairs for word in pair]
-            work.spend(len(words) + sum(map(len, words)) // BYTES_PER_STEP)
+            work.spend(len(words) + sum(map(len, words)) // BYTES_PER_UNIT)
             replies.append(words or None)
     return replies
 

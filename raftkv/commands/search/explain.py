@@ -9,18 +9,17 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD
 from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.lookup import find_index
-from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
 from raftkv.commands.search.query_values import parse_double
 from raftkv.commands.search.request import Arguments, Options, parse_options
 from raftkv.commands.traits import always
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.schema import TEXT, Schema
 from raftkv.indexes.stemming import stem
 from raftkv.indexes.tokens import fold, tokenize
 from raftkv.protocol.replies import Reply
 from raftkv.versions import V10
+from raftkv.work import SEARCH_QUERY, WorkBudget
 
 _OPERATORS: Final = {
     tree.Intersection: b"INTERSECT ",
@@ -171,7 +170,7 @@ class _Plan:
 
 
 def _explain(ctx: Context, argv: Argv) -> bytes:
-    work = SearchBudget()
+    work = WorkBudget(SEARCH_QUERY, ctx)
     words = Arguments(argv[3:])
     work.spend(len(argv) + 2 * min(len(argv[2]), QUERY_BYTES_MAX))  # the parser, even if it fails
     options, schema = parse_options(words), find_index(ctx, argv[1]).schema

@@ -13,11 +13,11 @@ from typing import Final, NamedTuple, TypeAlias
 from raftkv.commands.args import printable_arg
 from raftkv.commands.search.matches import Matches
 from raftkv.commands.search.request import Highlight, Options, Summary
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import module_error
 from raftkv.indexes.schema import TEXT, Schema
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import word_spans
+from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 Fields: TypeAlias = dict[bytes, bytes | None]
 """The fields of a result. None is a null in a JSON document."""
@@ -135,16 +135,16 @@ class _Highlighter:
     def _changed(
         self, text: bytes, words: Mapping[bytes, tuple[int, float]], tags: Highlight | None, summary: Summary | None
     ) -> bytes:
-        self._work.spend(len(text) // (_SCANNED_BYTES_PER_STEP if words else BYTES_PER_STEP))
+        self._work.spend(len(text) // (_SCANNED_BYTES_PER_STEP if words else BYTES_PER_UNIT))
         matches = _find(text, words, self._schema) if words else []
         if not matches:
             return _beginning(text, summary) if summary and not tags else text
         tags = tags or _UNMARKED
-        self._work.spend(len(matches) + len(matches) * (len(tags.opening) + len(tags.closing)) // BYTES_PER_STEP)
+        self._work.spend(len(matches) + len(matches) * (len(tags.opening) + len(tags.closing)) // BYTES_PER_UNIT)
         if summary is None:
             return _marked(text, 0, len(text), matches, tags)
         fragments = _best_fragments(matches, words, summary.fragments)
-        self._work.spend(len(fragments) * len(summary.separator) // BYTES_PER_STEP)
+        self._work.spend(len(fragments) * len(summary.separator) // BYTES_PER_UNIT)
         return _summarized(text, fragments, summary, tags)
 
 

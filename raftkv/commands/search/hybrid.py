@@ -26,12 +26,12 @@ from raftkv.commands.search.query_tree import Clause, Intersection, Nearest, Que
 from raftkv.commands.search.request import Arguments, QueryOptions
 from raftkv.commands.search.results import Result
 from raftkv.commands.traits import always
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError, module_error
 from raftkv.indexes.expressions.values import format_number, to_number
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.versions import V10
+from raftkv.work import WorkBudget
 
 _YIELD: Final = b"YIELD_SCORE_AS"
 _DISTANCE: Final = b"__distance"

@@ -13,9 +13,7 @@ from raftkv.commands.index_builds import pause_reason, require_complete
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import ANY_SHARD, all_shards
 from raftkv.commands.search.lookup import find_index, open_index, search_indexes
-from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.traits import always
-from raftkv.documents.budget import BYTES_PER_STEP
 from raftkv.errors import module_error
 from raftkv.indexes.fields.terms import TagIndex
 from raftkv.indexes.schema import FLAGS, GEO, GEOSHAPE, NUMERIC, TAG, TEXT, VECTOR, Field, Schema, VectorOptions
@@ -25,6 +23,7 @@ from raftkv.protocol.replies import ByProtocol, Reply, SetReply
 from raftkv.rules import versioned
 from raftkv.store.index_builds import advance_build
 from raftkv.versions import V8, V10
+from raftkv.work import BYTES_PER_UNIT, SEARCH_QUERY, WorkBudget
 
 Info: TypeAlias = dict[bytes, Any]
 
@@ -91,7 +90,7 @@ def ft_tagvals(ctx: Context, argv: Argv) -> Reply:
         field = index.fields.get(argv[2])
         if not isinstance(field, TagIndex):
             raise module_error("No such field" if field is None else "Not a tag field")
-        SearchBudget().spend(len(field.terms) + field.term_bytes // BYTES_PER_STEP)
+        WorkBudget(SEARCH_QUERY, ctx).spend(len(field.terms) + field.term_bytes // BYTES_PER_UNIT)
         return SetReply(field.terms)
 
 

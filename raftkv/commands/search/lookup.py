@@ -11,12 +11,12 @@ from typing import Final
 from raftkv.commands.args import printable_arg
 from raftkv.commands.index_builds import require_complete
 from raftkv.commands.registry import Context
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.fast import HashValue
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.rules import versioned
 from raftkv.store.expiring_hash import ExpiringHash
+from raftkv.work import SEARCH_QUERY
 
 OUTDATED_BYTES_MAX: Final = 2 * 1024 * 1024
 """The most that a query reindexes in order to hide expired fields. Like the next two, it affects how the log replays."""
@@ -75,14 +75,14 @@ def _is_outdated(index: SearchIndex, value: ExpiringHash, now_ms: int) -> bool:
 
 
 @versioned
-def _charge_reindexing(_ctx: Context, index: SearchIndex, hashes: list[tuple[bytes, ExpiringHash]]) -> None:
+def _charge_reindexing(ctx: Context, index: SearchIndex, hashes: list[tuple[bytes, ExpiringHash]]) -> None:
     """Raise CommandError if hiding the expired fields of ``hashes`` would stall the node."""
     size = 0
     for _, value in hashes:
         size += _HASH_BYTES + index.read(value).size
         if size > OUTDATED_BYTES_MAX:
             break
-    WorkBudget().spend(min(size, OUTDATED_BYTES_MAX) // _BYTES_PER_STEP)  # which a script pays for
+    ctx.charge(min(size, OUTDATED_BYTES_MAX) // _BYTES_PER_STEP, SEARCH_QUERY)
     if size > OUTDATED_BYTES_MAX:
         raise LimitError(
             "many indexed fields have just expired and are still being removed; nothing was done, so try again shortly",

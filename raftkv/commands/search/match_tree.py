@@ -8,9 +8,9 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import NamedTuple
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.fields.terms import TermIndex, TextIndex
 from raftkv.indexes.numbering import Numbers
+from raftkv.work import WorkBudget
 
 
 class Kind(Enum):

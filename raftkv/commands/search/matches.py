@@ -16,11 +16,11 @@ from raftkv.commands.search.query_tree import Query, Selection
 from raftkv.commands.search.ranking import lowest_keys, shortlist
 from raftkv.commands.search.results import SortValue, ordered
 from raftkv.commands.search.scoring import coarse_rarity, scores
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import module_error
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.numbering import Floats, Numbers, take
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 _SORT_STEPS: Final = 2
 _TERM_STEPS: Final = 5
@@ -150,7 +150,7 @@ class Matches:
         def sort_value(key: bytes) -> SortValue:
             value = field.sort_value(key, load)
             if isinstance(value, bytes) and "SORTABLE" not in field.field.flags:
-                self._work.spend(len(value) // BYTES_PER_STEP)
+                self._work.spend(len(value) // BYTES_PER_UNIT)
             return value
 
         return sort_value

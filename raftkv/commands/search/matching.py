@@ -18,8 +18,7 @@ from raftkv.commands.search.number_sets import KeySet, charge, difference, kept,
 from raftkv.commands.search.proximity import within_slop
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope, Selection
 from raftkv.commands.search.vocabulary import Vocabulary
-from raftkv.documents.budget import STEPS_MAX, WorkBudget
-from raftkv.errors import CommandError, LimitError, module_error
+from raftkv.errors import CommandError, module_error
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.numeric import NumericIndex
@@ -30,6 +29,7 @@ from raftkv.indexes.numbering import Numbers, take
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.stemming import WORD_BYTES_MAX, stem
 from raftkv.indexes.tokens import fold, tokenize
+from raftkv.work import WorkBudget
 
 _Field = TypeVar("_Field", bound=FieldIndex)
 
@@ -45,20 +45,6 @@ _KINDS: Final[dict[type, str]] = {
     GeoIndex: "GEO",
     ShapeIndex: "GEOSHAPE",
 }
-
-
-class SearchBudget(WorkBudget):
-    """The work budget of one query command."""
-
-    __slots__ = ()
-
-    def spend(self, steps: int) -> None:
-        self.left -= steps
-        if self.left < 0:
-            raise LimitError(
-                f"this search takes more than {STEPS_MAX} steps, the most for one command; use a more selective "
-                "filter, a smaller LIMIT or RETURN, or sort by a SORTABLE field"
-            )
 
 
 def _trimmed(pattern: Pattern) -> bytes:

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import cached_property
 from typing import Any, Final
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.numbering import Mask, Numbering, Numbers
+from raftkv.work import WorkBudget
 
 _CALL_STEPS: Final = 8
 _ITEMS_PER_STEP: Final = 32

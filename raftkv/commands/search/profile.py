@@ -12,10 +12,10 @@ from raftkv.commands.search.pipeline.execution import Parser, Request, Run, Stag
 from raftkv.commands.search.query import Search
 from raftkv.commands.search.request import Arguments
 from raftkv.commands.traits import always
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import module_error
 from raftkv.protocol.replies import ByProtocol, Reply
 from raftkv.versions import V10
+from raftkv.work import WorkBudget
 
 _PARSERS: Final[dict[bytes, Parser]] = {b"SEARCH": Search, b"AGGREGATE": Aggregation, b"HYBRID": Hybrid}
 

@@ -13,10 +13,10 @@ from typing import Final
 
 from raftkv.commands.search.match_tree import Kind, Node
 from raftkv.commands.search.number_sets import locate
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.fields.terms import GAP, TextIndex
 from raftkv.indexes.numbering import Numbers
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.work import WorkBudget
 
 _GAP_POSITIONS: Final = 99
 """The unused positions between the texts of a JSON array."""

@@ -16,12 +16,12 @@ from raftkv.commands.search.pipeline.steps import sort_rows
 from raftkv.commands.search.request import Arguments, Options, parse_options
 from raftkv.commands.search.results import Result, reply_of
 from raftkv.commands.traits import always
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import LimitError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.rules import rules_of, versioned
 from raftkv.versions import V8, V9
+from raftkv.work import WorkBudget
 
 
 class Search(Request):

@@ -8,9 +8,9 @@ from itertools import islice
 from typing import Final
 
 from raftkv.commands.search.number_sets import KeySet, charge
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.numbering import Floats, Numbers
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.work import WorkBudget
 
 _KEYS_PER_STEP: Final = 8
 

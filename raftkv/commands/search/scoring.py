@@ -18,11 +18,11 @@ from raftkv.commands.search.match_tree import Kind, Node, TermStatistics
 from raftkv.commands.search.number_sets import charge, locate
 from raftkv.commands.search.proximity import spreads
 from raftkv.commands.search.query_tree import Selection
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes import postings
 from raftkv.indexes.fields.terms import GAP
 from raftkv.indexes.numbering import Floats, Numbers, take
 from raftkv.indexes.search_index import SearchIndex, single
+from raftkv.work import WorkBudget
 
 _Values: TypeAlias = "Floats | float"
 

@@ -10,11 +10,11 @@ from typing import Final, TypeAlias
 from raftkv.commands.search.match_tree import Kind, Node, Source, TermStatistics
 from raftkv.commands.search.number_sets import charge, kept, locate, nothing, run_starts
 from raftkv.commands.search.query_tree import Pattern
-from raftkv.documents.budget import STEPS_MAX, WorkBudget
 from raftkv.indexes import postings
 from raftkv.indexes.fields.terms import TermIndex, TextIndex
 from raftkv.indexes.numbering import Numbers, take
 from raftkv.indexes.search_index import SearchIndex
+from raftkv.work import SEARCH_QUERY, WorkBudget
 
 Term: TypeAlias = Sequence[Source]
 _Selector: TypeAlias = Callable[[Collection[bytes]], list[bytes]]
@@ -156,7 +156,7 @@ class Vocabulary:
         words: set[bytes] = set()
         stems: set[bytes] = set()
         for field in self._searched:
-            terms = [*islice(field.terms_with_prefix(prefix), STEPS_MAX)] if prefix else field.terms
+            terms = [*islice(field.terms_with_prefix(prefix), SEARCH_QUERY.units)] if prefix else field.terms
             words.update(self._scan(terms, select))
         for text in () if prefix else self.stemmed:
             for language in text.stems.values():
@@ -179,7 +179,7 @@ class Vocabulary:
         is_single = len(sources) == 1 and sources[0].language < 0
         if not is_single:  # the square bounds the memory of the merge
             self._work.spend(
-                _MERGE_STEPS + sum(sizes) // _MERGED_PER_STEP + STEPS_MAX * sum(sizes) ** 2 // _MERGED_MAX**2
+                _MERGE_STEPS + sum(sizes) // _MERGED_PER_STEP + SEARCH_QUERY.units * sum(sizes) ** 2 // _MERGED_MAX**2
             )
         numbers, frequencies = postings.read([source.field.postings[source.word] for source in sources])
         if is_single:

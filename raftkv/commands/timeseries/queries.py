@@ -7,7 +7,7 @@ from typing import Any, Final
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.routing import Route, Routing
 from raftkv.commands.timeseries.args import RANGE_SYNTAX, error
-from raftkv.commands.timeseries.reads import metered, newest_row, range_rows, read_cost
+from raftkv.commands.timeseries.reads import newest_row, range_rows, read_cost
 from raftkv.commands.timeseries.selection import Found, build_reply, is_local, parse_matchers, parse_selection
 from raftkv.commands.timeseries.sharding import merge_replies, shard_query
 from raftkv.commands.traits import ExecutedCommand, always
@@ -17,6 +17,7 @@ from raftkv.store.cold import is_cold
 from raftkv.store.read_ahead import ReadAhead
 from raftkv.store.slots import FOREIGN, key_slot
 from raftkv.store.timeseries.labels import Matcher
+from raftkv.store.timeseries.ranges import QueryWork
 from raftkv.store.value_types.timeseries import TIME_SERIES
 from raftkv.versions import V8
 
@@ -73,19 +74,19 @@ def _select(ctx: Context, argv: Argv) -> Reply:
     if len(keys) > SERIES_MAX:
         raise error(f"the filter matches more than {SERIES_MAX} series; add a condition", LimitError)
     cold, found = ReadAhead(ctx.db, TIME_SERIES, lambda: keys), []
-    with metered(ctx) as budget:
-        for key in keys:
-            series = ctx.db.get_or_stub(key)
-            if is_cold(series):
-                series = cold.load(key, series)
-            labels = selection.labels_of(series.settings.labels)
-            label_bytes = sum(len(name) + len(value or b"") for name, value in labels)
-            budget.produce(1 + len(labels) + label_bytes // _LABEL_BYTES_PER_RESULT)
-            if selection.query is None:
-                rows = [newest_row(ctx, key, series, budget, latest=selection.latest)]
-            else:
-                rows = range_rows(ctx, key, series, budget, selection.query)
-            found.append(Found(key, labels, rows))
+    work = QueryWork(ctx)
+    for key in keys:
+        series = ctx.db.get_or_stub(key)
+        if is_cold(series):
+            series = cold.load(key, series)
+        labels = selection.labels_of(series.settings.labels)
+        label_bytes = sum(len(name) + len(value or b"") for name, value in labels)
+        work.results.spend(1 + len(labels) + label_bytes // _LABEL_BYTES_PER_RESULT)
+        if selection.query is None:
+            rows = [newest_row(ctx, key, series, work, latest=selection.latest)]
+        else:
+            rows = range_rows(ctx, key, series, work, selection.query)
+        found.append(Found(key, labels, rows))
     return build_reply(selection, found)
 
 

@@ -2,31 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any, Final
 
+from raftkv.commands import costs
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.timeseries.args import RANGE_OPTIONS, RANGE_SYNTAX, RangeParser, Words, error, existing_series
-from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import RefusedError
 from raftkv.protocol.replies import ByProtocol, NamedPairs, Reply
 from raftkv.store.timeseries.compaction import Compactor
-from raftkv.store.timeseries.ranges import EXAMINED_MAX, RESULTS_MAX, QueryBudget, RangeQuery, Row, run_query
+from raftkv.store.timeseries.ranges import QueryWork, RangeQuery, Row, run_query
 from raftkv.store.timeseries.samples import CHUNK_SAMPLES, Sample
 from raftkv.store.timeseries.series import TimeSeries
 from raftkv.store.value_types.timeseries import TIME_SERIES
 from raftkv.versions import V8
 
-_RESULT_WORK: Final = 30
-"""A result costs as much as examining this many samples."""
-
-
-def read_cost(run: ExecutedCommand) -> int:
-    """Return the steps that a script is charged for a query."""
-    return 2000 + 30 * run.examined
-
-
+read_cost: Final = costs.fixed(2000)
 _COMMON: Final[dict[str, Any]] = {
     "flags": "readonly",
     "keys": (1, 1, 1),
@@ -37,32 +27,22 @@ _COMMON: Final[dict[str, Any]] = {
 }
 
 
-def _open_bucket(ctx: Context, key: bytes, series: TimeSeries, budget: QueryBudget) -> Sample | None:
+def _open_bucket(ctx: Context, key: bytes, series: TimeSeries, work: QueryWork) -> Sample | None:
     compactor = Compactor(ctx.keyspace, ctx.db)
     sample = compactor.open_bucket(key, series)
-    budget.examine(compactor.examined)
+    work.samples.spend(compactor.examined)
     return sample
 
 
-def newest_row(ctx: Context, key: bytes, series: TimeSeries, budget: QueryBudget, *, latest: bool) -> Row:
+def newest_row(ctx: Context, key: bytes, series: TimeSeries, work: QueryWork, *, latest: bool) -> Row:
     """Return the reply of TS.GET."""
-    return (latest and _open_bucket(ctx, key, series, budget)) or series.samples.newest() or ()
+    return (latest and _open_bucket(ctx, key, series, work)) or series.samples.newest() or ()
 
 
-def range_rows(ctx: Context, key: bytes, series: TimeSeries, budget: QueryBudget, query: RangeQuery) -> list[Row]:
+def range_rows(ctx: Context, key: bytes, series: TimeSeries, work: QueryWork, query: RangeQuery) -> list[Row]:
     """Return the reply of TS.RANGE."""
-    latest = _open_bucket(ctx, key, series, budget) if query.latest else None
-    return run_query(query, series, latest, budget, ctx.version)
-
-
-@contextmanager
-def metered(ctx: Context) -> Iterator[QueryBudget]:
-    """Provide the budget of a query, and report its work to a script that runs it, even if the query fails."""
-    budget = QueryBudget()
-    try:
-        yield budget
-    finally:
-        ctx.examined += min(budget.examined, EXAMINED_MAX) + _RESULT_WORK * min(budget.results, RESULTS_MAX)
+    latest = _open_bucket(ctx, key, series, work) if query.latest else None
+    return run_query(query, series, latest, work, ctx.version)
 
 
 @command(
@@ -75,8 +55,7 @@ def metered(ctx: Context) -> Iterator[QueryBudget]:
 def ts_get(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 2 and [word.upper() for word in argv[2:]] != [b"LATEST"]:
         raise error("wrong 3rd argument")
-    with metered(ctx) as budget:
-        return [*newest_row(ctx, argv[1], existing_series(ctx, argv[1]), budget, latest=len(argv) > 2)]
+    return [*newest_row(ctx, argv[1], existing_series(ctx, argv[1]), QueryWork(ctx), latest=len(argv) > 2)]
 
 
 def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
@@ -84,8 +63,7 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
     parser = RangeParser(words, RANGE_OPTIONS, reverse=reverse)
     while words:
         parser.parse_option(words.take().upper())
-    with metered(ctx) as budget:
-        return range_rows(ctx, argv[1], existing_series(ctx, argv[1]), budget, parser.finish())
+    return range_rows(ctx, argv[1], existing_series(ctx, argv[1]), QueryWork(ctx), parser.finish())
 
 
 @command(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_float, parse_int
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.vectors.args import GROUP, parse_effort, parse_vector, to_record, vector_set
@@ -93,7 +94,7 @@ def _reply(vectors: VectorSet, matches: list[Match], flags: set[bytes]) -> Reply
     syntax="key (ELE element | FP32 vector | VALUES num component [component ...]) [WITHSCORES] [WITHATTRIBS] [COUNT count] [EPSILON delta] [EF effort] [FILTER expression] [FILTER-EF effort] [TRUTH] [NOTHREAD]",
     complexity="O(D log N) for D dimensions and N elements with a search graph, otherwise O(D N)",
     summary="Get the elements that are most similar to a vector or an element. Scores range from 0 (opposite) to 1.",
-    script_cost=lambda run: 8000 + 20 * len(run.argv) + run.examined,
+    script_cost=costs.fixed(8000, per_arg=20),
 )
 def vsim(ctx: Context, argv: Argv) -> Reply:
     from raftkv.vectors import search
@@ -109,4 +110,4 @@ def vsim(ctx: Context, argv: Argv) -> Reply:
     try:
         return _reply(vectors, find(vectors, query), flags)
     finally:
-        ctx.examined = _steps(vectors, query)
+        ctx.charge(_steps(vectors, query))

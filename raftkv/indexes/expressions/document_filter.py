@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import CommandError, LimitError
 from raftkv.indexes.expressions.parser import Expression, parse_expression
 from raftkv.indexes.expressions.values import Value, from_json, size_of, to_number
 from raftkv.indexes.schema import NUMERIC, Schema
+from raftkv.work import BYTES_PER_UNIT, INDEX_FILTER, WorkBudget
 
-STEPS_MAX: Final = 200_000
-"""The most work for one document. One that needs more is left out of the index."""
 SMALL_STEPS_MAX: Final = 4000
 """The most work besides a step for every few bytes that the filter reads, because builds take many documents at once."""
 _BYTES_PER_STEP: Final = 4
@@ -41,25 +39,25 @@ class DocumentFilter:
 
     def evaluate(self, key: bytes, source: Any) -> tuple[bool, int]:
         """Return the result of :meth:`accepts`, and the steps that it takes."""
-        work, withheld = WorkBudget(STEPS_MAX), 0.0
+        work, withheld = WorkBudget(INDEX_FILTER, None), 0
         row: dict[bytes, Value] = {}
         try:
             for name in self.properties:
                 if (value := key if name == b"__key" else self._read(name, source, work)) is not None:
                     row[name] = value
             withheld = max(0, work.left - SMALL_STEPS_MAX - size_of([*row.values()]) // _BYTES_PER_STEP)
-            work.left -= withheld
+            work.charge(withheld)
             is_true = bool(self._expression.evaluate(row, work))
         except CommandError:
             is_true = False
-        return is_true, int(STEPS_MAX - withheld - max(work.left, 0))
+        return is_true, work.spent - withheld
 
     def _read(self, name: bytes, source: Any, work: WorkBudget) -> Value:
         field = self._fields.get(name)
         if self._on_json:
             found = [] if field is None or field.path is None else field.path.find(source, work)
             value = from_json(found[0].value) if found else None
-            work.spend(size_of(value) // BYTES_PER_STEP)
+            work.spend(size_of(value) // BYTES_PER_UNIT)
             return value
         raw: bytes | None = source.get(name if field is None else field.identifier)
         return to_number(raw) if field is not None and field.kind == NUMERIC else raw

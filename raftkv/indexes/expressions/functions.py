@@ -11,12 +11,12 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftkv.documents import powers
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import module_error
 from raftkv.geo.geohash import EXACT
 from raftkv.indexes.expressions import dates
 from raftkv.indexes.expressions.values import Value, shown, size_of, to_number, to_string
 from raftkv.indexes.tokens import fold
+from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 SPLIT_ITEMS_MAX: Final = 1024
 _DIGITS: Final = Context(prec=25, rounding=ROUND_HALF_EVEN, Emin=-999, Emax=999, clamp=0, traps=[])
@@ -86,7 +86,7 @@ def _to_number(_work: WorkBudget, value: Value) -> Value:
 def _string(work: WorkBudget, function: str, value: Value) -> bytes:
     if not isinstance(value, bytes):
         raise module_error(f"Invalid type for {function}. Expected string")
-    work.spend(len(value) // BYTES_PER_STEP)
+    work.spend(len(value) // BYTES_PER_UNIT)
     return value
 
 
@@ -105,7 +105,7 @@ def _substr(work: WorkBudget, value: Value, offset: Value, length: Value) -> Val
 
 def _format(work: WorkBudget, pattern: Value, *values: Value) -> Value:
     pattern = _string(work, "format", pattern)
-    work.spend(pattern.count(b"%") + sum(map(size_of, values)) // BYTES_PER_STEP)
+    work.spend(pattern.count(b"%") + sum(map(size_of, values)) // BYTES_PER_UNIT)
     pieces, rest = _FORMAT_ITEM.split(pattern), [*reversed(values)]
     for at in range(1, len(pieces), 2):
         if pieces[at] == b"%%":
@@ -141,7 +141,7 @@ def _contains(work: WorkBudget, value: Value, part: Value) -> Value:
         return len(text) + 1.0
     count, at = 0.0, -1
     while (at := text.find(part, at + 1)) >= 0:
-        work.spend(1 + len(part) // BYTES_PER_STEP)
+        work.spend(1 + len(part) // BYTES_PER_UNIT)
         count += 1
     return count
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple, TypeAlias
 
 from raftkv.documents import powers
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError, LimitError, RefusedError, module_error
 from raftkv.indexes.expressions.functions import ARITHMETIC, FUNCTIONS
 from raftkv.indexes.expressions.values import Value, compare, shown, size_of, to_number
+from raftkv.work import WorkBudget
 
 EXPRESSION_BYTES_MAX: Final = 64 * 1024
 DEPTH_MAX: Final = 64

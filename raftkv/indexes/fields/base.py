@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Document
 from raftkv.fast import HashValue
 from raftkv.indexes.numbering import Column
 from raftkv.indexes.schema import Field
+from raftkv.work import UNLIMITED, WorkBudget
 
 VALUES_MAX: Final = 65_536
 """The most values that one field of a JSON document may have."""
@@ -52,13 +51,15 @@ class FieldIndex(ABC):
         if path is None:
             raw = source.get(self.field.identifier)
             return () if raw is None else self._from_hash(raw)
-        found = [location.value for location in path.find(source, WorkBudget(math.inf))]
+        found = [location.value for location in path.find(source, WorkBudget(UNLIMITED, None))]
         return self._from_json([value for value in found if value is not None])
 
     def is_absent(self, source: Any) -> bool:
         """Return whether a document lacks the field. One that is null or an empty array is not absent."""
         path = self.field.path
-        return self.field.identifier not in source if path is None else not path.find(source, WorkBudget(math.inf))
+        return (
+            self.field.identifier not in source if path is None else not path.find(source, WorkBudget(UNLIMITED, None))
+        )
 
     def checking_steps(self, source: Any) -> int:  # noqa: ARG002 -- for overrides
         """Return the work of :meth:`read` beyond copying, which every write of the document repeats."""

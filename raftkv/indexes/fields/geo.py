@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import module_error
 from raftkv.fast.plain_numbers import LATITUDES, LONGITUDES
 from raftkv.geo.geohash import UNITS, Shape, encode_location
 from raftkv.indexes.collection import RANKS, SortedIndex
 from raftkv.indexes.fields.base import FieldIndex, InvalidValueError, scalars, source_of
 from raftkv.indexes.schema import Field, parse_number
+from raftkv.work import UNLIMITED, WorkBudget
 
 _TEXT_BYTES_MAX: Final = 128
 _SEPARATOR: Final = re.compile(rb"[, ]")
@@ -32,7 +31,7 @@ def sort_text(field: Field, value: Any) -> bytes | None:
     if field.path is None:
         raw: bytes | None = source.get(field.identifier)
         return raw
-    found = scalars([location.value for location in field.path.find(source, WorkBudget(math.inf))])
+    found = scalars([location.value for location in field.path.find(source, WorkBudget(UNLIMITED, None))])
     return utf8(found[0]) if found else None
 
 

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any, Final
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.collection import RANKS, AfterAllKeys, SortedIndex
 from raftkv.indexes.fields.base import FieldIndex, InvalidValueError, scalars
 from raftkv.indexes.numbering import Column, Numbering, Numbers, take
 from raftkv.indexes.schema import Field, parse_number
+from raftkv.work import WorkBudget
 
 _COMPARISONS_PER_STEP: Final = 64
 _ENTRIES_PER_STEP: Final = 4

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import CommandError, module_error
 from raftkv.geo import wkt
 from raftkv.geo.relations import Geometry, Polygon, Spend, contains, geometry_of, intersect
@@ -15,6 +13,7 @@ from raftkv.indexes.fields.base import VALUE_BYTES, FieldIndex, InvalidValueErro
 from raftkv.indexes.fields.geo import sort_text, utf8
 from raftkv.indexes.schema import FLAT, Field
 from raftkv.vectors.table import Table
+from raftkv.work import BYTES_PER_UNIT, UNLIMITED, WorkBudget
 
 _FIGURE_BYTES: Final = 500
 _VERTEX_SIZE: Final = 200
@@ -40,7 +39,7 @@ class ShapeIndex(FieldIndex):
 
     def checking_steps(self, source: Any) -> int:
         path = self.field.path
-        found = [] if path is None else path.find(source, WorkBudget(math.inf))
+        found = [] if path is None else path.find(source, WorkBudget(UNLIMITED, None))
         text = source.get(self.field.identifier) if path is None else found[0].value if found else None
         if not isinstance(text, str | bytes):
             return 0
@@ -50,8 +49,9 @@ class ShapeIndex(FieldIndex):
     def _from_hash(self, raw: bytes) -> Sequence[Figure]:
         try:
             figure = wkt.parse(raw, is_spherical=self._is_spherical)
-            # The limit is odd, because a budget of exactly STEPS_MAX would be charged to the running script.
-            _validated(figure, WorkBudget(_VALIDATION_STEPS * (figure.vertex_count + 200) + 1).spend)
+            work = WorkBudget(UNLIMITED, None)
+            work.left = _VALIDATION_STEPS * (figure.vertex_count + 200) + 1
+            _validated(figure, work.spend)
         except InvalidShapeError as error:
             raise InvalidValueError(f"Error indexing geoshape: {error}") from None
         except CommandError:
@@ -81,7 +81,7 @@ class ShapeIndex(FieldIndex):
 
         Raises CommandError.
         """
-        work.spend(min(len(text), wkt.TEXT_BYTES_MAX) // BYTES_PER_STEP)
+        work.spend(min(len(text), wkt.TEXT_BYTES_MAX) // BYTES_PER_UNIT)
         work.spend(_PARSING_STEPS * min(1 + text.count(b",", 0, wkt.TEXT_BYTES_MAX), wkt.VERTICES_MAX))
         try:
             figure = wkt.parse(text, is_spherical=self._is_spherical)

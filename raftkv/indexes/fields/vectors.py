@@ -8,13 +8,13 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError, module_error
 from raftkv.indexes.fields.base import VALUE_BYTES, VALUES_MAX, FieldIndex, InvalidValueError
 from raftkv.indexes.schema import Field
 from raftkv.vectors import distances, indexing
 from raftkv.vectors.matrix import Matrix
 from raftkv.vectors.table import Row
+from raftkv.work import WorkBudget
 
 if TYPE_CHECKING:
     from raftkv.vectors.graph import Graph

@@ -14,13 +14,14 @@ from raftkv.commands.registry import Argv, Command, Context, lookup
 from raftkv.commands.traits import KeyRef
 from raftkv.hooks.arguments import key_modes
 from raftkv.hooks.hook import HookIndex
-from raftkv.hooks.limits import Budget
 from raftkv.hooks.outcomes import KEYSPACE_STEPS, Outcome, empty_like
+from raftkv.legacy.version10.work import pass_on
 from raftkv.store.cold import is_cold
 from raftkv.store.key_filter import Claim, KeyCallback, KeyFilter
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.sizes import freeing_work
 from raftkv.store.value_types.registry import known_type_of, value_type_of
+from raftkv.work import WorkBudget
 
 _KEY_STEPS: Final = 300
 _COPY_STEPS: Final = 1600
@@ -51,8 +52,8 @@ def footprint(ctx: Context, command: Command, argv: Argv) -> list[tuple[KeyRef, 
 class Copies:
     """A scratch keyspace that holds some keys of the real one, and a context for running commands in it."""
 
-    def __init__(self, ctx: Context, checks: HookIndex, budget: Budget) -> None:
-        budget.admit(KEYSPACE_STEPS)
+    def __init__(self, ctx: Context, checks: HookIndex, budget: WorkBudget) -> None:
+        budget.spend(KEYSPACE_STEPS)
         self._source, self._budget = ctx.keyspace, budget
         self._added: set[KeyRef] = set()
         self._scratch = empty_like(ctx.keyspace)
@@ -69,7 +70,7 @@ class Copies:
 
     def add(self, keys: Sequence[tuple[KeyRef, str]]) -> None:
         """Copy the keys that have not been added yet. Only the values of RW keys are cloned. Raises CommandError."""
-        self._budget.admit(_KEY_STEPS * len(keys))
+        self._budget.spend(_KEY_STEPS * len(keys))
         targets = self._scratch.databases
         edited = {key_ref for key_ref, mode in keys if mode == "RW"}
         for key_ref, _ in keys:
@@ -83,7 +84,7 @@ class Copies:
             if source.stored(key) is None or key not in source:  # the first test spares an eventual placeholder
                 continue
             if key_ref in edited:
-                self._budget.admit(_COPY_STEPS * freeing_work(source.stored(key)))
+                self._budget.spend(_COPY_STEPS * freeing_work(source.stored(key)))
             target = targets[number]
             value = source.stored(key)  # a stub is as good as a copy, and is loaded only if a command needs it
             target.set(key, value_type_of(value).clone(value) if key_ref in edited and not is_cold(value) else value)
@@ -98,7 +99,9 @@ class Copies:
 
 
 @contextmanager
-def dry_run(ctx: Context, command: Command, argv: Argv, checks: HookIndex, budget: Budget) -> Iterator[Outcome | None]:
+def dry_run(
+    ctx: Context, command: Command, argv: Argv, checks: HookIndex, budget: WorkBudget
+) -> Iterator[Outcome | None]:
     """Yield the outcome of a command, or None if it cannot change a key that has checks. Raises its CommandError."""
     keys = footprint(ctx, command, argv)
     if not any(mode != "RO" and checks.find(*key_ref) for key_ref, mode in keys):
@@ -106,5 +109,9 @@ def dry_run(ctx: Context, command: Command, argv: Argv, checks: HookIndex, budge
         return
     with closing(Copies(ctx, checks, budget)) as copies:
         copies.add(keys)
-        copies.run(argv)
+        copies.ctx.work = []
+        try:
+            copies.run(argv)
+        finally:
+            pass_on(ctx, copies.ctx.work)
         yield copies.outcome

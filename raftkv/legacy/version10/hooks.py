@@ -17,6 +17,7 @@ from raftkv.machine.batch import WatchedKey
 from raftkv.machine.transactions import Host, admit_transaction, discarded
 from raftkv.protocol.replies import Reply
 from raftkv.rules import Rule, versioned
+from raftkv.work import COMMAND_HOOKS, WorkBudget
 
 _UNDECIDED: Final = (
     "its verdict cannot be known before the first write, because of HISTORY.REVERT or a BEFORE hook that lists keys or "
@@ -66,7 +67,7 @@ def _check_transaction(gate: HookGate, ctx: Context, commands: Sequence[Argv], *
     )
     if not any(_may_refuse(gate, ctx, argv, refusable) for argv in commands):
         return
-    gate._budget.spent = 0
+    gate._budget = WorkBudget(COMMAND_HOOKS, None)
     for is_full in (False, True):
         with closing(Copies(ctx, gate._checks, gate._budget)) as copies:
             trial = Trial(ctx, commands, gate._checks, copies, is_full=is_full)

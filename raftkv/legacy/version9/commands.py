@@ -14,7 +14,6 @@ from raftkv.commands.scripts.evaluation import no_debugger_error
 from raftkv.commands.streams import info
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.documents import text
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.paths import parse_path
 from raftkv.errors import CommandError
 from raftkv.fast import ZSet
@@ -23,6 +22,7 @@ from raftkv.protocol.replies import OK, Reply
 from raftkv.rules import Rule
 from raftkv.store.rdb import payloads
 from raftkv.store.stream import Stream
+from raftkv.work import JSON_COMMAND, WorkBudget
 
 
 @amends(Command.as_of)
@@ -90,10 +90,12 @@ def _json_merge(ctx: Context, argv: Argv) -> Reply:
     """Null deleted everywhere, also as the whole patch and inside a new value."""
     assignment = writes._Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], text.parse(argv[3]))
     if assignment.key not in ctx.db:
-        writes._set(ctx, assignment._replace(value=writes._without_nulls(assignment.value)), WorkBudget())
+        writes._set(
+            ctx, assignment._replace(value=writes._without_nulls(assignment.value)), WorkBudget(JSON_COMMAND, ctx)
+        )
         return OK
     editor = DocumentEditor(ctx, assignment.key)
-    targets = assignment.edits(editor.box, WorkBudget())
+    targets = assignment.edits(editor.box, WorkBudget(JSON_COMMAND, ctx))
     editor.apply([edit for target in targets for edit in writes._merge_edits(target)])
     return OK if targets else None
 

@@ -7,7 +7,6 @@ from raftkv.commands.registry import Argv, Command, Context
 from raftkv.hooks import commands, gate
 from raftkv.hooks.gate import HookGate
 from raftkv.hooks.hook import CHECK, Hook
-from raftkv.hooks.limits import Budget
 from raftkv.hooks.lua import LuaCalls
 from raftkv.hooks.table import check_limits, put_hook
 from raftkv.legacy import amends, replaces
@@ -17,6 +16,7 @@ from raftkv.rules import Rule
 from raftkv.schemas.commands import KIND, schema_set
 from raftkv.schemas.dialects import Dialect
 from raftkv.schemas.validator import SchemaValidator
+from raftkv.work import WorkBudget
 
 
 @replaces(scripts._with_all_rules)
@@ -39,7 +39,15 @@ def _creator_rules(ctx: Context) -> bytes | None:
 
 @replaces(LuaCalls._call_with_command)
 def _call_with_whole_command(
-    lua: LuaCalls, ctx: Context, hook: Hook, key: bytes, _command: Command, args: Argv, budget: Budget, *, reads: bool
+    lua: LuaCalls,
+    ctx: Context,
+    hook: Hook,
+    key: bytes,
+    _command: Command,
+    args: Argv,
+    budget: WorkBudget,
+    *,
+    reads: bool,
 ) -> tuple[Reply, Argv]:
     return lua._call(ctx, hook, key, args, budget, reads=reads), args
 

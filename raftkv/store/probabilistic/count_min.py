@@ -8,7 +8,8 @@ from typing import Final, Self
 
 from raftkv.store.probabilistic.hashing import row_hashes
 from raftkv.store.probabilistic.pages import OFFSET_MASK, PAGE_BITS, PAGE_BYTES, Pages
-from raftkv.store.probabilistic.sketch import COUNTER_MAX, DEPTH_MAX, Sketch, Work, require
+from raftkv.store.probabilistic.sketch import COUNTER_MAX, DEPTH_MAX, Sketch, require
+from raftkv.work import WorkBudget
 
 COUNTER: Final = struct.Struct("<I")
 TOTAL_MAX: Final = 2**63 - 1
@@ -62,7 +63,7 @@ class CountMinSketch(Sketch):
         self.total = min(self.total + amount, TOTAL_MAX)
         return smallest
 
-    def merge(self, sources: Sequence[tuple[CountMinSketch, int]], work: Work) -> None:
+    def merge(self, sources: Sequence[tuple[CountMinSketch, int]], work: WorkBudget) -> None:
         """Become the weighted sum of sketches of the same dimensions, which may include this one.
 
         Raises OverflowError if a counter would be out of range, or CommandError, with nothing changed.

@@ -12,7 +12,8 @@ from typing import Final, Self
 
 from raftkv.fast import murmur
 from raftkv.store.probabilistic.pages import PAGE_BYTES, Pages
-from raftkv.store.probabilistic.sketch import BYTES_MAX, Sketch, Work, require
+from raftkv.store.probabilistic.sketch import BYTES_MAX, Sketch, require
+from raftkv.work import WorkBudget
 
 BUCKET_SIZE_MAX: Final = 255
 ITERATIONS_MAX: Final = 65535
@@ -111,14 +112,14 @@ class CuckooFilter(Sketch):
             for start in self._starts(table, hashed, fingerprint)
         )
 
-    def insert(self, hashed: int, fingerprint: int, work: Work) -> bool:
+    def insert(self, hashed: int, fingerprint: int, work: WorkBudget) -> bool:
         """Add an item if there is room. Nothing changes if the result is False or CommandError is raised."""
         is_placed = self._replace(self.tables[::-1], hashed, fingerprint, 0, fingerprint)
         is_placed = is_placed or self._displace(hashed, fingerprint, work)
         self.items = min(self.items + is_placed, _COUNT_MAX)
         return is_placed
 
-    def _displace(self, hashed: int, fingerprint: int, work: Work) -> bool:
+    def _displace(self, hashed: int, fingerprint: int, work: WorkBudget) -> bool:
         """Make room in the newest sub-filter by moving fingerprints to their other buckets."""
         table, size = self.tables[-1], self.bucket_size
         mask = table.size // size - 1

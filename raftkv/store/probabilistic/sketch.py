@@ -1,4 +1,4 @@
-"""What the probabilistic types have in common: their packed form, and the limits on their size and work."""
+"""What the probabilistic types have in common: their packed form, and the limits on their size."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import struct
 from abc import ABC, abstractmethod
 from copy import copy
 from decimal import Context, Decimal
-from typing import Final, Protocol, Self
+from typing import Final, Self
 
-from raftkv.errors import CommandError, LimitError
 from raftkv.store.probabilistic.pages import Pages
 from raftkv.util.undo import Journaled, UndoLog
 
@@ -17,47 +16,12 @@ BYTES_MAX: Final = 512 * 1024 * 1024
 DEPTH_MAX: Final = 4096
 """The most rows of a count-min or top-k sketch."""
 COUNTER_MAX: Final = 2**32 - 1
-STEPS_MAX: Final = 5_000_000
-"""The work of one command. A step is 0.2 to 0.4 microseconds. The steps affect how the log replays."""
 LOGARITHM_STEPS: Final = 1000
 """The work of :func:`logarithm`."""
 _VALUE_BYTES: Final = 200
 _TABLE_BYTES: Final = 500
 _HEADER_SIZE: Final = struct.Struct("<Q")
 _DECIMALS: Final = Context(prec=30)
-
-
-class Meter(Protocol):
-    """The running total of work for which a script is charged."""
-
-    examined: int
-
-
-class Work:
-    """The work budget of one command."""
-
-    __slots__ = ("_limit", "_meter")
-
-    def __init__(self, meter: Meter) -> None:
-        self._meter, self._limit = meter, meter.examined + STEPS_MAX
-
-    def spend(self, steps: int) -> None:
-        """Account for work that is about to be done. Raises CommandError if the budget does not cover it."""
-        if self._meter.examined + steps > self._limit:
-            raise _too_much_work()
-        self._meter.examined += steps
-
-
-def check_work(steps: int) -> None:
-    """Raise CommandError if a whole budget does not cover this work."""
-    if steps > STEPS_MAX:
-        raise _too_much_work()
-
-
-def _too_much_work() -> CommandError:
-    return LimitError(
-        f"this takes more than {STEPS_MAX} steps, the most for one command. Send fewer or shorter items at once"
-    )
 
 
 class Sketch(Journaled, ABC):

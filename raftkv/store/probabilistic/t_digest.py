@@ -18,8 +18,9 @@ from operator import delitem, itemgetter
 from typing import Final, Self
 
 from raftkv.store.probabilistic.distribution import Distribution
-from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Sketch, Work, logarithm, require
+from raftkv.store.probabilistic.sketch import LOGARITHM_STEPS, Sketch, logarithm, require
 from raftkv.util.undo import UndoLog
+from raftkv.work import WorkBudget
 
 COMPRESSION_MAX: Final = 100_000
 NODE_BYTES: Final = 16
@@ -109,7 +110,7 @@ class TDigest(Sketch):
         """The number of nodes that can be added without a merge."""
         return capacity_for(self.compression) - 1 - len(self.means)
 
-    def add(self, means: Sequence[float], weights: Sequence[int], work: Work) -> None:
+    def add(self, means: Sequence[float], weights: Sequence[int], work: WorkBudget) -> None:
         """Add weighted values. Raises OverflowError or CommandError, with nothing changed."""
         work.spend(len(means))
         if self.weight + sum(weights) > _WEIGHT_MAX:
@@ -130,7 +131,7 @@ class TDigest(Sketch):
         self.merged, self.compressions, self._view = draft.merged, draft.compressions, None
         self.low, self.high = min([self.low, *means]), max([self.high, *means])
 
-    def absorb(self, other: TDigest, work: Work) -> None:
+    def absorb(self, other: TDigest, work: WorkBudget) -> None:
         """Add the observations of another digest. Raises OverflowError or CommandError."""
         work.spend(self.merge_steps + other.merge_steps)
         self._compress()

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple, Self
 
 from raftkv.store.probabilistic.hashing import row_hashes
 from raftkv.store.probabilistic.pages import OFFSET_MASK, PAGE_BITS
-from raftkv.store.probabilistic.sketch import COUNTER_MAX, DEPTH_MAX, Sketch, Work, require
+from raftkv.store.probabilistic.sketch import COUNTER_MAX, DEPTH_MAX, Sketch, require
+from raftkv.work import WorkBudget
 
 K_MAX: Final = 100_000
 BUCKET: Final = struct.Struct("<II")
@@ -112,7 +113,7 @@ class TopK(Sketch):
         listed = (entry for entry in self.heap if entry.frequency and entry.item is not None)
         return sorted(listed, key=lambda entry: -entry.frequency)
 
-    def _buckets(self, item: bytes, work: Work) -> tuple[int, list[tuple[int, int, int]]]:
+    def _buckets(self, item: bytes, work: WorkBudget) -> tuple[int, list[tuple[int, int, int]]]:
         """Return an item's fingerprint, and the position, fingerprint and count of its bucket in each row."""
         hasher, pages, width = row_hashes(self.depth, _FINGERPRINT_SEED), self.tables[0].pages, self.width
         work.spend(20 + hasher.steps(item) + 6 * self.depth + 2 * len(self.heap).bit_length())
@@ -120,13 +121,13 @@ class TopK(Sketch):
         positions = [BUCKET.size * (row * width + hashed % width) for row, hashed in enumerate(hashes)]
         return fingerprint, [(at, *BUCKET.unpack_from(pages[at >> PAGE_BITS], at & OFFSET_MASK)) for at in positions]
 
-    def estimate(self, item: bytes, work: Work) -> int:
+    def estimate(self, item: bytes, work: WorkBudget) -> int:
         """Return the highest count in the buckets that an item owns. Raises CommandError."""
         fingerprint, buckets = self._buckets(item, work)
         floor = self.heap[0].frequency if item in self._places else 0
         return max((count for _, owner, count in buckets if owner == fingerprint and count >= floor), default=0)
 
-    def add(self, item: bytes, amount: int, random: Callable[[], float], work: Work) -> bytes | None:
+    def add(self, item: bytes, amount: int, random: Callable[[], float], work: WorkBudget) -> bytes | None:
         """Count an item, and return the one that it expels from the heap. Raises CommandError, with nothing changed."""
         fingerprint, buckets = self._buckets(item, work)
         updates, highest = [], 0
@@ -141,7 +142,7 @@ class TopK(Sketch):
             BUCKET.pack_into(self.tables[0].writable(at), at & OFFSET_MASK, owner, count)
         return self._list(Entry(highest, fingerprint, item)) if highest >= self.heap[0].frequency else None
 
-    def _wear(self, count: int, amount: int, random: Callable[[], float], work: Work) -> tuple[int, int]:
+    def _wear(self, count: int, amount: int, random: Callable[[], float], work: WorkBudget) -> tuple[int, int]:
         """Decay another item's count. Return what remains of it, and of ``amount`` if the count has reached zero."""
         if not count:
             return 0, amount

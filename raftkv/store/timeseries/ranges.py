@@ -10,44 +10,24 @@ from itertools import islice
 from operator import neg
 from typing import Any, Final, TypeAlias
 
-from raftkv.errors import LimitError
 from raftkv.rules import versioned
 from raftkv.store.timeseries.aggregation import aggregate, bucket_start, fill_empty, reduce_values
 from raftkv.store.timeseries.samples import CHUNK_SAMPLES, TIMESTAMP_MAX, Columns, Sample, Samples
 from raftkv.store.timeseries.series import TimeSeries
+from raftkv.work import SERIES_RESULTS, SERIES_SAMPLES, Payer, WorkBudget
 
 Row: TypeAlias = tuple[Any, ...]
 """A timestamp, followed by a sample's value or by one value per aggregator."""
 
-EXAMINED_MAX: Final = 3_000_000
-RESULTS_MAX: Final = 200_000
 _LOOKUP_WEIGHT: Final = 3
 """The number of results that a bucket counts as if it needs its neighbours, which takes several searches."""
 
 
-class QueryBudget:
-    """Counts the work of one command, and raises CommandError before it exceeds a limit."""
+class QueryWork:
+    """The budgets of a query, for the samples that it filters or aggregates and the values that it computes or returns."""
 
-    __slots__ = ("examined", "results")
-
-    def __init__(self) -> None:
-        self.examined = self.results = 0
-
-    def examine(self, count: int) -> None:
-        """Count samples that are about to be filtered or aggregated."""
-        self.examined += count
-        if self.examined > EXAMINED_MAX:
-            raise LimitError(
-                f"TSDB: the query examines more than {EXAMINED_MAX} samples; narrow the range, or query a compaction"
-            )
-
-    def produce(self, count: int) -> None:
-        """Count values that are about to be computed or returned."""
-        self.results += count
-        if self.results > RESULTS_MAX:
-            raise LimitError(
-                f"TSDB: the query returns more than {RESULTS_MAX} values; narrow it, or use COUNT or larger buckets"
-            )
+    def __init__(self, ctx: Payer) -> None:
+        self.samples, self.results = WorkBudget(SERIES_SAMPLES, ctx), WorkBudget(SERIES_RESULTS, ctx)
 
 
 @dataclass(slots=True)
@@ -70,49 +50,47 @@ class RangeQuery:
     empty: bool = False
 
 
-def run_query(
-    query: RangeQuery, series: TimeSeries, latest: Sample | None, budget: QueryBudget, version: int
-) -> list[Row]:
+def run_query(query: RangeQuery, series: TimeSeries, latest: Sample | None, work: QueryWork, version: int) -> list[Row]:
     """Return the result of a query in a cluster version. ``latest`` is treated as one more sample, after all those of
     the series.
     """
     samples, visible = series.samples, series.oldest_visible
     first = max(query.first, visible)
     if latest is not None:
-        budget.examine(len(samples) // CHUNK_SAMPLES)
+        work.samples.spend(len(samples) // CHUNK_SAMPLES)
         samples = samples.followed_by(latest)
     uses_neighbours = query.empty or "twa" in query.aggregators
     if uses_neighbours:
-        samples = _with_neighbours(query, samples, visible, budget, version)
+        samples = _with_neighbours(query, samples, visible, work, version)
     else:
-        samples = _filtered(query, samples, first, query.last, budget)
+        samples = _filtered(query, samples, first, query.last, work)
     if query.aggregators:
         if query.count == TIMESTAMP_MAX:
-            budget.examine(samples.count(first, query.last) * len(query.aggregators))
+            work.samples.spend(samples.count(first, query.last) * len(query.aggregators))
         if uses_neighbours:
             starts = (
-                _all_starts(query, samples, visible, budget, version)
+                _all_starts(query, samples, visible, work, version)
                 if query.empty
                 else _used_starts(query, samples, first)
             )
-            return [*islice(_buckets_with_neighbours(query, samples, first, starts, budget), query.count)]
-        return [*islice(_buckets(query, samples, first, budget), query.count)]
-    if query.count > RESULTS_MAX:
-        budget.produce(samples.count(first, query.last))
+            return [*islice(_buckets_with_neighbours(query, samples, first, starts, work), query.count)]
+        return [*islice(_buckets(query, samples, first, work), query.count)]
+    if query.count > SERIES_RESULTS.units:
+        work.results.spend(samples.count(first, query.last))
     rows: list[Row] = []
     for times, values in samples.walk(first, query.last, reverse=query.reverse):
         rows += islice(zip(times, values, strict=True), query.count - len(rows))
         if len(rows) == query.count:
             break
-    if query.count <= RESULTS_MAX:
-        budget.produce(len(rows))
+    if query.count <= SERIES_RESULTS.units:
+        work.results.spend(len(rows))
     return rows
 
 
-def _filtered(query: RangeQuery, samples: Samples, first: int, last: int, budget: QueryBudget) -> Samples:
+def _filtered(query: RangeQuery, samples: Samples, first: int, last: int, work: QueryWork) -> Samples:
     """Apply the filters of a query, if it has any. The result then holds only samples from ``first`` to ``last``."""
     if query.timestamps is not None:
-        budget.examine(len(query.timestamps))
+        work.samples.spend(len(query.timestamps))
         listed = Samples()
         for timestamp in query.timestamps:
             if first <= timestamp <= last and (value := samples.get(timestamp)) is not None:
@@ -120,7 +98,7 @@ def _filtered(query: RangeQuery, samples: Samples, first: int, last: int, budget
         samples = listed
     if query.value_range is None:
         return samples
-    budget.examine(samples.count(first, last))
+    work.samples.spend(samples.count(first, last))
     low, high = query.value_range
     kept_times, kept_values = array("q"), array("d")
     for times, values in samples.walk(first, last, reverse=False):
@@ -131,40 +109,40 @@ def _filtered(query: RangeQuery, samples: Samples, first: int, last: int, budget
 
 
 @versioned
-def _with_neighbours(query: RangeQuery, samples: Samples, visible: int, budget: QueryBudget, _version: int) -> Samples:
+def _with_neighbours(query: RangeQuery, samples: Samples, visible: int, work: QueryWork, _version: int) -> Samples:
     """Return the visible samples that pass the filters: at least those in the range, and the nearest on each side."""
     if query.timestamps is not None:
-        return _filtered(query, samples, visible, TIMESTAMP_MAX, budget)
+        return _filtered(query, samples, visible, TIMESTAMP_MAX, work)
     if query.value_range is None:
         if samples.before(visible) is None:
             return samples
-        budget.examine(len(samples) // CHUNK_SAMPLES)
+        work.samples.spend(len(samples) // CHUNK_SAMPLES)
         return samples.since(visible)
-    kept = _filtered(query, samples, max(query.first, visible), query.last, budget)
+    kept = _filtered(query, samples, max(query.first, visible), query.last, work)
     earlier = samples.walk(visible, query.first - 1, reverse=True)
     later = samples.walk(max(query.last + 1, visible), TIMESTAMP_MAX, reverse=False)
     for side in (earlier, later):
-        if (found := _first_within(side, *query.value_range, budget)) is not None:
+        if (found := _first_within(side, *query.value_range, work)) is not None:
             kept.put(*found)
     return kept
 
 
-def _first_within(chunks: Iterable[Columns], low: float, high: float, budget: QueryBudget) -> Sample | None:
+def _first_within(chunks: Iterable[Columns], low: float, high: float, work: QueryWork) -> Sample | None:
     for times, values in chunks:
         at = next((at for at, value in enumerate(values) if low <= value <= high), len(values))
-        budget.examine(at)  # not the whole chunk, because chunks differ between replicas
+        work.samples.spend(at)  # not the whole chunk, because chunks differ between replicas
         if at < len(values):
             return times[at], values[at]
     return None
 
 
-def _buckets(query: RangeQuery, samples: Samples, first: int, budget: QueryBudget) -> Iterator[Row]:
+def _buckets(query: RangeQuery, samples: Samples, first: int, work: QueryWork) -> Iterator[Row]:
     """Yield the rows of aggregators that look only at the values in a bucket."""
     names = query.aggregators
     for start, values in _values_by_bucket(query, samples, first):
-        budget.produce(len(names))
+        work.results.spend(len(names))
         if query.count != TIMESTAMP_MAX:
-            budget.examine(len(values) * len(names))
+            work.samples.spend(len(values) * len(names))
         results = [reduce_values(name, values) for name in names]
         if None in results:
             if results.count(None) == len(results):
@@ -200,7 +178,7 @@ def _reported_time(query: RangeQuery, start: int) -> int:
 
 
 def _buckets_with_neighbours(
-    query: RangeQuery, samples: Samples, first: int, starts: Iterable[int], budget: QueryBudget
+    query: RangeQuery, samples: Samples, first: int, starts: Iterable[int], work: QueryWork
 ) -> Iterator[Row]:
     """Yield the rows of a query with ``twa`` or EMPTY, which depend on samples outside their bucket."""
     names = query.aggregators
@@ -208,9 +186,9 @@ def _buckets_with_neighbours(
         end = start + query.duration
         bounds = max(start, first), min(end, query.last), min(end - 1, query.last)
         if not query.empty:
-            budget.produce(_LOOKUP_WEIGHT * len(names))
+            work.results.spend(_LOOKUP_WEIGHT * len(names))
         if query.count != TIMESTAMP_MAX:
-            budget.examine(samples.count(bounds[0], bounds[2]) * len(names))
+            work.samples.spend(samples.count(bounds[0], bounds[2]) * len(names))
         values = [aggregate(name, samples, *bounds) for name in names]
         if None in values:
             if not query.empty and values.count(None) == len(values):
@@ -229,19 +207,19 @@ def _used_starts(query: RangeQuery, samples: Samples, first: int) -> Iterator[in
         found = samples.before(start) if query.reverse else samples.after(start + query.duration - 1)
 
 
-def _all_starts(query: RangeQuery, samples: Samples, visible: int, budget: QueryBudget, version: int) -> range:
+def _all_starts(query: RangeQuery, samples: Samples, visible: int, work: QueryWork, version: int) -> range:
     """Return the starts of all buckets in the range, except those before the first sample or after the last."""
     oldest, newest = samples.after(visible - 1), samples.newest()
     if oldest is None or newest is None or max(query.first, visible) > query.last:
         return range(0)
-    return _starts_between(query, max(query.first, oldest[0]), min(query.last, newest[0]), budget, version)
+    return _starts_between(query, max(query.first, oldest[0]), min(query.last, newest[0]), work, version)
 
 
 @versioned
-def _starts_between(query: RangeQuery, first: int, last: int, budget: QueryBudget, _version: int) -> range:
+def _starts_between(query: RangeQuery, first: int, last: int, work: QueryWork, _version: int) -> range:
     if first > last:  # the range lies beyond the samples, even if it shares a bucket with one
         return range(0)
     low, high = (bucket_start(timestamp, query.duration, query.alignment) for timestamp in (first, last))
     count = min(max((high - low) // query.duration + 1, 0), query.count)
-    budget.produce(_LOOKUP_WEIGHT * count * len(query.aggregators))
+    work.results.spend(_LOOKUP_WEIGHT * count * len(query.aggregators))
     return range(high, low - 1, -query.duration) if query.reverse else range(low, high + 1, query.duration)

@@ -504,3 +504,33 @@ def index_growth(log):
     if log.version >= 9:
         log.run(HOOKS, "FT.CREATE i PREFIX 1 d SCHEMA t TEXT; HSET d:1 t word; FT.SEARCH i word")
         log.run("HOOK.ADD h d:2 AFTER copy; COPY d:1 d:2")
+
+
+@scenario(9, costs=True)
+def work_limits(log):
+    """Exceeds each limit that refuses work before it takes long."""
+    patterns = repeated('"a#",', 101)
+    log.run(f"""
+        JSON.SET j $ '[{patterns} 1]'; JSON.GET j '$[?match(@, @)]'; JSON.MSET j $[0] 1 j $[0] 2
+        CMS.INITBYDIM c 1 4096; CMS.QUERY c a; CMS.QUERY c {repeated("#", 2000)}
+        BF.INSERT b CAPACITY 1 ITEMS {repeated("#", 9)}; CF.INSERT f CAPACITY 4 ITEMS {repeated("#", 20)}
+        TS.ADD t 1 1; TS.ADD t 9999999 1; TS.RANGE t - +; TS.RANGE t - + AGGREGATION sum 1 EMPTY
+        FT.CREATE i PREFIX 1 h: SCHEMA n NUMERIC; HISTORY.KEEP h:; HSET h:a n 1; JSON.SET h:j $ [1,2]; BF.ADD h:b a
+    """)
+    point = f"INDEX {len(log.entries)}"
+    log.run(f"""
+        HISTORY.AT {point} JSON.GET h:j $..*; HISTORY.AT {point} BF.EXISTS h:b a; HSET h:a n 2
+        HISTORY.REVERT {point} PREFIX h:; HISTORY.AT {point} EXISTS {repeated("h:#", 10_001)}
+    """)
+
+
+@scenario(9, costs=True)
+def work_of_hooks(log):
+    """A script's JSON command also paid for its dry run, and for the FT.TAGVALS of its hooks."""
+    reads = "redis.pcall('FT.TAGVALS', 'i', 't') redis.pcall('JSON.GET', 'j', '$..*') redis.pcall('BF.ADD', 'b', 1)"
+    log.pipeline(library("work", reads=reads, accept="return true", spin="while true do end"))
+    log.run("FT.CREATE i PREFIX 1 d SCHEMA t TAG; HSET d t a,b,c; JSON.SET j $ [1,2]; FT.TAGVALS i t")
+    for hook in ("BEFORE reads", "CHECK accept", "AFTER reads", "BEFORE spin"):
+        log.run(f"""
+            HOOK.ADD h k* {hook}; JSON.SET k1 $ [1,2]; JSON.NUMINCRBY k1 $[*] 1; SET k2 v; BF.ADD k3 a; HOOK.DEL h
+        """)

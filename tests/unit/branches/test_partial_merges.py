@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftkv.branches import merge
-from raftkv.hooks import limits
 from raftkv.machine.memory import jobs_group
 from raftkv.store.jobs import JobLimits
 from raftkv.versions import V9
+from raftkv.work import COMMAND_HOOKS
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node
 
@@ -18,7 +18,7 @@ INDEX = "FT.CREATE i PREFIX 1 k SCHEMA t TEXT"
 
 def branched(monkeypatch, feature):
     monkeypatch.setattr(merge, "PARTIAL_STEPS_MAX", merge.PARTIAL_STEPS_MAX // 500)
-    monkeypatch.setattr(limits, "COMMAND_STEPS_MAX", limits.COMMAND_STEPS_MAX // 500)
+    monkeypatch.setattr(COMMAND_HOOKS, "units", COMMAND_HOOKS.units // 500)
     node = Node("BRANCH.CREATE b DB 15", feature)
     node.apply(*[["HSET", f"k{number}", "t", "some words"] for number in range(KEYS)], database=15)
     return node

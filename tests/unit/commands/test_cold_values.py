@@ -13,7 +13,6 @@ from chaos.fuzz.calls import data_commands
 from chaos.fuzz.spilling import EagerTier
 from raftkv.commands.registry import lookup
 from raftkv.commands.traits import never
-from raftkv.documents.budget import metered
 from raftkv.errors import CommandError
 from raftkv.fast import ColdValue, MemoryAccounting
 from raftkv.machine import batch, blocked_clients, memory
@@ -23,6 +22,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.cold import BATCH_BYTES
 from raftkv.versions import LATEST
+from tests.unit.work_budgets import metered
 
 VALUES = [
     "SET k:string text",

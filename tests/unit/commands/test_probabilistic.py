@@ -14,10 +14,10 @@ from chaos.fuzz.fixtures import PROBABILISTIC
 from raftkv.errors import CommandError, LimitError
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.store.digest import digest_of
-from raftkv.store.probabilistic import sketch
 from raftkv.store.probabilistic.pages import PAGE_BYTES, Pages
 from raftkv.store.rdb.footer import with_footer
 from raftkv.versions import V9, V10
+from raftkv.work import SKETCH
 from tests.differential.harness import Subject
 from tests.unit.commands.json_nodes import Node
 from tests.unit.commands.probabilistic_cases import SESSIONS, replay
@@ -200,7 +200,7 @@ def test_work_beyond_the_budget_is_refused_with_nothing_changed(filled, monkeypa
     filled.apply("CF.RESERVE full 4 MAXITERATIONS 65535", "CF.INSERT full ITEMS a a")
     filled.apply("TOPK.RESERVE slow 1 1 3 0.9999999", "TOPK.INCRBY slow a 100000")
     before = digest_of(filled.machine.keyspace)
-    monkeypatch.setattr(sketch, "STEPS_MAX", 2000)
+    monkeypatch.setattr(SKETCH, "units", 2000)
     assert "the most for one command" in str(filled(*call))
     assert digest_of(filled.machine.keyspace) == before
 

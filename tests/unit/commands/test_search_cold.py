@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.documents.budget import metered
 from tests.unit.commands.test_cold_values import Node
+from tests.unit.work_budgets import metered
 
 FIXTURES = {
     "hash": ["FT.CREATE idx SCHEMA n NUMERIC t TAG", *(f"HSET k{n} n {n} t x{n}" for n in range(100))],

@@ -9,13 +9,13 @@ import pytest
 from raftkv.commands.index_costs import IndexCost
 from raftkv.commands.search import matching, proximity
 from raftkv.commands.search.query import ft_search
-from raftkv.documents.budget import metered
 from raftkv.errors import CommandError
 from raftkv.indexes.fields import terms as fields
 from raftkv.indexes.search_index import STEMMED_BYTES_MAX, SearchIndex
 from raftkv.protocol.decoder import ResponseError
 from raftkv.store.index_builds import advance_build, estimated_bytes, finish_builds, unfinished
 from tests.unit.commands.json_nodes import Node, to_argv
+from tests.unit.work_budgets import metered
 
 LONG = " ".join(f"w{number}" for number in range(200))
 ARTICLE = " ".join(f"w{number}" for number in range(5000))

@@ -7,7 +7,6 @@ from random import Random
 
 import pytest
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError
 from raftkv.fast import decode_score
 from raftkv.geo.geohash import EXACT, FAST
@@ -16,6 +15,7 @@ from raftkv.indexes.fields.base import InvalidValueError
 from raftkv.indexes.fields.geo import GeoIndex
 from raftkv.indexes.fields.shapes import ShapeIndex
 from raftkv.indexes.schema import Field
+from raftkv.work import JSON_COMMAND, WorkBudget
 from tests.repetition import soak_after
 from tests.unit.commands.json_nodes import Node
 
@@ -39,7 +39,7 @@ def shapes(*texts, coordinates="FLAT"):
 
 def related(index, text, keys=None):
     """Return the numbers of the shapes in each relation to ``text``."""
-    found = [index.related(relation, text.encode(), keys, WorkBudget()) for relation in RELATIONS]
+    found = [index.related(relation, text.encode(), keys, WorkBudget(JSON_COMMAND, None)) for relation in RELATIONS]
     return [b"".join(sorted(keys)).decode() for keys in found]
 
 
@@ -58,27 +58,27 @@ def test_a_circle_has_the_locations_that_a_scan_finds(seed):
     for _ in range(150):
         center, radius = location(), 10 ** rng.uniform(0, 7.5)
         expected = {key for key, point in points.items() if FAST.distance(center, point) <= radius}
-        assert index.within(*center, radius, "m", None, WorkBudget()) == expected
+        assert index.within(*center, radius, "m", None, WorkBudget(JSON_COMMAND, None)) == expected
         some = {*rng.sample(sorted(points), 20)}
-        assert index.within(*center, radius, "m", some, WorkBudget()) == expected & some
+        assert index.within(*center, radius, "m", some, WorkBudget(JSON_COMMAND, None)) == expected & some
 
 
 def test_the_edge_of_a_circle_is_decided_to_the_last_bit():
     index = locations("13.4,52.5")
     distance = EXACT.distance((2.35, 48.85), decode_score(index.values_of(b"0")[0]))
-    assert index.within(2.35, 48.85, distance, "m", None, WorkBudget()) == {b"0"}
-    assert not index.within(2.35, 48.85, math.nextafter(distance, 0), "m", None, WorkBudget())
+    assert index.within(2.35, 48.85, distance, "m", None, WorkBudget(JSON_COMMAND, None)) == {b"0"}
+    assert not index.within(2.35, 48.85, math.nextafter(distance, 0), "m", None, WorkBudget(JSON_COMMAND, None))
 
 
 def test_a_small_circle_does_not_read_distant_locations():
-    index, work = locations(*[f"{number / 10},0" for number in range(1000)]), WorkBudget()
+    index, work = locations(*[f"{number / 10},0" for number in range(1000)]), WorkBudget(JSON_COMMAND, None)
     assert index.within(50, 0, 12, "KM", None, work) == {b"499", b"500", b"501"}
     assert work.spent < 320
 
 
 def test_the_forms_of_a_location():
     index = locations("1,2", "1 2", "1, 2", "1e0,+2", "1,")
-    assert index.within(1, 2, 1, "m", None, WorkBudget()) == {b"0", b"1", b"2", b"3"}
+    assert index.within(1, 2, 1, "m", None, WorkBudget(JSON_COMMAND, None)) == {b"0", b"1", b"2", b"3"}
     for text in (" 1,2", "1 ,2", "1,2 ", "1,2,3", "", "1", "a,b", "1;2"):
         with pytest.raises(InvalidValueError, match=r"^Invalid geo string$"):
             locations(text)
@@ -92,7 +92,7 @@ def test_the_forms_of_a_location():
 )
 def test_an_invalid_circle(circle, fault):
     with pytest.raises(CommandError, match=f"Invalid GeoFilter {fault}$"):
-        locations().within(*circle, None, WorkBudget())
+        locations().within(*circle, None, WorkBudget(JSON_COMMAND, None))
 
 
 @pytest.mark.parametrize("coordinates", ["FLAT", "SPHERICAL"])

@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from raftkv.documents.budget import metered
 from raftkv.versions import LATEST, V9
 from tests.unit.commands.json_nodes import Node, to_argv
 from tests.unit.commands.test_search_pipeline import across
+from tests.unit.work_budgets import metered
 
 WORDS = ["ant", "ants", "anthem", "bee", "beet", "cat", "cats", "scat"]
 TAGS = ["xx", "xx y", "xxy", "a-b", "z"]

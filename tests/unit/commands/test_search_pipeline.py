@@ -13,7 +13,6 @@ from raftkv.commands.search.aggregate import Aggregation
 from raftkv.commands.search.hybrid import Hybrid
 from raftkv.commands.search.pipeline.execution import SHARD_ROWS, Run, merge
 from raftkv.commands.search.query import Search
-from raftkv.documents.budget import metered
 from raftkv.errors import CommandError
 from raftkv.legacy.version9.search import request as version9_request
 from raftkv.legacy.version9.search import results as version9_results
@@ -23,6 +22,7 @@ from raftkv.versions import V9
 from tests.repetition import soak_after
 from tests.unit.commands.aggregation_cases import AGGREGATIONS, DOCUMENT, ERRORS, SEARCHES, SETUP, written
 from tests.unit.commands.json_nodes import Node, to_argv
+from tests.unit.work_budgets import metered
 
 PARSERS = {b"FT.SEARCH": Search, b"FT.AGGREGATE": Aggregation, b"FT.HYBRID": Hybrid}
 VECTOR = "v VECTOR FLAT 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
@@ -255,7 +255,7 @@ def test_damaged_commands_get_a_reply(shop, seed):
     ids=["doubling", "product"],
 )
 def test_growing_values_exhaust_the_budget(node, options):
-    assert "more than 2000000 steps" in node(f"FT.AGGREGATE h bye {options}").message
+    assert "more than 300000000 steps" in node(f"FT.AGGREGATE h bye {options}").message
 
 
 def test_the_reply_limit_of_the_node_bounds_large_documents():

@@ -281,7 +281,7 @@ def test_work_is_bounded_and_scripts_are_charged_for_it():
     node = Node()
     node("FT.CREATE idx SCHEMA n NUMERIC")
     node.apply(*[("HSET", key, "n", key) for key in range(3000)])
-    assert "more than 2000000 steps" in str(search(node, "|".join(["@n>0"] * 4000)))
+    assert "more than 300000000 steps" in str(search(node, "|".join(["@n>0"] * 4000)))
     script = "for i = 1, 200 do redis.call('FT.SEARCH', 'idx', ARGV[1], 'LIMIT', 0, 0) end return 1"
     assert node("EVAL", script, 0, "@n:[1 1]") == 1
     assert isinstance(node("EVAL", script, 0, "|".join(["@n:[0 inf]"] * 50)), CommandError)

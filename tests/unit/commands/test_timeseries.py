@@ -17,12 +17,12 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.store.dump import dump
 from raftkv.store.loader import load
 from raftkv.store.rdb import rebuild, writer
-from raftkv.store.timeseries import ranges
 from raftkv.store.timeseries import samples as samples_module
 from raftkv.store.timeseries.samples import TIMESTAMP_MAX, Samples
 from raftkv.store.timeseries.series import Rule, Settings, TimeSeries
 from raftkv.store.value_types.timeseries import TIME_SERIES
 from raftkv.versions import V9, V10
+from raftkv.work import SERIES_SAMPLES
 from tests.repetition import scaled, soak_after
 from tests.unit.commands.json_nodes import Node, to_argv
 
@@ -233,7 +233,7 @@ def test_the_search_for_a_neighbour_crosses_chunks_within_the_budget(node, monke
     add(node, "k", ((at, 1 if at in {0, 2999} else 7) for at in range(3000)))
     query = "TS.RANGE k 1500 1509 FILTER_BY_VALUE 0 1 AGGREGATION last 10 EMPTY"
     assert node(query) == [(1500, 1)]
-    monkeypatch.setattr(ranges, "EXAMINED_MAX", 2000)
+    monkeypatch.setattr(SERIES_SAMPLES, "units", 2000)
     assert "examines more than 2000 samples" in str(node(query))
 
 

@@ -7,6 +7,7 @@ import json
 import re
 import sys
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 
 import jsonpath
@@ -15,19 +16,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.documents import syntax
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.evaluator import PathEvaluator
 from raftkv.documents.paths import parse_condition, parse_index_path
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.versions import V7
+from raftkv.work import JSON_COMMAND, WorkBudget
 from tests.repetition import in_soak, scaled
 from tests.unit.commands.json_nodes import NAMES, Node, values_of
 from tests.unit.examples import examples
 
 
 def found(path, value, steps=100_000):
-    return [location.value for location in parse_index_path(path.encode()).find([value], WorkBudget(steps))]
+    return [
+        location.value
+        for location in parse_index_path(path.encode()).find(
+            [value], WorkBudget(replace(JSON_COMMAND, units=steps), None)
+        )
+    ]
 
 
 SEGMENTS = (
@@ -166,7 +172,7 @@ def test_malformed_paths_raise_only_command_errors(count):
         except CommandError as error:
             encode(error, 2)
         with suppress(CommandError):
-            walk = PathEvaluator([ODD], WorkBudget())
+            walk = PathEvaluator([ODD], WorkBudget(JSON_COMMAND, None))
             walk.satisfies(parse_condition(path[2:-1].encode(), V7), walk.root)
     assert accepted > count / 20
 

@@ -11,13 +11,13 @@ from raftkv.access.rules import extend_selector
 from raftkv.access.scripts import wrap_script
 from raftkv.access.users import Selector
 from raftkv.commands.registry import lookup
-from raftkv.commands.traits import ExecutedCommand
 from raftkv.history import limits
 from raftkv.machine.batch import TXN
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.memory import NONE, ceiling_group
 from raftkv.store.slots import OWNED, SLOTS
 from raftkv.versions import V8, V9
+from raftkv.work import HISTORY_REVERT
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import Node, error_of
 from tests.unit.machine.test_blocked_clients import BlockingHarness
@@ -165,9 +165,9 @@ def test_a_script_pays_for_the_values_that_it_loads_and_for_the_inner_command():
 
     def steps(command):
         context, argv = node.machine.read_context(0, Random(0)), to_argv(f"HISTORY.AT INDEX 4 {command}")
-        context.in_script = True
-        reply = lookup(argv).function(context, argv)
-        return lookup(argv).script_cost(ExecutedCommand(context.db, argv, reply, 0, context.examined, context.version))
+        context.in_script, context.work = True, []
+        lookup(argv).function(context, argv)
+        return sum(work.steps for work in context.work)
 
     assert steps("STRLEN h:small") + 60_000 < steps("STRLEN h:large") < steps("BITCOUNT h:large")
     assert steps("JSON.TYPE h:json") + 100_000 < steps("JSON.TYPE h:json $..*")
@@ -204,8 +204,8 @@ def test_one_unknown_value_stops_the_whole_revert():
 
 
 def test_the_work_of_one_command_is_bounded(monkeypatch):
-    monkeypatch.setattr(limits, "KEYS_MAX", 2)
-    monkeypatch.setattr(limits, "MIB_MAX", 1)
+    monkeypatch.setattr(limits, "HISTORY_KEYS_MAX", 2)
+    monkeypatch.setattr(HISTORY_REVERT, "units", 1 << 20)
     node = Node(KEEP, "MSET h:a 1 h:b1 1 h:b2 1", "SETRANGE h:b1 2000000 x")
     assert "Read fewer keys" in error_of(node.read("HISTORY.AT INDEX 2 MGET h:a h:b1 h:b2"))
     assert "Revert longer prefixes" in error_of(node.write("HISTORY.REVERT INDEX 1 PREFIX h:b"))

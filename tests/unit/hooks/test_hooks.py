@@ -15,6 +15,7 @@ from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.memory import ceiling_group, full_group, settings_group
 from raftkv.scripting import engine
 from raftkv.versions import V2, V8, V10
+from raftkv.work import COMMAND_HOOKS
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import CALL, ROUTES, Node
@@ -336,7 +337,7 @@ def test_in_version_10_a_loop_through_two_hooks_ends_its_whole_chain():
 
 
 def test_the_hooks_of_one_command_share_a_budget(monkeypatch):
-    monkeypatch.setattr(limits, "COMMAND_STEPS_MAX", 50_000)
+    monkeypatch.setattr(COMMAND_HOOKS, "units", 50_000)
     node = Node("HOOK.ADD a a* CHECK accept", "HOOK.ADD b b* AFTER log")
     checked, logged = (["MSET", *(word for n in range(100) for word in (f"{key}{n}", n))] for key in "ab")
     assert error_of(node.write(checked)).startswith("REJECTED the hooks of this command need more than 50000 steps")

@@ -7,10 +7,10 @@ from random import Random
 import pytest
 
 from raftkv.errors import CommandError
-from raftkv.hooks import limits
 from raftkv.machine.batch import TXN
 from raftkv.machine.transactions import ALL_OR_NOTHING
 from raftkv.versions import LATEST, V9, V10
+from raftkv.work import COMMAND_HOOKS
 from tests.unit.cold_values import spill
 from tests.unit.commands.json_nodes import to_argv
 from tests.unit.history.command_node import error_of
@@ -83,7 +83,7 @@ def test_a_script_is_rolled_back_unless_it_catches_the_refusal():
 
 
 def test_in_version_10_a_transaction_has_one_budget_and_copies_only_what_checks_need(monkeypatch):
-    monkeypatch.setattr(limits, "COMMAND_STEPS_MAX", 50_000)
+    monkeypatch.setattr(COMMAND_HOOKS, "units", 50_000)
     node = Node(["RPUSH", "large", *range(5000)], "HOOK.ADD a large BEFORE upper", "HOOK.ADD b k CHECK accept")
     assert node.apply("RPUSH large x", "SET k v", kind=TXN, version=V10) == [5001, "OK"]
     assert "need more than 50000 steps" in error_of(node.apply(*["APPEND k v"] * 100, kind=TXN, version=V10))

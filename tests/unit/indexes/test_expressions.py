@@ -9,12 +9,12 @@ from random import Random
 
 import pytest
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.expressions import dates
 from raftkv.indexes.expressions.functions import FUNCTIONS
 from raftkv.indexes.expressions.parser import DEPTH_MAX, parse_expression
 from raftkv.indexes.expressions.values import format_number
+from raftkv.work import JSON_COMMAND, WorkBudget
 from tests.repetition import soak_after
 
 ROW = {b"t": b"Hello World", b"n": 1.0, b"g": b"1,2", b"x": b"07", b"null": None}
@@ -113,7 +113,7 @@ IN_REDIS_8 = {
 
 
 def evaluate(text):
-    value = parse_expression(text.encode()).evaluate(ROW, WorkBudget())
+    value = parse_expression(text.encode()).evaluate(ROW, WorkBudget(JSON_COMMAND, None))
     return format_number(value) if isinstance(value, float) else value
 
 
@@ -140,7 +140,7 @@ def test_results():
         ('geodistance("a","b")', "Invalid geo string"),
         pytest.param("1" + "+1" * 40_000, "at most 65536 bytes", id="long"),
         *(pytest.param(nest * 1000 + "1", "nests at most", id=nest) for nest in ("(", "!", "-", "2^", "abs(")),
-        pytest.param("+".join(["1^1"] * 10_000), "more than 2000000 steps", id="costly"),
+        pytest.param("+".join(["1^1"] * 10_000), "more than 300000000 steps", id="costly"),
     ],
 )
 def test_errors(text, message):
@@ -168,7 +168,7 @@ def test_logarithms_agree_with_the_c_library():
     rng = Random(1)
     for name, reference in ("log", math.log), ("log2", math.log2), ("exp", math.exp):
         for number in (rng.uniform(0, 700) for _ in range(30)):
-            found = parse_expression(f"{name}({number})".encode()).evaluate({}, WorkBudget())
+            found = parse_expression(f"{name}({number})".encode()).evaluate({}, WorkBudget(JSON_COMMAND, None))
             assert found == pytest.approx(reference(number), rel=1e-15)
 
 
@@ -218,7 +218,7 @@ def test_any_input_gives_a_value_or_a_command_error(seed):
             at = rng.randrange(len(text))
             text[at : at + rng.randint(0, 2)] = rng.randbytes(rng.randint(0, 2))
         try:
-            value = parse_expression(bytes(text)).evaluate(ROW, WorkBudget())
+            value = parse_expression(bytes(text)).evaluate(ROW, WorkBudget(JSON_COMMAND, None))
         except CommandError:
             continue
         assert value is None or type(value) in (float, bytes, list), text

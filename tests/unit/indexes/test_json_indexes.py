@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.evaluator import PathEvaluator
 from raftkv.documents.paths import parse_condition
 from raftkv.machine.batch import TXN
 from raftkv.protocol.encoder import encode_command
 from raftkv.versions import LATEST
+from raftkv.work import JSON_COMMAND, WorkBudget
 from tests.repetition import in_soak, scaled
 from tests.unit.commands.json_nodes import SCALARS, Node, to_argv
 
@@ -51,7 +51,7 @@ def scanned(node, query, keys):
     for key in sorted(key.encode() for key in keys if key.startswith("u:")):
         value = node.machine.keyspace[0].get(key)
         if isinstance(value, Document):
-            walk = PathEvaluator([json.loads(value.text())], WorkBudget())
+            walk = PathEvaluator([json.loads(value.text())], WorkBudget(JSON_COMMAND, None))
             found += [key] * walk.satisfies(parse_condition(query.encode(), LATEST), walk.root)
     return found
 

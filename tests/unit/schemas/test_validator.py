@@ -15,8 +15,8 @@ from raftkv.documents.document import Document
 from raftkv.errors import CommandError
 from raftkv.fast import HashValue
 from raftkv.schemas import engine
-from raftkv.schemas.cost import STEPS_MAX
 from raftkv.schemas.validator import SchemaValidator
+from raftkv.work import SCHEMA_CHECK
 from tests.unit.schemas import verdicts
 
 
@@ -217,7 +217,7 @@ def test_a_bad_schema_is_refused_with_the_cause(schema, problem):
 def test_a_costly_check_is_refused_before_it_runs(schema, value):
     why, steps = compiled(schema)(Document.of(value))
     assert why.startswith("checking the value takes more than")
-    assert steps == STEPS_MAX
+    assert steps == SCHEMA_CHECK.units
 
 
 @pytest.mark.parametrize(

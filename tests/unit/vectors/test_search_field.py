@@ -10,7 +10,6 @@ from random import Random
 import numpy as np
 import pytest
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.fields.base import InvalidValueError
 from raftkv.indexes.fields.vectors import VectorIndex
@@ -21,6 +20,7 @@ from raftkv.vectors import indexing
 from raftkv.vectors.distances import ITEM_BYTES, METRICS, distances, is_normalized, pack
 from raftkv.vectors.graph import Graph
 from raftkv.vectors.matrix import Matrix
+from raftkv.work import JSON_COMMAND, WorkBudget
 from tests.unit.commands.json_nodes import Node, to_argv
 
 
@@ -30,7 +30,7 @@ def field(kind="FLOAT32", dimensions=2, metric="L2", algorithm="FLAT", schema_fo
 
 
 def nearest(index, query, k, keys=None, *, approximate=False, work=None):
-    return index.nearest(query, k, keys, work or WorkBudget(), approximate=approximate, effort=None)
+    return index.nearest(query, k, keys, work or WorkBudget(JSON_COMMAND, None), approximate=approximate, effort=None)
 
 
 def scanned(index, documents, query, keys):
@@ -75,7 +75,9 @@ def test_screening_changes_no_result(kind, metric, monkeypatch):
             for k in (0, 1, 7, 1000):
                 assert [*nearest(index, query, k, keys).items()] == expected[:k]
             radius = max(0, rng.choice(expected)[1])
-            assert index.within(query, radius, keys, WorkBudget()) == {k: d for k, d in expected if d <= radius}
+            assert index.within(query, radius, keys, WorkBudget(JSON_COMMAND, None)) == {
+                k: d for k, d in expected if d <= radius
+            }
 
 
 @pytest.mark.parametrize("keys", [None, {b"%d" % number for number in range(45)}], ids=["all", "selective"])
@@ -91,7 +93,7 @@ def test_only_the_nearest_vectors_are_measured(monkeypatch, keys):
 def test_steps_do_not_depend_on_how_many_vectors_survive_screening():
     spent = set()
     for spacing in (0, 1):
-        index, work = field(), WorkBudget()
+        index, work = field(), WorkBudget(JSON_COMMAND, None)
         for number in range(100):
             index.set_values(b"%d" % number, [pack([1, spacing * number], "FLOAT32")])
         nearest(index, bytes(8), 3, work=work)
@@ -122,7 +124,7 @@ def test_invalid_queries_get_the_errors_of_redis():
     with pytest.raises(CommandError, match=r"blob size \(3\) does not match index's expected size \(8\)\.$"):
         nearest(field(), b"abc", 0)
     with pytest.raises(CommandError, match=r"negative radius \(-1\) given in a range query"):
-        field().within(bytes(8), -1, None, WorkBudget())
+        field().within(bytes(8), -1, None, WorkBudget(JSON_COMMAND, None))
     with pytest.raises(CommandError, match="finite FLOAT32"):
         nearest(field(), b"\xff" * 8, 1)
 
@@ -204,8 +206,8 @@ class TestGraph:
         query = self.vector(index)
         radii = [*nearest(index, query, self.SIZE).values()]
         for radius in (0, radii[10], radii[400], math.inf):
-            expected = index.within(query, radius, None, WorkBudget())
-            assert index.within(query, radius, None, WorkBudget(), approximate=True) == expected
+            expected = index.within(query, radius, None, WorkBudget(JSON_COMMAND, None))
+            assert index.within(query, radius, None, WorkBudget(JSON_COMMAND, None), approximate=True) == expected
         assert len(self.searches) == 4
 
     def test_writes_are_visible_before_they_are_indexed(self):
@@ -216,7 +218,7 @@ class TestGraph:
         index.set_values(second, [pack([-999] * 8, "FLOAT32")])
         index.set_values(b"new", [pack([999] * 8, "FLOAT32"), query])
         assert [*nearest(index, query, 2, approximate=True)] == [b"new", third]
-        assert index.within(query, 0, None, WorkBudget(), approximate=True) == {b"new": 0}
+        assert index.within(query, 0, None, WorkBudget(JSON_COMMAND, None), approximate=True) == {b"new": 0}
         assert len(self.searches) == 2
 
     def test_rewriting_the_same_vector_leaves_it_indexed(self):

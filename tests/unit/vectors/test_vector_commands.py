@@ -118,11 +118,11 @@ def test_a_subnormal_vector_keeps_its_direction(quantization):
 
 
 def test_a_script_is_charged_for_the_whole_scan():
-    contexts = [Context(filled(count=count).machine.keyspace) for count in (10, 200)]
+    contexts = [Context(filled(count=count).machine.keyspace, work=[]) for count in (10, 200)]
     argv = b"VSIM k ELE e0 COUNT 1".split()
     for context in contexts:
         lookup(argv).function(context, argv)
-    assert contexts[1].examined > 5 * contexts[0].examined > 0
+    assert contexts[1].work[0].steps > 5 * contexts[0].work[0].steps > 0
 
 
 @quantizations

@@ -18,7 +18,6 @@ from raftkv.commands.registry import Argv, Context, ReadingNode
 from raftkv.commands.search.content import Documents
 from raftkv.commands.search.lookup import open_index
 from raftkv.commands.search.matches import Matches
-from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.search.pipeline.plan import Plan
 from raftkv.commands.search.pipeline.rows import ROW_STEPS, Batch, Row
 from raftkv.commands.search.pipeline.steps import Apply, Filter, Group, Page, Step, sort_rows
@@ -26,10 +25,10 @@ from raftkv.commands.search.query_syntax import QUERY_BYTES_MAX
 from raftkv.commands.search.query_tree import Query
 from raftkv.commands.search.request import ARGUMENTS_MAX, QueryOptions
 from raftkv.commands.slots import check_sees_all_documents
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.protocol.replies import Reply
 from raftkv.serialization import encode_msgpack
+from raftkv.work import SEARCH_QUERY, WorkBudget
 
 SHARD_ROWS: Final = b"_SHARD_ROWS"
 """The last argument of a command with which the proxy asks a shard for its part."""
@@ -55,10 +54,10 @@ class Stage(NamedTuple):
 class Run:
     """The budget and the measurements of one command on one node."""
 
-    def __init__(self, node: ReadingNode | None, user: str) -> None:
-        """``node`` is None in the log and in scripts, where no clock or local state may be used."""
+    def __init__(self, node: ReadingNode | None, user: str, ctx: Context | None = None) -> None:
+        """``node`` is None in the log and in scripts, where no clock or local state may be used. A proxy has no ``ctx``."""
         self.node, self.user = node, user
-        self.work = SearchBudget()
+        self.work = WorkBudget(SEARCH_QUERY, ctx)
         self.timeout_ms = 0
         self.cursors: list[int] = []
         """The IDs of the cursors that it has opened."""
@@ -193,7 +192,7 @@ def _split(request: Request) -> tuple[list[Step], Step | None, list[Step]]:
 def execute(ctx: Context, argv: Argv, parse: Parser) -> Reply:
     """Run a query command, or a shard's part of it. Raises CommandError."""
     is_shard = len(argv) > 3 and argv[-1] == SHARD_ROWS
-    run = Run(None if ctx.in_script else ctx.node, ctx.user)
+    run = Run(None if ctx.in_script else ctx.node, ctx.user, ctx)
     request = parse(argv[:-1] if is_shard else argv, run.work)
     if not is_shard:
         check_sees_all_documents(ctx.keyspace, argv[0])
@@ -215,7 +214,7 @@ def execute(ctx: Context, argv: Argv, parse: Parser) -> Reply:
             batch = Batch(batch.total, shared.leading(batch.rows, run.work))
             run.record("Sorter", len(batch.rows))
         if not plan.is_grouped:
-            documents.load_texts(batch.rows, plan.content)
+            documents.load_texts(batch.rows, plan.content, WorkBudget(SEARCH_QUERY, ctx))
             for row in batch.rows:
                 row.texts = decorate(row.key, row.texts)
             run.record("Loader", len(batch.rows))

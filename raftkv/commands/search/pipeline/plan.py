@@ -13,9 +13,9 @@ from raftkv.commands.search.content import Column, Content
 from raftkv.commands.search.pipeline.reducers import Reducer, parse_reducer
 from raftkv.commands.search.pipeline.steps import Apply, Filter, Group, Page, Step
 from raftkv.commands.search.request import LIMIT_MAX, RETURNED_MAX, Arguments
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import LimitError, module_error
 from raftkv.indexes.expressions.parser import EXPRESSION_BYTES_MAX, Expression, parse_expression
+from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 PAGE_SIZE: Final = 10
 """The number of rows that SORTBY keeps without MAX or LIMIT."""
@@ -60,7 +60,7 @@ class Plan:
     @property
     def computing_steps(self) -> int:
         """The cost of putting the computed properties into one row."""
-        return len(self.computed) + sum(map(len, self.computed)) // BYTES_PER_STEP
+        return len(self.computed) + sum(map(len, self.computed)) // BYTES_PER_UNIT
 
     def load(self, name: bytes, source: bytes) -> None:
         """Give the rows a property under ``name``, unless that name is taken."""

@@ -19,9 +19,9 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.search.pipeline.rows import Row, key_of
-from raftkv.documents.budget import WorkBudget
 from raftkv.errors import module_error
 from raftkv.indexes.expressions.values import Value, to_number
+from raftkv.work import WorkBudget
 
 SAMPLE_MAX: Final = 1000
 

@@ -7,9 +7,9 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.expressions.values import Value, format_number, size_of, sort_key
 from raftkv.protocol.replies import Reply
+from raftkv.work import WorkBudget
 
 ROW_STEPS: Final = 3
 """The cost of creating a row."""

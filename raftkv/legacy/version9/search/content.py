@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raftkv.commands.json.args import serialize_metered
-from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.document import Document
 from raftkv.documents.paths import Path, parse_paths
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.versions import V8
+from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
 
 class Projection:
@@ -53,7 +53,7 @@ class Projection:
             box = load(key).open()
             found |= {name: text for name, path in self._paths.items() if (text := self._at(box, path)) is not None}
         size = sum(map(len, found)) + sum(map(len, found.values()))
-        self._work.spend(len(found) + len(self._fields) + size // BYTES_PER_STEP)
+        self._work.spend(len(found) + len(self._fields) + size // BYTES_PER_UNIT)
         return found
 
     def _at(self, box: list[Any], path: Path) -> bytes | None:

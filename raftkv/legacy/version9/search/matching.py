@@ -16,7 +16,6 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.search import query_tree as tree
 from raftkv.commands.search.matching import _KINDS, _trimmed
 from raftkv.commands.search.query_tree import Clause, Pattern, Scope
-from raftkv.documents.budget import STEPS_MAX, WorkBudget
 from raftkv.errors import CommandError
 from raftkv.indexes.fields.base import FieldIndex
 from raftkv.indexes.fields.numeric import NumericIndex
@@ -26,6 +25,7 @@ from raftkv.indexes.search_index import SearchIndex
 from raftkv.indexes.tokens import fold, tokenize
 from raftkv.legacy.version9.search.frequencies import Frequencies
 from raftkv.vectors.distances import distances, is_valid
+from raftkv.work import SEARCH_QUERY, WorkBudget
 
 Candidates: TypeAlias = set[bytes] | None
 """The keys among which to look, or None for all keys of the index."""
@@ -247,7 +247,7 @@ class Matcher:
                 self._work.spend(field.term_bytes // _INFIX_BYTES_PER_STEP)
             return [term for term in field.terms if (text in term if pattern.any_end else term.endswith(text))]
         if pattern.any_end:
-            return list(islice(field.terms_with_prefix(text), STEPS_MAX))
+            return list(islice(field.terms_with_prefix(text), SEARCH_QUERY.units))
         if not text:
             _require_empty_values(field)
         return [text]

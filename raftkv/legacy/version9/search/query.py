@@ -10,12 +10,10 @@ from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.search.content import loader
 from raftkv.commands.search.lookup import open_index
-from raftkv.commands.search.matching import SearchBudget
 from raftkv.commands.search.pipeline.execution import PARTIAL
 from raftkv.commands.search.query_tree import Query
 from raftkv.commands.search.results import SortValue, ordered
 from raftkv.commands.slots import check_sees_all_documents
-from raftkv.documents.budget import BYTES_PER_STEP
 from raftkv.errors import CommandError
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.legacy.version9.search.content import Projection
@@ -26,6 +24,7 @@ from raftkv.legacy.version9.search.results import Hit, reply_of
 from raftkv.legacy.version9.search.scoring import bm25
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Database
+from raftkv.work import BYTES_PER_UNIT, SEARCH_QUERY, WorkBudget
 
 _SORT_STEPS: Final = 2
 _HIT_STEPS: Final = 5
@@ -35,7 +34,7 @@ _PARAMETER_BYTES_PER_STEP: Final = 4
 class _Search:
     """One execution of a query: match, score, order, and read the documents of the page."""
 
-    def __init__(self, db: Database, index: SearchIndex, query: Query, options: Options, work: SearchBudget) -> None:
+    def __init__(self, db: Database, index: SearchIndex, query: Query, options: Options, work: WorkBudget) -> None:
         self._db, self._index, self._options, self._work = db, index, options, work
         self._matcher = Matcher(index, work, frozenset() if b"NOSTOPWORDS" in options.flags else index.schema.stopwords)
         self._keys = self._live(self._matcher.matches(query.clause, options.filters))
@@ -109,14 +108,14 @@ class _Search:
         def sort_value(key: bytes) -> SortValue:
             value = field.sort_value(key, load)
             if isinstance(value, bytes) and "SORTABLE" not in field.field.flags:
-                self._work.spend(len(value) // BYTES_PER_STEP)
+                self._work.spend(len(value) // BYTES_PER_UNIT)
             return value
 
         return sort_value
 
 
 def ft_search(ctx: Context, argv: Argv) -> Reply:
-    work = SearchBudget()
+    work = WorkBudget(SEARCH_QUERY, ctx)
     work.spend(min(len(argv), ARGUMENTS_MAX) + 2 * min(len(argv[2]), QUERY_BYTES_MAX))  # the parser, even if it fails
     query, options = parse_request(argv)
     work.spend(query.parameter_bytes // _PARAMETER_BYTES_PER_STEP)

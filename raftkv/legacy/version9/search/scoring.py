@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from decimal import Context
 from typing import Final
 
-from raftkv.documents.budget import WorkBudget
 from raftkv.indexes.search_index import SearchIndex
 from raftkv.legacy.version9.search.frequencies import Frequencies
 from raftkv.legacy.version9.search.matching import ScoredTerm
+from raftkv.work import WorkBudget
 
 K1: Final = 1.2
 B: Final = 0.75
