@@ -138,8 +138,3 @@ class WorkBudget:
     def spent(self) -> int:
         """The units used so far."""
         return self.limit.units - (self.left if self.left > 0 or self.limit.is_prepaid else 0)
-
-    @property
-    def steps(self) -> int:
-        """The price of those units."""
-        return self.spent * self.limit.unit_steps

@@ -70,6 +70,8 @@ def fixed(steps: int, *, per_arg: int = 0, per_item: int = 0) -> Cost:
     """Return a cost function that charges a script ``steps`` per call, plus ``per_arg`` for each argument and
     ``per_item`` for each item of the reply.
     """
+    if not per_item:
+        return lambda run: steps + per_arg * len(run.argv)
     return lambda run: steps + per_arg * len(run.argv) + per_item * reply_length(run.reply)
 
 
@@ -160,5 +162,5 @@ def counted_steps(_ctx: Context, cost: Cost | None, budgets: list[WorkBudget]) -
     steps = 0
     for work in budgets:
         if cost is DEFAULT_COST or work.limit not in DOCUMENT_LIMITS:
-            steps += work.steps
+            steps += work.spent * work.limit.unit_steps
     return steps

@@ -126,5 +126,6 @@ def read_at(ctx: Context, argv: Argv) -> Reply:
         if ctx.in_script:  # which pays for the inner command as if it had called it
             size = costs.size_of(past.db, inner_argv[1])
             run = ExecutedCommand(past.db, inner_argv, reply, size, past.examined, ctx.version)
-            ctx.charge((inner.script_cost or costs.DEFAULT_COST)(run) + sum(work.steps for work in past.work))
+            counted = costs.counted_steps(past, costs.DEFAULT_COST, past.work)
+            ctx.charge((inner.script_cost or costs.DEFAULT_COST)(run) + counted)
     return reply

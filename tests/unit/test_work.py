@@ -9,13 +9,13 @@ from raftkv.work import JSON_COMMAND, SKETCH, Limit, WorkBudget
 from tests.unit.hooks.hook_node import Node
 
 
-@pytest.mark.parametrize(("is_prepaid", "steps"), [(True, 12), (False, 30)])
-def test_the_cost_of_refused_work(is_prepaid, steps):
+@pytest.mark.parametrize(("is_prepaid", "spent"), [(True, 4), (False, 10)])
+def test_the_cost_of_refused_work(is_prepaid, spent):
     work = WorkBudget(Limit(10, 3, "{units} units, {steps} steps", is_prepaid=is_prepaid), None)
     work.spend(4)
     with pytest.raises(LimitError, match="10 units, 30 steps"):
         work.spend(7)
-    assert work.steps == steps
+    assert work.spent == spent
 
 
 @pytest.mark.parametrize(("version", "steps"), [(LATEST, 100_000_000), (V10, 5_000_000)])

@@ -167,7 +167,7 @@ def test_a_script_pays_for_the_values_that_it_loads_and_for_the_inner_command():
         context, argv = node.machine.read_context(0, Random(0)), to_argv(f"HISTORY.AT INDEX 4 {command}")
         context.in_script, context.work = True, []
         lookup(argv).function(context, argv)
-        return sum(work.steps for work in context.work)
+        return sum(work.spent * work.limit.unit_steps for work in context.work)
 
     assert steps("STRLEN h:small") + 60_000 < steps("STRLEN h:large") < steps("BITCOUNT h:large")
     assert steps("JSON.TYPE h:json") + 100_000 < steps("JSON.TYPE h:json $..*")

@@ -122,7 +122,7 @@ def test_a_script_is_charged_for_the_whole_scan():
     argv = b"VSIM k ELE e0 COUNT 1".split()
     for context in contexts:
         lookup(argv).function(context, argv)
-    assert contexts[1].work[0].steps > 5 * contexts[0].work[0].steps > 0
+    assert contexts[1].work[0].spent > 5 * contexts[0].work[0].spent > 0
 
 
 @quantizations
