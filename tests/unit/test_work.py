@@ -43,6 +43,6 @@ def test_a_hook_costs_a_script_the_same_whichever_command_sets_it_off():
 
     def steps(command):
         node.send("script", command)
-        return node.machine.keyspace.library.runtimes[LATEST].engine.steps_spent
+        return node.machine.keyspace.library.runtimes[LATEST].engine._shared.core[b"spent"]()
 
     assert steps("JSON.SET k1 $ 1") - steps("JSON.SET x1 $ 1") == steps("SETRANGE k2 0 1") - steps("SETRANGE x2 0 1")
