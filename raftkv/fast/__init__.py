@@ -23,6 +23,7 @@
   and :func:`weigh_key` measure strings and keys, and :func:`delete_keys` evicts;
 * :class:`ColdValue` stands for a value on disk, :class:`ColdTotals` counts such values, and :func:`holds_cold_values`
   looks for them in a slot;
+* :class:`SavepointBase` opens and commits the savepoint of a script or transaction;
 * :class:`ExpiryIndex` keeps the keys of a database in order of their deadlines;
 * :func:`find_cold` finds the cold values that commands will read;
 * :func:`seal_entries` and :func:`unseal_entries` convert a block of a stream to its compact form and back, and
@@ -64,6 +65,7 @@ try:
         KeyTable,
         ListValue,
         MemoryAccounting,
+        SavepointBase,
         Scores,
         ZSet,
         adopt_json,
@@ -149,6 +151,7 @@ except ImportError:
     from raftkv.fast.plain_key_table import KeyTable, key_slot
     from raftkv.fast.plain_numbers import decode_score, interleave, parse_decimal, within_bounds
     from raftkv.fast.plain_proxy import advance_replies, merge_replies, split_by_shard
+    from raftkv.fast.plain_savepoint import SavepointBase
     from raftkv.fast.plain_sketches import raise_sketch, register_of
     from raftkv.fast.sealed_blocks import seal_entries, unseal_entries
 
@@ -165,6 +168,7 @@ __all__ = [
     "KeyTable",
     "ListValue",
     "MemoryAccounting",
+    "SavepointBase",
     "Scores",
     "ZSet",
     "adopt_json",

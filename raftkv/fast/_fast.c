@@ -13,6 +13,7 @@
 #include "containers/iteration.h"
 #include "module.h"
 #include "permits.h"
+#include "savepoints.h"
 
 static PyMethodDef FUNCTIONS[] = {
     METHOD("parse", parse, METH_FASTCALL),
@@ -80,7 +81,8 @@ PyMODINIT_FUNC PyInit__fast(void)
 {
     PyTypeObject *const types[] = {
         &AcceleratorType, &ClientSocketType, &ColdTotalsType, &ColdValueType, &ExpiryIndexType, &HashValueType,
-        &IndexedSetType,  &KeyTableType,     &LedgerType,     &ListValueType, &ScoresType,      &ZSetType,
+        &IndexedSetType,  &KeyTableType,     &LedgerType,     &ListValueType, &SavepointType,   &ScoresType,
+        &ZSetType,
     };
     PyObject *module;
     if (!constants_init() || PyType_Ready(&GarbageType) || PyType_Ready(&KeyIteratorType))

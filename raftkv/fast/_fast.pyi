@@ -45,6 +45,7 @@ from raftkv.fast.plain_numbers import within_bounds as within_bounds
 from raftkv.fast.plain_proxy import advance_replies as advance_replies
 from raftkv.fast.plain_proxy import merge_replies as merge_replies
 from raftkv.fast.plain_proxy import split_by_shard as split_by_shard
+from raftkv.fast.plain_savepoint import SavepointBase as SavepointBase
 from raftkv.fast.plain_sketches import raise_sketch as raise_sketch
 from raftkv.fast.plain_sketches import register_of as register_of
 from raftkv.fast.sealed_blocks import seal_entries as seal_entries

@@ -11,11 +11,18 @@ static inline KeyTable *images_of(const Run *run) { return (KeyTable *)PyTuple_G
 
 static inline KeyTable *positions_of(const Run *run) { return (KeyTable *)PyTuple_GET_ITEM(part(run, SAVED_KEYS), 1); }
 
+static inline Savepoint *savepoint_of(const Run *run) { return (Savepoint *)part(run, SAVED_SAVEPOINT); }
+
+int is_saved_keys(PyObject *keys)
+{
+    return PyTuple_CheckExact(keys) && PyTuple_GET_SIZE(keys) == 2 && Py_IS_TYPE(PyTuple_GET_ITEM(keys, 0), &KeyTableType) &&
+           Py_IS_TYPE(PyTuple_GET_ITEM(keys, 1), &KeyTableType);
+}
+
 int is_savepoint(PyObject *parts)
 {
-    PyObject *keys = PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == SAVED_ITEMS ? PyTuple_GET_ITEM(parts, SAVED_KEYS) : NULL;
-    return keys && PyTuple_CheckExact(keys) && PyTuple_GET_SIZE(keys) == 2 && Py_IS_TYPE(PyTuple_GET_ITEM(keys, 0), &KeyTableType) &&
-           Py_IS_TYPE(PyTuple_GET_ITEM(keys, 1), &KeyTableType) && PyDict_CheckExact(PyTuple_GET_ITEM(parts, SAVED_UNSAVED));
+    return PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == SAVED_ITEMS &&
+           PyObject_TypeCheck(PyTuple_GET_ITEM(parts, SAVED_SAVEPOINT), &SavepointType) && is_saved_keys(PyTuple_GET_ITEM(parts, SAVED_KEYS));
 }
 
 /* Return the record's value if a command can edit it in place, and NULL otherwise. */
@@ -25,9 +32,8 @@ static inline PyObject *container_of(const Record *record)
 }
 
 /* Give a key its before-image, unless it has one. Return 1 if it is new, 0 if not, and -1 on an exception. */
-static int save_image(const Run *run, const Key *key, Record *record)
+static int save_image(KeyTable *images, const Key *key, Record *record)
 {
-    KeyTable *images = images_of(run);
     if (keys_find(images, key))
         return 0;
     if (!record)
@@ -35,31 +41,31 @@ static int save_image(const Run *run, const Key *key, Record *record)
     return (record = record_share(record)) && keys_adopt(images, NULL, key->hash, record) ? 1 : -1;
 }
 
-static int add_unsaved(const Run *run, PyObject *container)
+static int add_unsaved(Savepoint *savepoint, PyObject *container)
 {
     PyObject *id = PyLong_FromVoidPtr(container);
-    int added = id && !PyDict_SetItem(part(run, SAVED_UNSAVED), id, container);
+    int added = id && !PyDict_SetItem(savepoint->unsaved, id, container);
     Py_XDECREF(id);
     return added;
 }
 
-/* Append an item to the list in an attribute of the savepoint. Return false on an exception. */
-static int append_to(const Run *run, PyObject *name, PyObject *item)
+int save_unedited(Savepoint *savepoint, KeyTable *images, const Key *key, Record *record)
 {
-    PyObject *list = borrow_attr(part(run, SAVED_SAVEPOINT), name);
-    return list && !PyList_Append(list, item);
+    PyObject *container = container_of(record);
+    int is_new = save_image(images, key, record);
+    return is_new >= 0 && (!is_new || !container || add_unsaved(savepoint, container));
 }
 
 /* Savepoint.save_value(). `is_new` says that the container has just become a before-image. */
-static int save_container(const Run *run, PyObject *container, int is_new)
+static int save_container(Savepoint *savepoint, PyObject *container, int is_new)
 {
     PyObject *result;
     int saved;
     if (is_new && is_container(container)) { /* the common case needs no Python code */
-        result = PyObject_CallMethodOneArg(container, name_save, part(run, SAVED_LOG));
-        saved = result && (result != Py_True || append_to(run, name_logging, container));
-    } else if (is_new ? add_unsaved(run, container) : PyDict_GET_SIZE(part(run, SAVED_UNSAVED))) {
-        result = PyObject_CallMethodOneArg(part(run, SAVED_SAVEPOINT), name_save_value, container);
+        result = PyObject_CallMethodOneArg(container, name_save, savepoint->log);
+        saved = result && (result != Py_True || !PyList_Append(savepoint->logging, container));
+    } else if (is_new ? add_unsaved(savepoint, container) : PyDict_GET_SIZE(savepoint->unsaved)) {
+        result = PyObject_CallMethodOneArg((PyObject *)savepoint, name_save_value, container);
         saved = result != NULL;
     } else {
         return !is_new;
@@ -85,11 +91,10 @@ static Outcome save_key(const Run *run, const Command *command, const Key *key)
     int is_new;
     if (record && !replaces_value(command) && is_string_value(record_value(record)) && record_value(record).size > LONG_STRING_BYTES)
         return FALLBACK;
-    if ((is_new = save_image(run, key, record)) < 0)
-        return FAILED;
-    if (container && edits_value(command))
-        return save_container(run, container, is_new) ? DONE : FAILED;
-    return !container || !is_new || add_unsaved(run, container) ? DONE : FAILED;
+    if (!container || !edits_value(command))
+        return save_unedited(savepoint_of(run), images_of(run), key, record) ? DONE : FAILED;
+    is_new = save_image(images_of(run), key, record);
+    return is_new >= 0 && save_container(savepoint_of(run), container, is_new) ? DONE : FAILED;
 }
 
 Outcome save_keys(const Run *run, const Command *command, const Call *call)
@@ -105,13 +110,11 @@ Outcome save_keys(const Run *run, const Command *command, const Call *call)
 
 int save_position(const Run *run, const Key *key, KeyTable *table, const KeyRow *row)
 {
-    PyObject *container = container_of(row->record);
-    int is_new = save_image(run, key, row->record);
-    if (is_new < 0 || (is_new && container && !add_unsaved(run, container)))
+    if (!save_unedited(savepoint_of(run), images_of(run), key, row->record))
         return 0;
     if (record_object(keys_record(images_of(run), key)) == Py_None || keys_find(positions_of(run), key))
         return 1;
-    if (!append_to(run, name_held, (PyObject *)table))
+    if (PyList_Append(savepoint_of(run)->held, (PyObject *)table))
         return 0;
     keys_hold(table);
     return keys_put(positions_of(run), NULL, key, (Element){"", 0, NULL}, keys_position(table, row) + 1LL);

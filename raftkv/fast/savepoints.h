@@ -1,13 +1,30 @@
-/* Saves what the commands of the fast path are about to change. raftkv/store/database/savepoint.py defines the tables,
- * and undoing.py does the same for the general path. Save only if run->savepoint is set. */
+/* Saves what the commands of the fast path are about to change. plain_savepoint.py defines the tables, and
+ * raftkv/store/database/undoing.py does the same for the general path. Save only if run->savepoint is set. */
 #pragma once
 
 #include "commands.h"
 
-enum { SAVED_SAVEPOINT, SAVED_KEYS, SAVED_UNSAVED, SAVED_LOG, SAVED_ITEMS }; /* of run->savepoint */
+typedef struct {
+    PyObject_HEAD
+    PyObject *keyspace, *snapshot_version, *outer;
+    PyObject *keys, *edits, *unsaved;         /* dicts */
+    PyObject *held, *log, *effects, *logging; /* lists */
+    Py_ssize_t log_length, effects_length;
+    char is_open, has_flushed;
+} Savepoint;
+
+extern PyTypeObject SavepointType;
+
+enum { SAVED_SAVEPOINT, SAVED_KEYS, SAVED_ITEMS }; /* of run->savepoint */
+
+/* Return whether an object has the form of SavedKeys. */
+int is_saved_keys(PyObject *keys);
 
 /* Return whether an object has the form of run->savepoint. */
 int is_savepoint(PyObject *parts);
+
+/* Save a key, but not yet its container. `record` is NULL for a missing key. Return false on an exception. */
+int save_unedited(Savepoint *savepoint, KeyTable *images, const Key *key, Record *record);
 
 /* Save the keys of a write command, and the container that it may edit. */
 Outcome save_keys(const Run *run, const Command *command, const Call *call);

@@ -122,7 +122,7 @@ class Database(WritableDatabase):
             self._expiring_hashes,
             None if self.key_filter is None else self.key_filter.prefixes,
             self._base,
-            savepoint and (savepoint, savepoint.keys_of(self), savepoint.unsaved, savepoint.log),
+            savepoint and (savepoint, savepoint.keys_of(self)),
         )
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:

@@ -20,9 +20,10 @@ from __future__ import annotations
 from itertools import chain, repeat
 from typing import Any, Protocol, TypeAlias
 
-from raftkv.fast import KeyTable
+from raftkv.fast import SavepointBase
+from raftkv.fast.plain_savepoint import SavedKeys
 from raftkv.store.value_types.registry import value_type_of
-from raftkv.util.undo import UndoLog, undo
+from raftkv.util.undo import undo
 
 
 class StringEdits(list[tuple[int, bytes]]):
@@ -46,70 +47,13 @@ class Restorable(Protocol):
     def reindex_key(self, key: bytes) -> None: ...
 
 
-class Owner(Protocol):
-    """A keyspace, as a savepoint sees it."""
-
-    savepoint: Savepoint | None
-    snapshot_version: int
-
-
 KeyRef: TypeAlias = tuple[Restorable, bytes]
-SavedKeys: TypeAlias = tuple[KeyTable, KeyTable]
-"""The before-images of one database, with the value None for a key that did not exist, and the positions of the keys
-that have been removed since. A position is stored as a deadline, counting from 1. Key tables share the old records, so
-a script that deletes a million keys needs a quarter of the memory that dicts would take.
-"""
 
 
-class Savepoint:
+class Savepoint(SavepointBase):
     """The innermost savepoint of a keyspace, from its creation until :meth:`commit` or :meth:`roll_back`."""
 
-    __slots__ = (
-        "_effects_length",
-        "_has_flushed",
-        "_keyspace",
-        "_log_length",
-        "_snapshot_version",
-        "edits",
-        "effects",
-        "held",
-        "is_open",
-        "keys",
-        "log",
-        "logging",
-        "outer",
-        "unsaved",
-    )
-
-    def __init__(self, keyspace: Owner) -> None:
-        self._keyspace, self._snapshot_version = keyspace, keyspace.snapshot_version
-        self.outer: Savepoint | None = keyspace.savepoint
-        self.is_open = True
-        self._has_flushed = False
-        self.keys: dict[Restorable, SavedKeys] = {}
-        self.edits: dict[KeyRef, StringEdits] = {}
-        """The edits of long strings, up to the moment when their key got a before-image, if it has one."""
-        self.unsaved: dict[int, Any] = {}
-        """By ``id``, the containers among the before-images that have not been edited yet. Others need no undo."""
-        self.held: list[KeyTable] = []
-        """The tables that keep the saved positions valid."""
-        self.log: UndoLog
-        self.effects: list[tuple[Any, ...]]
-        """Like ``log``, the calls that wait for the commit."""
-        self.logging: list[Any]
-        """The containers that append to ``log``. Nested savepoints share these three lists."""
-        if (outer := self.outer) is None:
-            self.log, self.effects, self.logging = [], [], []
-        else:
-            self.log, self.effects, self.logging = outer.log, outer.effects, outer.logging
-        self._log_length, self._effects_length = len(self.log), len(self.effects)
-        keyspace.savepoint = self
-
-    def keys_of(self, database: Restorable) -> SavedKeys:
-        """Return the tables for the keys of a database."""
-        if (found := self.keys.get(database)) is None:
-            found = self.keys[database] = KeyTable(), KeyTable()
-        return found
+    __slots__ = ()
 
     def must_save(self, value: Any) -> bool:
         """Return whether this savepoint or an outer one has a container as a before-image, and has not saved it."""
@@ -125,27 +69,11 @@ class Savepoint:
         self.log.append(self._take_images())
 
     def _take_images(self) -> tuple[Any, ...]:
-        step = _restore_keys, self.keys, self.edits
-        self.keys, self.edits, self._has_flushed = {}, {}, True
+        step = _restore_keys, self.keys.copy(), self.edits.copy()
+        self.keys.clear()
+        self.edits.clear()
+        self._has_flushed = True
         return step
-
-    def commit(self) -> None:
-        """Keep the changes, unless an outer savepoint is rolled back. Does nothing if the savepoint has ended."""
-        if not self.is_open:
-            return
-        self.is_open = False
-        self._keyspace.savepoint = self.outer
-        if self.outer is not None:
-            self._merge_into(self.outer)
-        elif self.held or self.logging or self.effects:
-            self._release()
-            for function, *args in self.effects:
-                function(*args)
-        self._forget()
-
-    def _forget(self) -> None:
-        """Free the old values now. An error in a reply can keep the savepoint alive, through the frames of its cause."""
-        del self.keys, self.unsaved, self.log, self.effects
 
     def _merge_into(self, outer: Savepoint) -> None:
         if self._has_flushed:
@@ -167,7 +95,8 @@ class Savepoint:
             for key in positions:
                 if key not in outer_positions and outer_images.get(key) is not None:
                     outer_positions.put_shared(positions, key)
-        outer.held += self.held
+        outer.held.extend(self.held)
+        self.held.clear()
 
     def roll_back(self) -> None:
         """Undo the changes, and drop the calls that wait for the commit. The savepoint must be the innermost."""
@@ -183,15 +112,6 @@ class Savepoint:
             for database, key in chain(edits, *(zip(repeat(database), keys[database][0]) for database in keys)):
                 database.reindex_key(key)
         keyspace.savepoint, keyspace.snapshot_version = self.outer, self._snapshot_version
-        self._forget()
-
-    def _release(self) -> None:
-        while self.held:
-            self.held.pop().release_positions()
-        if self.outer is None:
-            for value in self.logging:
-                value.stop_logging()
-            self.log.clear()  # a flushed database is freed in steps only if nothing else refers to it
 
 
 def _restore_keys(keys: dict[Restorable, SavedKeys], edits: dict[KeyRef, StringEdits]) -> None:

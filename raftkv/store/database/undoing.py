@@ -26,18 +26,18 @@ class UndoableTables(TieredTables):
     # ---------------------------------------------------------------- saving
     def _save_key(self, savepoint: Savepoint, key: bytes) -> None:
         """Call this before a key changes."""
-        if key in (images := savepoint.keys_of(self)[0]):
+        if self._keyspace.loads.total_bytes:
+            self._save_stub(savepoint, key)
+        savepoint.save_key(self, self._buckets, key)
+
+    def _save_stub(self, savepoint: Savepoint, key: bytes) -> None:
+        """Save a loaded value as its stub, because one request may change more cold values than fit into memory."""
+        images, value = savepoint.keys_of(self)[0], self.stored(key)
+        if key in images or value is None or self.ledger is None or (stub := self.ledger.stub_of(key)) is None:
             return
-        if (value := (bucket := self.bucket(key_slot(key))).get(key)) is None:
-            images.put(key, None)
-            return
-        images.put_shared(bucket, key)
-        # One request may change more cold values than fit into memory.
-        stub = self.ledger.stub_of(key) if self._keyspace.loads.total_bytes and self.ledger is not None else None
-        if stub is not None and (type(value) is bytes or (not savepoint.must_save(value) and matches(stub, value))):
+        if type(value) is bytes or (not savepoint.must_save(value) and matches(stub, value)):
+            images.put_shared(self.bucket(key_slot(key)), key)  # for the deadline
             images.put(key, stub)
-        elif type(value) is not bytes and type(value) is not ColdValue:
-            savepoint.unsaved[id(value)] = value
 
     def _save_position(self, savepoint: Savepoint, key: bytes) -> None:
         """Call this before a key that exists is removed."""
@@ -68,7 +68,8 @@ class UndoableTables(TieredTables):
         if (savepoint := self._keyspace.savepoint) is None:
             return self._own_value(key, value)
         self._save_key(savepoint, key)
-        value = self._own_value(key, value)
+        if self._base is not None:
+            value = self._own_value(key, value)
         savepoint.save_value(value)
         return value
 

@@ -1,0 +1,172 @@
+/* The type SavepointBase. plain_savepoint.py is the same in Python and documents it. */
+#include "savepoints.h"
+
+#include <structmember.h>
+
+/* Return a new reference to a list that nested savepoints share. */
+#define SHARED_LIST(outer, member) ((outer) == Py_None ? PyList_New(0) : Py_NewRef(((Savepoint *)(outer))->member))
+
+static int open_in(Savepoint *self, PyObject *keyspace)
+{
+    self->keyspace = Py_NewRef(keyspace);
+    if (!(self->outer = PyObject_GetAttr(keyspace, name_savepoint)))
+        return 0;
+    if (self->outer != Py_None && !PyObject_TypeCheck(self->outer, &SavepointType)) {
+        PyErr_SetString(PyExc_TypeError, "the keyspace's savepoint is of another type");
+        return 0;
+    }
+    if (!(self->snapshot_version = PyObject_GetAttr(keyspace, name_snapshot_version)) || !(self->keys = PyDict_New()) ||
+        !(self->edits = PyDict_New()) || !(self->unsaved = PyDict_New()) || !(self->held = PyList_New(0)) ||
+        !(self->log = SHARED_LIST(self->outer, log)) || !(self->effects = SHARED_LIST(self->outer, effects)) ||
+        !(self->logging = SHARED_LIST(self->outer, logging)))
+        return 0;
+    self->log_length = PyList_GET_SIZE(self->log);
+    self->effects_length = PyList_GET_SIZE(self->effects);
+    self->is_open = 1;
+    return !PyObject_SetAttr(keyspace, name_savepoint, (PyObject *)self);
+}
+
+static PyObject *Savepoint_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
+{
+    PyObject *self = has_arguments(PyTuple_GET_SIZE(args), 1, 1) ? type->tp_alloc(type, 0) : NULL;
+    if (self && !open_in((Savepoint *)self, PyTuple_GET_ITEM(args, 0)))
+        Py_CLEAR(self);
+    return self;
+}
+
+static PyObject *Savepoint_keys_of(Savepoint *self, PyObject *database)
+{
+    PyObject *keys = PyDict_GetItemWithError(self->keys, database);
+    if (keys)
+        return is_saved_keys(keys) ? Py_NewRef(keys) : PyErr_Format(PyExc_TypeError, "expected two key tables");
+    keys = PyErr_Occurred() ? NULL : pair_or_null((PyObject *)keys_new(), (PyObject *)keys_new());
+    if (keys && PyDict_SetItem(self->keys, database, keys))
+        Py_CLEAR(keys);
+    return keys;
+}
+
+static PyObject *Savepoint_save_key(Savepoint *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    PyObject *keys = has_arguments(nargs, 3, 3) ? Savepoint_keys_of(self, args[0]) : NULL;
+    int saved = 0;
+    if (keys && PyBytes_CheckExact(args[2])) {
+        Key key = key_of_bytes(args[2]);
+        Record *record = is_slot_list(args[1]) ? keys_record(table_in(args[1], key.slot), &key) : NULL;
+        saved = save_unedited(self, (KeyTable *)PyTuple_GET_ITEM(keys, 0), &key, record);
+    } else if (keys) {
+        PyErr_SetString(PyExc_TypeError, "a key must be bytes");
+    }
+    Py_XDECREF(keys);
+    return saved ? Py_NewRef(Py_None) : NULL;
+}
+
+/* ---------------------------------------------------------------- ending */
+/* Drop the result of a call. Return false on an exception, as do the next two functions. */
+static inline int succeeded(PyObject *result)
+{
+    Py_XDECREF(result);
+    return result != NULL;
+}
+
+static inline int clear_list(PyObject *list) { return !PyList_GET_SIZE(list) || !PyList_SetSlice(list, 0, PY_SSIZE_T_MAX, NULL); }
+
+/* Call a function for each item of a list, and empty the list. */
+static int drain(PyObject *list, PyObject *(*function)(PyObject *))
+{
+    int ok = 1;
+    for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(list); i++) {
+        PyObject *item = Py_NewRef(PyList_GET_ITEM(list, i));
+        ok = succeeded(function(item));
+        Py_DECREF(item);
+    }
+    return ok && clear_list(list);
+}
+
+static PyObject *release_table(PyObject *table) { return PyObject_CallMethodNoArgs(table, name_release_positions); }
+
+static PyObject *end_logging(PyObject *value) { return PyObject_CallMethodNoArgs(value, name_stop_logging); }
+
+static PyObject *run_effect(PyObject *effect)
+{
+    if (!PyTuple_CheckExact(effect) || !PyTuple_GET_SIZE(effect))
+        return PyErr_Format(PyExc_TypeError, "expected a function and its arguments");
+    return PyObject_Vectorcall(PyTuple_GET_ITEM(effect, 0), PySequence_Fast_ITEMS(effect) + 1, PyTuple_GET_SIZE(effect) - 1, NULL);
+}
+
+static PyObject *Savepoint_release(Savepoint *self, PyObject *Py_UNUSED(none))
+{
+    if (!drain(self->held, release_table) || (self->outer == Py_None && !(drain(self->logging, end_logging) && clear_list(self->log))))
+        return NULL;
+    PyDict_Clear(self->keys);
+    PyDict_Clear(self->unsaved);
+    Py_RETURN_NONE;
+}
+
+static PyObject *Savepoint_commit(Savepoint *self, PyObject *Py_UNUSED(none))
+{
+    int is_nested = self->outer != Py_None;
+    if (!self->is_open)
+        Py_RETURN_NONE;
+    self->is_open = 0;
+    if (PyObject_SetAttr(self->keyspace, name_savepoint, self->outer) ||
+        (is_nested && !succeeded(PyObject_CallMethodOneArg((PyObject *)self, name_merge_into, self->outer))) ||
+        !succeeded(Savepoint_release(self, NULL)) || (!is_nested && !drain(self->effects, run_effect)))
+        return NULL;
+    Py_RETURN_NONE;
+}
+
+/* ---------------------------------------------------------------- the type */
+#define EACH_OBJECT(F, self) \
+    F(self->keyspace); F(self->snapshot_version); F(self->outer); F(self->keys); F(self->edits); \
+    F(self->unsaved); F(self->held); F(self->log); F(self->effects); F(self->logging)
+
+/* There is no tp_clear, so that no member is ever NULL. Every cycle passes through the keyspace, a dict or a list. */
+static int Savepoint_traverse(Savepoint *self, visitproc visit, void *arg)
+{
+    EACH_OBJECT(Py_VISIT, self);
+    return 0;
+}
+
+static void Savepoint_dealloc(Savepoint *self)
+{
+    PyObject_GC_UnTrack(self);
+    EACH_OBJECT(Py_XDECREF, self);
+    Py_TYPE(self)->tp_free(self);
+}
+
+static PyMethodDef SAVEPOINT_METHODS[] = {
+    METHOD("keys_of", Savepoint_keys_of, METH_O),
+    METHOD("save_key", Savepoint_save_key, METH_FASTCALL),
+    METHOD("commit", Savepoint_commit, METH_NOARGS),
+    METHOD("_release", Savepoint_release, METH_NOARGS),
+    {NULL, NULL, 0, NULL},
+};
+
+static PyMemberDef SAVEPOINT_MEMBERS[] = {
+    {"_keyspace", T_OBJECT_EX, offsetof(Savepoint, keyspace), READONLY, NULL},
+    {"_snapshot_version", T_OBJECT_EX, offsetof(Savepoint, snapshot_version), READONLY, NULL},
+    {"outer", T_OBJECT_EX, offsetof(Savepoint, outer), READONLY, NULL},
+    {"keys", T_OBJECT_EX, offsetof(Savepoint, keys), READONLY, NULL},
+    {"edits", T_OBJECT_EX, offsetof(Savepoint, edits), READONLY, NULL},
+    {"unsaved", T_OBJECT_EX, offsetof(Savepoint, unsaved), READONLY, NULL},
+    {"held", T_OBJECT_EX, offsetof(Savepoint, held), READONLY, NULL},
+    {"log", T_OBJECT_EX, offsetof(Savepoint, log), READONLY, NULL},
+    {"effects", T_OBJECT_EX, offsetof(Savepoint, effects), READONLY, NULL},
+    {"logging", T_OBJECT_EX, offsetof(Savepoint, logging), READONLY, NULL},
+    {"_log_length", T_PYSSIZET, offsetof(Savepoint, log_length), READONLY, NULL},
+    {"_effects_length", T_PYSSIZET, offsetof(Savepoint, effects_length), READONLY, NULL},
+    {"is_open", T_BOOL, offsetof(Savepoint, is_open), 0, NULL},
+    {"_has_flushed", T_BOOL, offsetof(Savepoint, has_flushed), 0, NULL},
+    {NULL, 0, 0, 0, NULL},
+};
+
+PyTypeObject SavepointType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast.SavepointBase",
+    .tp_basicsize = sizeof(Savepoint),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
+    .tp_new = Savepoint_new,
+    .tp_dealloc = (destructor)Savepoint_dealloc,
+    .tp_traverse = (traverseproc)Savepoint_traverse,
+    .tp_methods = SAVEPOINT_METHODS,
+    .tp_members = SAVEPOINT_MEMBERS,
+};
