@@ -22,10 +22,13 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands import atomicity
 from raftkv.commands.registry import Argv, Context
 from raftkv.commands.slots import data_command
-from raftkv.errors import CommandError, InvariantError
+from raftkv.commands.traits import Growth
+from raftkv.errors import CommandError, InvariantError, UnknownOutcomeError
+from raftkv.machine.alarms import takes_space
 from raftkv.machine.batch import SessionRequest
 from raftkv.machine.blocked_clients import BlockedClients
 from raftkv.machine.effects import with_causes
+from raftkv.machine.growth import ARGUMENT_OVERHEAD_BYTES
 from raftkv.machine.idempotency import IdempotencyCache, reused_key_error
 from raftkv.machine.runner import Runner
 from raftkv.machine.sessions import Sessions
@@ -34,7 +37,6 @@ from raftkv.machine.shards import transaction_orders as orders
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.locks import EVERYTHING, Claim, Locks, claim_of
 from raftkv.machine.shards.outcomes import Origin, Outcomes
-from raftkv.machine.shards.reservations import reservation_of
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.shards.transaction_orders import Decision, Outcome, Part, TransactionId
 from raftkv.machine.shards.transaction_sums import EMPTY_SUM, IdSum, is_marked
@@ -42,7 +44,7 @@ from raftkv.machine.transactions import admit_transaction, may_be_refused, run_a
 from raftkv.machine.watches import Watches
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
-from raftkv.protocol.sizes import exceeds
+from raftkv.protocol.sizes import exceeds, payload_bytes
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.keyspace import Keyspace
@@ -133,13 +135,16 @@ class TransactionState:
         return any(slot in slots for slot in chain(self.locks.by_slot, *decided))
 
     def lacks_room(self, order: orders.Prepare, version: int = LATEST) -> bool:
-        """Return whether a part must wait, because it adds data and other parts have reserved all free memory."""
+        """Return whether a part must wait, because it adds data and other parts have reserved all free memory.
+
+        ``Commit`` cannot be refused, so otherwise any number of parts could pass the same check of memory.
+        """
         growth = self._host.runner.growth
         if growth.ceiling is None:
             return False
         reserved = sum(item.reserved_bytes for transaction, item in self.prepared.items() if transaction != order.id)
         is_taken = reserved > max(growth.ceiling - growth.grown, 0)
-        return is_taken and reservation_of(self._host.keyspace, order.part, version) > 0
+        return is_taken and _unmeasured_bytes(self._host.keyspace, order.part, version) > 0
 
     def defer_put_back(self, database: int, undo: Sequence[Argv]) -> bool:
         """If a transaction has locked a key of ``undo``, keep the commands until it ends, and return True."""
@@ -193,14 +198,14 @@ class TransactionState:
             return refusal
         if self.lacks_room(order, context.version):
             return Outcome("full")
-        is_limited = self._host.runner.growth.ceiling is not None
-        reserved = reservation_of(context.keyspace, order.part, context.version) if is_limited else 0
         slots = None if claim.is_everything else sorted(claim.slots)
         keys = None if claim.keys is None else sorted(claim.keys)
         put_backs = [] if known is None else known.put_backs
-        prepared = Prepared(order, time_ms, context.out_of_memory, slots, keys, claim.writes, put_backs, reserved)
+        prepared = Prepared(order, time_ms, context.out_of_memory, slots, keys, claim.writes, put_backs)
         self._lock(prepared, claim)
-        self._try_part(context, order, time_ms)
+        measured = self._try_part(context, order, time_ms)
+        if self._host.runner.growth.ceiling is not None:
+            prepared.reserved_bytes = measured + _unmeasured_bytes(context.keyspace, order.part, context.version)
         return Outcome("prepared", time_ms=time_ms)
 
     def _decide(self, context: Context, order: orders.Decide) -> Outcome:
@@ -365,9 +370,8 @@ class TransactionState:
         if aborted:
             commands = [_SKIPPED if at in aborted else argv for at, argv in enumerate(commands)]
         found = self._execute(context, order, commands, time_ms, out_of_memory=out_of_memory)
-        if isinstance(found, CommandError) and isinstance(
-            order, orders.Prepare
-        ):  # something has changed since the trial
+        if isinstance(found, CommandError) and isinstance(order, orders.Prepare):
+            # Something has changed since the trial. The other parts commit, so this one runs without a savepoint.
             with _limits_lifted(context):
                 found = self._execute(context, order, commands, time_ms, out_of_memory=False)
         if isinstance(found, CommandError):
@@ -376,8 +380,7 @@ class TransactionState:
             runner.stepper.enter(len(found))
             found = [aborted.get(at, reply) for at, reply in enumerate(found)]
         if exceeds(found, REPLY_BYTES_MAX):
-            lost = f"the command was applied, but its replies from one shard exceed {REPLY_BYTES_MAX} bytes"
-            found = [CommandError(f"{lost}; use fewer keys at once")] * len(found)
+            found = _without_large_replies(context, part, found)
         replies = [encode(reply, order.proto) for reply in found]
         self._end(context, order.id, replies)
         runner.growth.settle(context, part.commands)
@@ -416,20 +419,26 @@ class TransactionState:
             if lifts_alarm:
                 runner.set_refusal(refusal)
 
-    def _try_part(self, context: Context, order: orders.Prepare, time_ms: int) -> None:
-        """Run a part that has its locks, and roll it back. If it is refused, abort it and raise the error."""
+    def _try_part(self, context: Context, order: orders.Prepare, time_ms: int) -> int:
+        """Run a part that has its locks, roll it back, and return the growth that was counted. If it is refused, abort
+        it and raise the error.
+        """
         if not _needs_trial(context, order.part) or (savepoint := atomicity.begin(context)) is None:
-            return
+            return 0
+        growth = self._host.runner.growth
+        grown_before = growth.grown
         reporters = context.monitor, context.on_denied, context.on_caught_error
         context.monitor = context.on_denied = context.on_caught_error = None
         found = self._execute(
             context, order, order.part.commands, time_ms, out_of_memory=context.out_of_memory, lifts_alarm=False
         )
         context.monitor, context.on_denied, context.on_caught_error = reporters
+        added = max(growth.grown - grown_before, 0)
         savepoint.roll_back()
         if isinstance(found, CommandError):
             self._abort(context, order.id)
             raise found
+        return added
 
     def _end(self, context: Context, transaction: TransactionId, replies: list[bytes] | None) -> None:
         self.outcomes.record(transaction, replies, context.now_ms)
@@ -514,8 +523,34 @@ class TransactionState:
 
 def has_writes(part: Part, version: int = LATEST) -> bool:
     """Return whether a part has a command that may write."""
-    commands = (data_command(unwrap_script(argv), version) for argv in part.commands)
-    return any(command is not None and command.write for command in commands)
+    return any(_may_write(argv, version) for argv in part.commands)
+
+
+def _may_write(argv: Argv, version: int) -> bool:
+    return (command := data_command(unwrap_script(argv), version)) is not None and command.write
+
+
+@versioned
+def _unmeasured_bytes(_keyspace: Keyspace, part: Part, version: int) -> int:
+    """Return the size of the commands that may add data. Apply does not count what a plain command adds."""
+    return sum(
+        sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
+        for argv in part.commands
+        if (command := data_command(argv, version)) is not None
+        and (takes_space(command) or command.growth is Growth.SCRIPT)
+    )
+
+
+@versioned
+def _without_large_replies(context: Context, part: Part, replies: list[Reply]) -> list[Reply]:
+    """Replace the largest replies of a committed part by errors, until the rest fit. A write's error is not definite."""
+    reason = f"the replies from one shard exceed {REPLY_BYTES_MAX} bytes; read less at once"
+    unread, applied = CommandError(reason), UnknownOutcomeError(f"the command was applied, but {reason}")
+    kept, total = replies.copy(), 0
+    for size, at in sorted((payload_bytes(reply), at) for at, reply in enumerate(replies)):
+        if (total := total + size) > REPLY_BYTES_MAX:
+            kept[at] = applied if _may_write(part.commands[at], context.version) else unread
+    return kept
 
 
 def _needs_trial(context: Context, part: Part) -> bool:

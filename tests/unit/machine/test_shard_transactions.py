@@ -198,7 +198,10 @@ def test_full_memory_refuses_a_prepare_but_not_a_commit(shard):
     ],
     ids=lambda lines: lines[-1].split()[0],
 )
-def test_a_part_waits_while_others_have_reserved_the_free_memory(shard, lines):
+@pytest.mark.parametrize("version", [V10, LATEST])
+def test_a_part_waits_while_others_have_reserved_the_free_memory(shard, lines, version):
+    shard.version = version
+
     def prepare(number):
         return shard.prepare(number, *(line.format(number) for line in lines)).state
 
@@ -212,7 +215,40 @@ def test_a_part_waits_while_others_have_reserved_the_free_memory(shard, lines):
     assert prepare(3) == "prepared"
 
 
-def test_a_part_reserves_nothing_for_what_exists_or_will_fail(shard):
+@pytest.mark.parametrize(
+    ("line", "old", "new"),
+    [
+        ("EVAL redis.call('SETRANGE',KEYS[1],200000,'x') 1 a", "prepared", "full"),
+        ("COPY large taken", "full", "prepared"),
+    ],
+)
+def test_a_part_reserves_what_its_trial_has_added(shard, line, old, new):
+    shard.run("SETRANGE large 200000 x", "SET taken 1")
+    shard.apply(ceiling_group(0, 100_000))
+    for number, shard.version, expected in ((1, V10, old), (3, LATEST, new)):
+        assert shard.prepare(number, line).state == "prepared"
+        assert shard.prepare(number + 1, f"SET b{number} 1").state == expected
+        shard.order(Abort(attempt(number)))
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [(V10, [b"-ERR the command was applied"] * 3), (LATEST, [b"-UNKNOWN", b"-ERR the replies", b":1"])],
+)
+def test_replies_that_outgrow_their_limit_after_prepare(monkeypatch, shard, version, expected):
+    monkeypatch.setattr("raftkv.machine.shards.transactions.REPLY_BYTES_MAX", 100)
+    shard.version = version
+    grow = "redis.call('SET',KEYS[1],string.rep('x',200*redis.call('DBSIZE')));return(redis.call('GET',KEYS[1]))"
+    assert shard.prepare(1, f"EVAL {grow} 1 a", "GET a", "INCR n").state == "prepared"
+    shard.run("SET other 1")
+    replies = shard.order(Commit(attempt(1))).replies
+    assert [reply[: len(start)] for reply, start in zip(replies, expected, strict=True)] == expected
+    assert (shard.read("STRLEN a"), shard.read("GET n")) == (200, b"1")
+
+
+@pytest.mark.parametrize("version", [V10, LATEST])
+def test_a_part_reserves_nothing_for_what_exists_or_will_fail(shard, version):
+    shard.version = version
     shard.run("SETBIT large 8000000 1")
     shard.apply(ceiling_group(0, 100_000))
     failing = ["SETRANGE a 99999999999 x", "SETBIT a -1 1", "BITFIELD a SET", "SETRANGE a", "SELECT x", "NONE a"]

@@ -1,9 +1,4 @@
-"""Estimates the memory that a prepared part will add when it commits.
-
-``Commit`` cannot be refused, so a shard with a memory limit makes a ``Prepare`` wait while the parts before it have reserved
-all free memory. Otherwise any number of them could pass the same check. An estimate that is too high only delays others:
-it never evicts a key. Log entries depend on these numbers, so changing one requires a new cluster version.
-"""
+"""A prepared part was not tried, so the memory that it would add was estimated."""
 
 from __future__ import annotations
 
@@ -15,8 +10,10 @@ from raftkv.commands.registry import Argv, Command
 from raftkv.commands.slots import data_command
 from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
+from raftkv.legacy import replaces
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.growth import ARGUMENT_OVERHEAD_BYTES
+from raftkv.machine.shards import transactions
 from raftkv.machine.shards.transaction_orders import Part
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import charged_length, is_container
@@ -25,7 +22,8 @@ ELEMENT_BYTES: Final = 100
 """The assumed size of a copied element. Measuring a source could take much longer than the command."""
 
 
-def reservation_of(keyspace: Keyspace, part: Part, version: int) -> int:
+@replaces(transactions._unmeasured_bytes)
+def _estimate(keyspace: Keyspace, part: Part, version: int) -> int:
     """Return about how many bytes ``part`` will add. A script counts only with its arguments."""
     database, total = keyspace[part.database], 0
     for argv in part.commands:
