@@ -127,7 +127,10 @@ class Batch:
             replies = requests[0].reply
             if isinstance(replies, RaftKVError):
                 raise replies
-            replies = [typed_error(reply) if isinstance(reply, ResponseError) else reply for reply in replies]
+            replies = [
+                typed_error(reply, argv) if isinstance(reply, ResponseError) else reply
+                for reply, argv in zip(replies, requests[0].commands, strict=True)
+            ]
         else:
             replies = [queued.request.reply for queued in self.queued]
         results = [

@@ -487,7 +487,7 @@ class Policy:
         elif code in _NO_ACCESS:
             request.reject(AuthError(reply.message, code=code))
         else:
-            request.finish(typed_error(reply))
+            request.finish(typed_error(reply, request.sole_command))
 
     def _redirected(self, shard: Shard, request: Request, reply: ResponseError, address: str) -> None:
         shard.setbacks += 1
@@ -684,7 +684,7 @@ class Policy:
                     reply = UnknownOutcomeError(f"the transaction may have taken effect: {reply}")
                 else:
                     reply = NoLeaderError(f"the transaction did not happen: {reply}")
-            request.finish(typed_error(reply) if isinstance(reply, ResponseError) else reply)
+            request.finish(typed_error(reply, request.sole_command) if isinstance(reply, ResponseError) else reply)
             return request.atomic and not isinstance(outcome.replies[request.exec_at], ResponseError)
         self._note_failure(shard, address, outcome)
         if outcome.sent and request.kind is RequestKind.WRITE:

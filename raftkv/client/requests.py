@@ -90,6 +90,11 @@ class Request(Delivery):
     is_refused_by_one_shard: bool = False
 
     @property
+    def sole_command(self) -> Sequence[bytes]:
+        """The command, or no words for a transaction."""
+        return () if self.atomic else self.commands[0]
+
+    @property
     def asks_status(self) -> bool:
         """Whether RAFT.STATUS follows, because no redirect or error would reveal that the cluster has become sharded."""
         return self.spans_shards and not self.is_refused_by_one_shard
