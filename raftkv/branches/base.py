@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 from xxhash import xxh3_64_intdigest
 
 from raftkv.branches.fingerprints import KeptFingerprint
+from raftkv.errors import LimitError
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.database.sharing import FrozenView
@@ -24,6 +25,8 @@ from raftkv.store.slots import key_slot
 
 ROW_BYTES: Final = 200
 """The approximate memory of a row, apart from its key and packed hash."""
+FORK_BYTES: Final = 2 * 1024 * 1024
+"""About the most that a savepoint keeps in lists of slots for one new base. It affects how the log replays."""
 
 Row: TypeAlias = tuple[bytes, KeptFingerprint | None]
 """A written key and its base, which is None if the key did not exist."""
@@ -32,6 +35,25 @@ Row: TypeAlias = tuple[bytes, KeptFingerprint | None]
 def row_bytes(key: bytes, base: KeptFingerprint | None) -> int:
     """Return the approximate memory of a row."""
     return ROW_BYTES + len(key) + (0 if base is None else len(base.expiring_hash))
+
+
+def charge_fork(keyspace: Keyspace) -> None:
+    """Call this before a branch gets a new base. Raise LimitError if the request cannot keep another for its rollback.
+
+    One for each database is free, because that many can exist anyway.
+    """
+    savepoint, limits = keyspace.savepoint, keyspace.job_limits
+    if savepoint is None or limits is None or not limits.request_bytes_max:
+        return
+    while savepoint.outer is not None:
+        savepoint = savepoint.outer
+    if savepoint.forks >= len(keyspace.databases) + limits.request_bytes_max // FORK_BYTES:
+        raise LimitError(
+            f"one transaction can create or merge a branch {savepoint.forks} times, the most that the node's RAM can "
+            "hold, so nothing was written. Use several transactions",
+            code="OOM",
+        )
+    savepoint.forks += 1
 
 
 @versioned

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
+from raftkv.branches.base import charge_fork
 from raftkv.branches.changes import DELETED, WORK_MAX, Comparison
 from raftkv.branches.table import Branch
 from raftkv.commands.args import printable_arg
@@ -65,6 +66,8 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
         )
     if plan.conflicts and strategy is None:
         raise _conflict_error(branch, plan.conflicts)
+    if plan.keys:
+        charge_fork(ctx.keyspace)
     write_all(ctx, header.parent, plan.writes)
     for key in plan.keys:
         base.remove(key)

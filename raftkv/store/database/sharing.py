@@ -48,7 +48,9 @@ _SparseList: TypeAlias = tuple[int, Sequence[int], list[Any]]
 
 
 def _sparse_copy(items: list[Any]) -> _SparseList:
-    """Return a list's length, and the indexes and items that are not NO_KEYS. One request may flush many times."""
+    """Return a list's length, and indexes and items, omitting only NO_KEYS. One request may flush many times."""
+    if items.count(NO_KEYS) <= len(items) // 2:  # a whole copy is then much faster, and hardly larger
+        return len(items), range(len(items)), items.copy()
     places = array("H", compress(range(len(items)), map(is_not, items, repeat(NO_KEYS))))
     return len(items), places, [*map(items.__getitem__, places)]
 
@@ -131,10 +133,11 @@ class SharingTables(Tables):
             return
         savepoint.before_flush()
         savepoint.log.append((setattr, self._keyspace, "sharing_databases", self._keyspace.sharing_databases))
+        lists = self._buckets, self.family, self._view and self._view.buckets  # no other list changes in place
+        contents = [(item, _sparse_copy(item)) for item in lists if item is not None]
         for member in self.family or [self]:
-            lists = member._buckets, member.family, member._base, member._view and member._view.buckets
-            contents = [(item, _sparse_copy(item)) for item in lists if item is not None]
-            savepoint.log.append((member._restore_tables, [getattr(member, name) for name in _REPLACED], contents))
+            attributes = [getattr(member, name) for name in _REPLACED]
+            savepoint.log.append((member._restore_tables, attributes, contents if member is self else []))
 
     def _restore_tables(self, attributes: list[Any], contents: list[tuple[list[Any], _SparseList]]) -> None:
         was_sharing = self._base is not None
@@ -253,7 +256,7 @@ class SharingTables(Tables):
 
     def _leave(self) -> list[KeyTable]:
         """Leave the family, and return the tables that the database held only for sharing."""
-        garbage = self._base or []
+        garbage = [*(self._base or ())]
         if self._view is not None:
             garbage += self._view.buckets
             self._view.buckets.clear()
