@@ -93,6 +93,8 @@ class EventualRunner(Runner):
             self.finish(database)
         return gone
 
+    _run_handler = Runner.run_one  # before Python 3.12, super() costs as much as another call
+
     def run_one(self, context: Context, argv: Argv, _reply_bytes_max: int = 0, /) -> Reply:
         captured, self._running = len(self._operations), True
         try:
@@ -133,11 +135,11 @@ class EventualRunner(Runner):
         if argv[0] in self._simple_reads:
             context.keyspace.reads_only = True  # so that packed keys stay packed
             try:
-                return super().run_one(context, argv)
+                return self._run_handler(context, argv)
             finally:
                 context.keyspace.reads_only = False
-        if argv[0] in self._simple_commands:
-            return super().run_one(context, argv)
+        if argv[0] in self._simple_commands or (len(argv) == 3 and argv[0] in {b"SET", b"set"}):
+            return self._run_handler(context, argv)
         return (
             self._run_increment(context, argv)
             if argv[0] in self._increments and len(argv) > 1
@@ -202,7 +204,7 @@ class EventualRunner(Runner):
             return self._run_increment(context, argv)
         if command.removes in _FLUSHES:
             self._capture()  # keep the writes before the flush apart from those after it
-        reply = super().run_one(context, argv)
+        reply = self._run_handler(context, argv)
         if command.removes in _FLUSHES:
             self._capture()
         return reply
@@ -233,6 +235,6 @@ class EventualRunner(Runner):
             return RefusedError(QUARANTINED)
         value, others = view.get(key), len(view.home.touched)
         try:
-            return super().run_one(context, argv)
+            return self._run_handler(context, argv)
         finally:
             self._add(self._store.capture_increment(database, key, value if type(value) is bytes else None, others))

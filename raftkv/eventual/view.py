@@ -104,7 +104,7 @@ class EventualDatabase(Database):
 
     # ------------------------------------------------------------ overrides used by commands
     def get(self, key: bytes) -> Any:
-        value = super().get(key)
+        value = Database.get(self, key)  # before Python 3.12, super() costs as much as another call
         if value is None or type(value) is bytes or self._keyspace.reads_only:
             return value
         # A plain container is either new, and then captured as a whole, or packed, and then records no changes.
@@ -113,7 +113,7 @@ class EventualDatabase(Database):
             if packing.is_packed(self.entries[stripe].get(key)):
                 return self.unpack(stripe, key).shown
         if (savepoint := self._keyspace.savepoint) is not None:
-            self._save_key(savepoint, key)
+            savepoint.save_key(self, self._buckets, key)
             savepoint.save_value(value)
         return value
 
@@ -141,7 +141,7 @@ class EventualDatabase(Database):
             save_item(savepoint.log, self.changed_keys, key)
         self.changed_keys[key] = True  # first, so that the change is captured even if an exception interrupts it
         # Copy a CRDT value, such as one that RENAME moves, into a plain value, because it is bound to its old key.
-        super().set(key, value.copy() if type(value) in PLAIN_TYPES else value)
+        Database.set(self, key, value.copy() if type(value) in PLAIN_TYPES else value)
         self.remeasure(key)  # it may become a counter
 
     def patch(self, key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
@@ -205,7 +205,7 @@ class EventualDatabase(Database):
         if not self._saved:
             self._keyspace.after_commit(self._saved.clear)
         self._saved[key] = savepoint
-        self._save_key(savepoint, key)
+        savepoint.save_key(self, self._buckets, key)
         mark = self.entries[stripe].get(key)
         old = mark if mark is None or type(mark) is bytes else mark.copy()
         savepoint.log.append(
@@ -308,7 +308,9 @@ class EventualDatabase(Database):
 
     def is_changed(self, key: bytes) -> bool:
         """Return whether a key awaits its capture. Adding a member that exists touches only the container."""
-        return key in self.changed_keys or (type(value := self.stored(key)) in PLAIN_TYPES and bool(value.touched))
+        if key in self.changed_keys:
+            return True
+        return bool(self.home.touched and type(value := self.stored(key)) in PLAIN_TYPES and value.touched)
 
     def key_digest(self, stripe: int, key: bytes) -> int:
         """Return a key's share of its stripe's digest, which changes with every write to the key."""

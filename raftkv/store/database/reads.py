@@ -34,6 +34,10 @@ class ReadableDatabase(UndoableTables):
             self._keyspace.observe_expiry(at_ms)
             return None
         keyspace = self._keyspace
+        if value is None or type(value) is bytes:
+            if self.ledger is not None:
+                self.ledger.use(key, keyspace.local)
+            return value
         if type(value) is ColdValue:
             if keyspace.savepoint is not None and value.kind and not keyspace.reads_only:
                 self._save_key(keyspace.savepoint, key)  # the stub, so that the loaded container needs no undo
@@ -42,9 +46,9 @@ class ReadableDatabase(UndoableTables):
             return None
         if self.ledger is not None:
             self.ledger.use(key, keyspace.local)
-        if (self._base is None and keyspace.savepoint is None) or value is None or type(value) is bytes:
+        if (self._base is None and keyspace.savepoint is None) or keyspace.local or keyspace.reads_only:
             return value
-        return value if keyspace.local or keyspace.reads_only else self._editable(key, value)
+        return self._editable(key, value)
 
     def get_or_stub(self, key: bytes) -> Any:
         """Like :meth:`get`, but return the stub of a cold value instead of reading it."""
