@@ -14,6 +14,7 @@ from raftkv.errors import CommandError, OutOfMemoryError, RefusedError
 from raftkv.machine.batch import Group, WatchedKey
 from raftkv.machine.runner import SCALAR_COMMANDS, Runner, reply_too_large
 from raftkv.machine.watches import Watches
+from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.protocol.sizes import exceeds
 from raftkv.protocol.string_pool import StringPool
@@ -35,6 +36,8 @@ PLAIN_COMMANDS: Final = SCALAR_COMMANDS - {b"XADD", b"xadd", b"APPEND", b"append
 GET of a transaction could return another copy of a long string.
 """
 _RETURNING_VALUES: Final = frozenset(b"GET GETDEL GETEX HGET LPOP RPOP".split())
+_ENCODED_AGAIN_BYTES_MAX: Final = 64 * 1024
+"""Up to this size of a transaction, common commands take the fast path even after others, and are copied for that."""
 _NAME: Final = itemgetter(0)
 
 
@@ -72,13 +75,15 @@ def run_transaction(
             runner.guard.check_transaction(context, commands, (watched.key for watched in group.watches))
         except CommandError as error:
             return error
-    runner.growth.admit(context, commands)
+    if is_limited := runner.growth.ceiling is not None:
+        runner.growth.admit(context, commands)
     if (refusal := admit_transaction(host, context, commands, group.watches, all_or_nothing)) is not None:
         return refusal
     replies = run_admitted(
         host, context, commands, group.data, all_or_nothing=all_or_nothing, reply_bytes_max=reply_bytes_max
     )
-    runner.growth.settle(context, commands)
+    if is_limited:
+        runner.growth.settle(context, commands)
     if runner.serve_blocked is not None:
         runner.serve_blocked(context)
     return replies
@@ -126,7 +131,7 @@ def run_admitted(
         runner.growth.end_transaction(context)
     if refusal is None and reply_bytes_max and exceeds(replies, reply_bytes_max):
         refusal = reply_too_large(reply_bytes_max)
-    return discarded(refusal) if atomicity.end(savepoint, is_refused=refusal is not None) else replies
+    return discarded(refusal) if savepoint and atomicity.end(savepoint, is_refused=refusal is not None) else replies
 
 
 def may_be_refused(context: Context, commands: Sequence[Argv], reply_bytes_max: int) -> bool:
@@ -152,22 +157,33 @@ def _run_commands(
     runner: Runner, context: Context, raw: Buffer, commands: Sequence[Argv]
 ) -> tuple[list[Reply], CommandError | None]:
     """Return the replies, and the refusal at which the commands have stopped because they can be rolled back."""
-    stepper, share = runner.stepper, StringPool().share
     memory = None if context.keyspace.savepoint is None else context.memory
-    replies = runner.run_scalars(context, raw, commands)
-    if memory is not None and (refusal := memory.hold_replies(replies)) is not None:
-        return replies, refusal
-    for argv in commands[len(replies) :]:
+    stepper, count, pool = runner.stepper, len(commands), None
+    replies: list[Reply] = []
+    end = 0  # of the commands that were last offered to the fast path
+    while (at := len(replies)) < count:
+        argv = commands[at]
+        if at >= end and argv[0] in SCALAR_COMMANDS and (not at or len(raw) <= _ENCODED_AGAIN_BYTES_MAX):
+            end = at + 1
+            while end < count and commands[end][0] in SCALAR_COMMANDS:
+                end += 1
+            scalars = commands[at:end]
+            replies += runner.run_scalars(context, encode_commands(scalars) if at else raw, scalars)
+            if memory is not None and (refusal := memory.hold_replies(replies[at:])) is not None:
+                return replies, refusal
+            continue
         if stepper is not None:
-            stepper.enter(len(replies))
-        if argv[0].upper() == b"SELECT" and len(argv) == 2:
+            stepper.enter(at)
+        if (name := argv[0].upper()) == b"SELECT" and len(argv) == 2:
             replies.append(_select(context, argv[1]))
-        elif context.version in LOGGED_PUBLISH and argv[0].upper() in {b"PUBLISH", b"SPUBLISH"} and len(argv) == 3:
+        elif name in {b"PUBLISH", b"SPUBLISH"} and len(argv) == 3 and context.version in LOGGED_PUBLISH:
             if context.publish is not None:
-                context.publish(argv[0].upper(), argv[1], argv[2])
+                context.publish(name, argv[1], argv[2])
             replies.append(context.index)  # the client's node replaces it by the number of subscribers
         else:
-            replies.append(reply := share(runner.call(context, argv)))
+            if isinstance(reply := runner.call(context, argv), (list, dict)):
+                reply = (pool := pool or StringPool()).share(reply)
+            replies.append(reply)
             if context.keyspace.savepoint is not None:
                 if isinstance(reply, CommandError) and is_refusal(reply):
                     return replies, reply
