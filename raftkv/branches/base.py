@@ -16,17 +16,17 @@ from typing import Final, TypeAlias
 from xxhash import xxh3_64_intdigest
 
 from raftkv.branches.fingerprints import KeptFingerprint
-from raftkv.errors import LimitError
 from raftkv.rules import versioned
 from raftkv.serialization import encode_msgpack
 from raftkv.store.database.sharing import FrozenView
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.slots import key_slot
+from raftkv.store.slots import SLOTS, key_slot
 
 ROW_BYTES: Final = 200
 """The approximate memory of a row, apart from its key and packed hash."""
-FORK_BYTES: Final = 2 * 1024 * 1024
-"""About the most that a savepoint keeps in lists of slots for one new base. It affects how the log replays."""
+SLOT_LISTS_BYTES: Final = 512 * 1024
+"""The lists of slots that a savepoint keeps of a replaced base. It affects how the log replays."""
+_USED_SLOT_BYTES: Final = 80
 
 Row: TypeAlias = tuple[bytes, KeptFingerprint | None]
 """A written key and its base, which is None if the key did not exist."""
@@ -37,23 +37,11 @@ def row_bytes(key: bytes, base: KeptFingerprint | None) -> int:
     return ROW_BYTES + len(key) + (0 if base is None else len(base.expiring_hash))
 
 
-def charge_fork(keyspace: Keyspace) -> None:
-    """Call this before a branch gets a new base. Raise LimitError if the request cannot keep another for its rollback.
-
-    One for each database is free, because that many can exist anyway.
-    """
-    savepoint, limits = keyspace.savepoint, keyspace.job_limits
-    if savepoint is None or limits is None or not limits.request_bytes_max:
-        return
-    while savepoint.outer is not None:
-        savepoint = savepoint.outer
-    if savepoint.forks >= len(keyspace.databases) + limits.request_bytes_max // FORK_BYTES:
-        raise LimitError(
-            f"one transaction can create or merge a branch {savepoint.forks} times, the most that the node's RAM can "
-            "hold, so nothing was written. Use several transactions",
-            code="OOM",
-        )
-    savepoint.forks += 1
+def branch_bytes(database: Database) -> int:
+    """Return about what a savepoint keeps of a branch that is created and dropped, apart from its indexes."""
+    return (
+        SLOT_LISTS_BYTES + _USED_SLOT_BYTES * min(database.size, SLOTS) + ROW_BYTES * len([*database.expiring_hashes])
+    )
 
 
 @versioned

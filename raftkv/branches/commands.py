@@ -12,11 +12,13 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from raftkv.branches.base import branch_bytes
 from raftkv.branches.changes import ADDED, CHANGED, DELETED, WORK_MAX, Comparison
 from raftkv.branches.creation import create_branch
 from raftkv.branches.merge import Strategy, merge
 from raftkv.branches.table import Branch, Branches
 from raftkv.commands import costs
+from raftkv.commands.allocation import hold
 from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.events import GENERIC, emits_or_deletes, no_events
 from raftkv.commands.glob import compile_glob
@@ -178,5 +180,7 @@ def drop(ctx: Context, argv: Argv) -> Reply:
     header, base = table.by_name[argv[1]]
     if options and base.count:
         raise CommandError(f"{header} has unmerged writes and was not dropped; BRANCH.DIFF shows them", code="CONFLICT")
+    if ctx.in_transaction and header.index == ctx.index:  # an older branch took its memory before
+        hold(ctx, branch_bytes(ctx.keyspace[header.database]))
     table.drop(header)
     return 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.branches.base import charge_fork
 from raftkv.branches.table import Branches, BranchHeader
 from raftkv.commands.registry import Context
 from raftkv.errors import CommandError, LimitError
@@ -32,7 +31,6 @@ def create_branch(ctx: Context, name: bytes, number: int | None, *, indexes: boo
         number = _highest_unused(ctx)
     elif (reason := _use_of(ctx, number)) is not None:
         raise CommandError(f"database {number} cannot become a branch: {reason}")
-    charge_fork(keyspace)
     target = keyspace.databases[number]
     target.clear()  # it is empty, but may still be tied to a branch that it once was or had
     keyspace.use.release(number)

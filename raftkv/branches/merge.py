@@ -11,9 +11,10 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final
 
-from raftkv.branches.base import charge_fork
+from raftkv.branches.base import SLOT_LISTS_BYTES
 from raftkv.branches.changes import DELETED, WORK_MAX, Comparison
 from raftkv.branches.table import Branch
+from raftkv.commands.allocation import hold
 from raftkv.commands.args import printable_arg
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Context
@@ -66,8 +67,8 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
         )
     if plan.conflicts and strategy is None:
         raise _conflict_error(branch, plan.conflicts)
-    if plan.keys:
-        charge_fork(ctx.keyspace)
+    if plan.keys and ctx.in_transaction:
+        hold(ctx, SLOT_LISTS_BYTES)
     write_all(ctx, header.parent, plan.writes)
     for key in plan.keys:
         base.remove(key)

@@ -26,15 +26,13 @@ class Owner(Protocol):
 
 
 class SavepointBase:
-    """Opens a savepoint, keeps its before-images and commits it. In C, only the flags and ``forks`` can be assigned."""
+    """Opens a savepoint, keeps its before-images and commits it. In C, only the two flags can be assigned."""
 
     def __init__(self, keyspace: Owner, /) -> None:
         self._keyspace, self._snapshot_version = keyspace, keyspace.snapshot_version
         self.outer: Self | None = keyspace.savepoint
         self.is_open = True
         self._has_flushed = False
-        self.forks = 0
-        """In the outermost savepoint, the number of branches that have been created or merged."""
         self.keys: dict[Any, SavedKeys] = {}
         """The saved keys by database."""
         self.edits: dict[tuple[Any, bytes], Any] = {}

@@ -155,7 +155,6 @@ static PyMemberDef SAVEPOINT_MEMBERS[] = {
     {"logging", T_OBJECT_EX, offsetof(Savepoint, logging), READONLY, NULL},
     {"_log_length", T_PYSSIZET, offsetof(Savepoint, log_length), READONLY, NULL},
     {"_effects_length", T_PYSSIZET, offsetof(Savepoint, effects_length), READONLY, NULL},
-    {"forks", T_PYSSIZET, offsetof(Savepoint, forks), 0, NULL},
     {"is_open", T_BOOL, offsetof(Savepoint, is_open), 0, NULL},
     {"_has_flushed", T_BOOL, offsetof(Savepoint, has_flushed), 0, NULL},
     {NULL, 0, 0, 0, NULL},

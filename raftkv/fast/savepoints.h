@@ -9,7 +9,7 @@ typedef struct {
     PyObject *keyspace, *snapshot_version, *outer;
     PyObject *keys, *edits, *unsaved;         /* dicts */
     PyObject *held, *log, *effects, *logging; /* lists */
-    Py_ssize_t log_length, effects_length, forks;
+    Py_ssize_t log_length, effects_length;
     char is_open, has_flushed;
 } Savepoint;
 
