@@ -14,6 +14,7 @@ from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
 from raftkv.machine.transactions import discarded, is_refusal
 from raftkv.protocol.replies import Reply
+from raftkv.protocol.sizes import SMALL
 from raftkv.protocol.string_pool import StringPool
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 
@@ -117,10 +118,13 @@ class EventualRunner(Runner):
             self._running = False
 
     def _run_in_savepoint(self, context: Context, commands: Sequence[Argv]) -> list[Reply] | CommandError:
-        savepoint, share = atomicity.begin(context), StringPool().share
+        savepoint, pool = atomicity.begin(context), None
         replies = []
         for argv in commands:
-            replies.append(reply := share(self.call(context, argv)))
+            if type(reply := self.call(context, argv)) in SMALL:
+                replies.append(reply)
+                continue
+            replies.append((pool := pool or StringPool()).share(reply))
             if context.memory is not None:
                 reply = context.memory.hold_replies((reply,)) or reply
             if isinstance(reply, CommandError) and is_refusal(reply) and atomicity.end(savepoint, is_refused=True):
