@@ -28,6 +28,7 @@
     F(name_encrypt, "encrypt")                     \
     F(name_grown, "grown")                         \
     F(name_items, "items")                         \
+    F(name_last_savepoint, "last_savepoint")       \
     F(name_merge_into, "_merge_into")              \
     F(name_release_positions, "release_positions") \
     F(name_replies, "replies")                     \

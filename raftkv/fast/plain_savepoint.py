@@ -22,6 +22,7 @@ class Owner(Protocol):
     """A keyspace, as a savepoint sees it."""
 
     savepoint: Any
+    last_savepoint: Any
     snapshot_version: int
 
 
@@ -96,4 +97,5 @@ class SavepointBase:
                 self.logging.pop().stop_logging()
             self.log.clear()  # a flushed database is freed in steps only if nothing else refers to it
         self.keys.clear()
+        self.edits.clear()
         self.unsaved.clear()

@@ -6,32 +6,58 @@
 /* Return a new reference to a list that nested savepoints share. */
 #define SHARED_LIST(outer, member) ((outer) == Py_None ? PyList_New(0) : Py_NewRef(((Savepoint *)(outer))->member))
 
-static int open_in(Savepoint *self, PyObject *keyspace)
+static Savepoint *allocate(PyTypeObject *type, PyObject *keyspace, PyObject *outer)
 {
+    Savepoint *self = (Savepoint *)type->tp_alloc(type, 0);
+    if (!self)
+        return NULL;
     self->keyspace = Py_NewRef(keyspace);
-    if (!(self->outer = PyObject_GetAttr(keyspace, name_savepoint)))
-        return 0;
-    if (self->outer != Py_None && !PyObject_TypeCheck(self->outer, &SavepointType)) {
-        PyErr_SetString(PyExc_TypeError, "the keyspace's savepoint is of another type");
-        return 0;
-    }
-    if (!(self->snapshot_version = PyObject_GetAttr(keyspace, name_snapshot_version)) || !(self->keys = PyDict_New()) ||
-        !(self->edits = PyDict_New()) || !(self->unsaved = PyDict_New()) || !(self->held = PyList_New(0)) ||
-        !(self->log = SHARED_LIST(self->outer, log)) || !(self->effects = SHARED_LIST(self->outer, effects)) ||
-        !(self->logging = SHARED_LIST(self->outer, logging)))
-        return 0;
+    self->outer = Py_NewRef(outer);
+    if (!(self->keys = PyDict_New()) || !(self->edits = PyDict_New()) || !(self->unsaved = PyDict_New()) ||
+        !(self->held = PyList_New(0)) || !(self->log = SHARED_LIST(outer, log)) || !(self->effects = SHARED_LIST(outer, effects)) ||
+        !(self->logging = SHARED_LIST(outer, logging)))
+        Py_CLEAR(self);
+    return self;
+}
+
+/* Return the keyspace's last outermost savepoint if that is empty and nothing else refers to it, or else a new one.
+ * Allocating its parts would add 5% to a short script. */
+static Savepoint *outermost(PyTypeObject *type, PyObject *keyspace)
+{
+    Savepoint *self = (Savepoint *)PyObject_GetAttr(keyspace, name_last_savepoint);
+    if (!self || (Py_IS_TYPE(self, type) && Py_REFCNT(self) == 2 && self->is_committed))
+        return self;
+    Py_DECREF(self);
+    if ((self = allocate(type, keyspace, Py_None)) && PyObject_SetAttr(keyspace, name_last_savepoint, (PyObject *)self))
+        Py_CLEAR(self);
+    return self;
+}
+
+static int open_savepoint(Savepoint *self)
+{
     self->log_length = PyList_GET_SIZE(self->log);
     self->effects_length = PyList_GET_SIZE(self->effects);
     self->is_open = 1;
-    return !PyObject_SetAttr(keyspace, name_savepoint, (PyObject *)self);
+    self->is_committed = self->has_flushed = 0;
+    Py_XSETREF(self->snapshot_version, PyObject_GetAttr(self->keyspace, name_snapshot_version));
+    return self->snapshot_version && !PyObject_SetAttr(self->keyspace, name_savepoint, (PyObject *)self);
 }
 
 static PyObject *Savepoint_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(named))
 {
-    PyObject *self = has_arguments(PyTuple_GET_SIZE(args), 1, 1) ? type->tp_alloc(type, 0) : NULL;
-    if (self && !open_in((Savepoint *)self, PyTuple_GET_ITEM(args, 0)))
+    PyObject *keyspace = has_arguments(PyTuple_GET_SIZE(args), 1, 1) ? PyTuple_GET_ITEM(args, 0) : NULL;
+    PyObject *outer = keyspace ? PyObject_GetAttr(keyspace, name_savepoint) : NULL;
+    Savepoint *self = NULL;
+    if (outer == Py_None)
+        self = outermost(type, keyspace);
+    else if (outer && PyObject_TypeCheck(outer, &SavepointType))
+        self = allocate(type, keyspace, outer);
+    else if (outer)
+        PyErr_SetString(PyExc_TypeError, "the keyspace's savepoint is of another type");
+    Py_XDECREF(outer);
+    if (self && !open_savepoint(self))
         Py_CLEAR(self);
-    return self;
+    return (PyObject *)self;
 }
 
 static PyObject *Savepoint_keys_of(Savepoint *self, PyObject *database)
@@ -93,11 +119,27 @@ static PyObject *run_effect(PyObject *effect)
     return PyObject_Vectorcall(PyTuple_GET_ITEM(effect, 0), PySequence_Fast_ITEMS(effect) + 1, PyTuple_GET_SIZE(effect) - 1, NULL);
 }
 
+/* Drop the saved keys. The empty tables of a single database stay for the next request. */
+static void clear_keys(PyObject *by_database)
+{
+    PyObject *keys;
+    Py_ssize_t at = 0;
+    if (PyDict_GET_SIZE(by_database) != 1 || !PyDict_Next(by_database, &at, NULL, &keys) || !is_saved_keys(keys)) {
+        PyDict_Clear(by_database);
+        return;
+    }
+    Py_INCREF(keys); /* freeing a value can run any code */
+    KeyTableType.tp_clear(PyTuple_GET_ITEM(keys, 0));
+    KeyTableType.tp_clear(PyTuple_GET_ITEM(keys, 1));
+    Py_DECREF(keys);
+}
+
 static PyObject *Savepoint_release(Savepoint *self, PyObject *Py_UNUSED(none))
 {
     if (!drain(self->held, release_table) || (self->outer == Py_None && !(drain(self->logging, end_logging) && clear_list(self->log))))
         return NULL;
-    PyDict_Clear(self->keys);
+    clear_keys(self->keys);
+    PyDict_Clear(self->edits);
     PyDict_Clear(self->unsaved);
     Py_RETURN_NONE;
 }
@@ -112,6 +154,7 @@ static PyObject *Savepoint_commit(Savepoint *self, PyObject *Py_UNUSED(none))
         (is_nested && !succeeded(PyObject_CallMethodOneArg((PyObject *)self, name_merge_into, self->outer))) ||
         !succeeded(Savepoint_release(self, NULL)) || (!is_nested && !drain(self->effects, run_effect)))
         return NULL;
+    self->is_committed = 1;
     Py_RETURN_NONE;
 }
 
@@ -120,7 +163,7 @@ static PyObject *Savepoint_commit(Savepoint *self, PyObject *Py_UNUSED(none))
     F(self->keyspace); F(self->snapshot_version); F(self->outer); F(self->keys); F(self->edits); \
     F(self->unsaved); F(self->held); F(self->log); F(self->effects); F(self->logging)
 
-/* There is no tp_clear, so that no member is ever NULL. Every cycle passes through the keyspace, a dict or a list. */
+/* There is no tp_clear, so that no container is ever NULL. Every cycle passes through the keyspace, a dict or a list. */
 static int Savepoint_traverse(Savepoint *self, visitproc visit, void *arg)
 {
     EACH_OBJECT(Py_VISIT, self);

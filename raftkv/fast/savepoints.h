@@ -10,7 +10,7 @@ typedef struct {
     PyObject *keys, *edits, *unsaved;         /* dicts */
     PyObject *held, *log, *effects, *logging; /* lists */
     Py_ssize_t log_length, effects_length;
-    char is_open, has_flushed;
+    char is_open, is_committed, has_flushed;
 } Savepoint;
 
 extern PyTypeObject SavepointType;

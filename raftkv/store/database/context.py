@@ -19,6 +19,7 @@ class KeyspaceContext:
         "changes_all",
         "frozen_slots",
         "is_locked",
+        "last_savepoint",
         "loads",
         "local",
         "locked_slots",
@@ -63,6 +64,8 @@ class KeyspaceContext:
         """
         self.savepoint: Savepoint | None = None
         """The innermost open savepoint."""
+        self.last_savepoint: Savepoint | None = None
+        """The last outermost savepoint, which ``fast/savepoint_type.c`` keeps here to reuse it."""
         self.snapshot_version = 1
         """The lowest snapshot version that can hold every value type that was ever used. It never goes down."""
         self.slot_states: bytearray | None = None

@@ -106,23 +106,23 @@ class Database(WritableDatabase):
         """
         if writes and not self._buckets:
             self._allocate()
-        savepoint = self._keyspace.savepoint
+        keyspace = self._keyspace
         reports = reports or self.watched is not None or self.on_change is not None or self.collections is not None
         return (
             self._buckets or _NO_SLOTS,
             self._by_deadline,
             self._dirty if writes else None,
             changed_keys if reports else None,
-            self._keyspace.now_ms,
+            keyspace.now_ms,
             FAST_REPLY_BYTES_MAX,
             self.eventual,
             self.awaited,
             self.ledger,
-            slot_states or self._keyspace.slot_states,
+            slot_states or keyspace.slot_states,
             self._expiring_hashes,
             None if self.key_filter is None else self.key_filter.prefixes,
             self._base,
-            savepoint and (savepoint, savepoint.keys_of(self)),
+            None if (savepoint := keyspace.savepoint) is None else (savepoint, savepoint.keys_of(self)),
         )
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:
