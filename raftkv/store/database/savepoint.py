@@ -85,6 +85,7 @@ class Savepoint(SavepointBase):
             ):
                 earlier += edits
                 earlier.size += edits.size
+        saved_before = set()
         for database, (images, positions) in self.keys.items():
             outer_images, outer_positions = outer.keys_of(database)
             for key, value in images.items():
@@ -92,11 +93,24 @@ class Savepoint(SavepointBase):
                     outer_images.put_shared(images, key)
                     if id(value) in self.unsaved:
                         outer.unsaved[id(value)] = value
+                elif value is not None and type(value) is not bytes:
+                    saved_before.add(id(value))
             for key in positions:
                 if key not in outer_positions and outer_images.get(key) is not None:
                     outer_positions.put_shared(positions, key)
         outer.held.extend(self.held)
         self.held.clear()
+        if saved_before:
+            self._drop_copies(outer, saved_before)
+
+    def _drop_copies(self, outer: Savepoint, containers: set[int]) -> None:
+        """Drop the copies that ``outer`` would not have made, or a loop of hooked writes would keep one for each."""
+        self.log[self._log_length :] = [
+            step
+            for step in self.log[self._log_length :]
+            if not (len(step) == 3 and id(step[1]) in containers and type(step[2]) is type(step[1]))
+            or outer.unsaved.pop(id(step[1]), None) is not None
+        ]
 
     def roll_back(self) -> None:
         """Undo the changes, and drop the calls that wait for the commit. The savepoint must be the innermost."""
