@@ -31,6 +31,8 @@ class Limit:
     code: str = "ERR"
     is_prepaid: bool = False
     """Whether a refused amount is free, because it was counted before the work. Otherwise an excess costs the limit."""
+    unit_bytes: int = 48
+    """The memory of a unit that is part of the result."""
 
     @versioned
     def error(self, _version: int) -> LimitError:
@@ -40,6 +42,7 @@ class Limit:
 
 BYTES_PER_UNIT: Final = 32
 """In JSON and search, a unit is one visited value, or this much parsed or serialized text."""
+_CHECKED_BYTES: Final = 64 * 1024
 _NO_PATTERNS: Final[frozenset[str]] = frozenset()
 HISTORY_KEYS_MAX: Final = 10_000
 _HISTORY: Final = (
@@ -71,7 +74,10 @@ SERIES_SAMPLES: Final = Limit(
     3_000_000, 30, "TSDB: the query examines more than {units} samples; narrow the range, or query a compaction"
 )
 SERIES_RESULTS: Final = Limit(
-    200_000, 900, "TSDB: the query returns more than {units} values; narrow it, or use COUNT or larger buckets"
+    200_000,
+    900,
+    "TSDB: the query returns more than {units} values; narrow it, or use COUNT or larger buckets",
+    unit_bytes=112,
 )
 HISTORY_READ: Final = Limit(16 << 20, 2, _HISTORY + "Read fewer keys at a time", is_prepaid=True)
 HISTORY_REVERT: Final = Limit(16 << 20, 4, _HISTORY + "Revert longer prefixes one at a time", is_prepaid=True)
@@ -107,16 +113,18 @@ class Payer(Protocol):
     version: int
     work: list[WorkBudget] | None
 
+    def require_memory(self, size: int) -> None: ...
+
 
 class WorkBudget:
     """Counts work against a limit."""
 
-    __slots__ = ("_version", "left", "limit", "patterns")
+    __slots__ = ("_ctx", "_produced", "left", "limit", "patterns")
 
     def __init__(self, limit: Limit, ctx: Payer | None) -> None:
         """``ctx`` is None for work that is local to a node, or that the caller charges itself."""
         self.limit, self.left = limit, limit.units
-        self._version = LATEST if ctx is None else ctx.version
+        self._ctx, self._produced = ctx, 0
         self.patterns = _NO_PATTERNS
         """The regular expressions whose compilation has been paid for, whatever this node has cached."""
         if ctx is not None and ctx.work is not None:
@@ -128,7 +136,14 @@ class WorkBudget:
         if self.left < 0:
             if self.limit.is_prepaid:
                 self.left += units
-            raise self.limit.error(self._version)
+            raise self.limit.error(LATEST if self._ctx is None else self._ctx.version)
+
+    def produce(self, units: int, size: int = 0) -> None:
+        """Like :meth:`spend`, for work whose result stays in memory: ``size`` bytes, or else ``unit_bytes`` each."""
+        self.spend(units)
+        before, self._produced = self._produced, self._produced + (size or units * self.limit.unit_bytes)
+        if (rounded := self._produced & -_CHECKED_BYTES) > before and self._ctx is not None:
+            self._ctx.require_memory(rounded)
 
     def charge(self, units: int) -> None:
         """Count work that cannot be refused. If it does not fit, the next :meth:`spend` fails."""

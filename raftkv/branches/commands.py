@@ -18,7 +18,6 @@ from raftkv.branches.creation import create_branch
 from raftkv.branches.merge import Strategy, merge
 from raftkv.branches.table import Branch, Branches
 from raftkv.commands import costs
-from raftkv.commands.allocation import hold
 from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.events import GENERIC, emits_or_deletes, no_events
 from raftkv.commands.glob import compile_glob
@@ -181,6 +180,6 @@ def drop(ctx: Context, argv: Argv) -> Reply:
     if options and base.count:
         raise CommandError(f"{header} has unmerged writes and was not dropped; BRANCH.DIFF shows them", code="CONFLICT")
     if ctx.in_transaction and header.index == ctx.index:  # an older branch took its memory before
-        hold(ctx, branch_bytes(ctx.keyspace[header.database]))
+        ctx.hold_memory(branch_bytes(ctx.keyspace[header.database]))
     table.drop(header)
     return 1

@@ -14,7 +14,6 @@ from typing import Final
 from raftkv.branches.base import SLOT_LISTS_BYTES
 from raftkv.branches.changes import DELETED, WORK_MAX, Comparison
 from raftkv.branches.table import Branch
-from raftkv.commands.allocation import hold
 from raftkv.commands.args import printable_arg
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.registry import Context
@@ -68,7 +67,7 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
     if plan.conflicts and strategy is None:
         raise _conflict_error(branch, plan.conflicts)
     if plan.keys and ctx.in_transaction:
-        hold(ctx, SLOT_LISTS_BYTES)
+        ctx.hold_memory(SLOT_LISTS_BYTES)
     write_all(ctx, header.parent, plan.writes)
     for key in plan.keys:
         base.remove(key)

@@ -8,7 +8,6 @@ from __future__ import annotations
 from typing import Final, NamedTuple, TypeAlias
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import require
 from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
 from raftkv.commands.bitmaps import parse_offset
 from raftkv.commands.events import emits
@@ -136,7 +135,7 @@ def bitfield(ctx: Context, argv: Argv) -> Reply:
     length, (replies, parts, size) = len(value), _run(value, steps)
     del value  # a live reference would force patch() to copy the string
     if size > length:
-        require(ctx, size - length)
+        ctx.require_memory(size - length)
     if parts or size > length:
         ctx.db.patch(argv[1], size, parts)
     return replies

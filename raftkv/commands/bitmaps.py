@@ -12,7 +12,6 @@ from functools import partial, reduce
 from typing import Final, TypeAlias
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import require
 from raftkv.commands.args import STRING_BYTES_MAX, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
@@ -68,7 +67,7 @@ def setbit(ctx: Context, argv: Argv) -> Reply:
     old = 1 if byte & mask else 0
     del value  # a live reference would force patch() to copy the string
     if at > size:
-        require(ctx, at - size)
+        ctx.require_memory(at - size)
     if at >= size or old != bit:
         db.patch(key, at + 1, [(at, (byte | mask if bit else byte & ~mask).to_bytes())])
     return old
@@ -285,7 +284,7 @@ def bitop(ctx: Context, argv: Argv) -> Reply:
     if word == b"NOT" and len(argv) != 4:
         raise CommandError("BITOP NOT must be called with a single source key.")
     values: list[bytes] = [ctx.db.typed(key, bytes) or b"" for key in argv[3:]]
-    require(ctx, 2 * max(map(len, values)))
+    ctx.require_memory(2 * max(map(len, values)))
     result = (
         b"".join(part.translate(_INVERSE) for part in _chunks(values[0]))
         if word == b"NOT"

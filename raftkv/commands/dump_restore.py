@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    require,
-)
 from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command, lookup
@@ -40,7 +36,7 @@ _FREQ_MAX: Final = 255
 )
 def dump(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.get(argv[1])
-    return None if value is None else writer.payload(ctx.db.without_expired_fields(value), partial(require, ctx))
+    return None if value is None else writer.payload(ctx.db.without_expired_fields(value), ctx.require_memory)
 
 
 def _parse_options(args: Argv) -> tuple[bool, bool]:
@@ -90,7 +86,7 @@ def _read_payload(ctx: Context, payload: bytes) -> Any:
     def charge(items: int) -> None:
         ctx.examined += items
 
-    return payloads.decode_payload(payload, newer=True, charge=charge)
+    return payloads.decode_payload(payload, newer=True, charge=charge, require=ctx.require_memory)
 
 
 @versioned

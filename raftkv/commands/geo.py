@@ -9,14 +9,10 @@ from operator import itemgetter
 from typing import Final, TypeAlias
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    UNCHECKED_ELEMENTS_MAX,
-    require_elements,
-)
 from raftkv.commands.args import parse_float, parse_int, printable_arg, syntax_error
 from raftkv.commands.events import emits, emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.request_memory import PAIR_BYTES
+from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys, NewOptions
 from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError, LimitError
@@ -289,7 +285,7 @@ class _Search:
             members = list(islice(found, UNCHECKED_ELEMENTS_MAX))
             for match in found:
                 members.append(match)
-                require_elements(ctx, len(members), (2 + len(self.with_options)) * PAIR_BYTES)
+                ctx.require_elements(len(members), (2 + len(self.with_options)) * PAIR_BYTES)
         finally:  # a script also pays for a search that exceeds the limit
             if self.polygon is not None:
                 ctx.examined += self.polygon.edge_tests // 50

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from raftkv.commands.allocation import require_elements
 from raftkv.commands.registry import Context
 from raftkv.commands.request_memory import PAIR_BYTES
 from raftkv.commands.traits import ExecutedCommand
@@ -35,7 +34,7 @@ def scan_page(ctx: Context, names: HashValue | LiveFields | Scores, cursor: int,
     size = len(names)
     if size <= SMALL_MAX:
         return 0, list(names)
-    require_elements(ctx, min(count, size), PAIR_BYTES)
+    ctx.require_elements(min(count, size), PAIR_BYTES)
     end = cursor + (_SPACE * count // size or 1)
     page = names.names_by_crc(cursor, end) if end < _SPACE else names.names_by_crc(min(cursor, _SPACE), _SPACE)
     page = sorted(page)

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raftkv.commands.allocation import new_budget
 from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.request_memory import new_budget
 from raftkv.commands.traits import Growth
 from raftkv.errors import LimitError
 from raftkv.rules import versioned

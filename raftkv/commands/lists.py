@@ -14,17 +14,11 @@ from operator import indexOf
 from typing import Any, Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    UNCHECKED_ELEMENTS_MAX,
-    hold,
-    require_elements,
-    take_elements,
-)
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, parse_mpop, syntax_error, wrong_arity
 from raftkv.commands.events import emits, list_move_events, multi_pop_events
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.request_memory import ELEMENT_BYTES
+from raftkv.commands.request_memory import ELEMENT_BYTES, UNCHECKED_ELEMENTS_MAX
 from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import CommandError
 from raftkv.fast import ListValue
@@ -152,7 +146,7 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
 
 def _take(ctx: Context, items: ListValue, count: int, *, left: bool) -> list[bytes]:
     """Pop up to ``count`` elements from the left or right end of a list, and return them in the order popped."""
-    take_elements(ctx, count := min(count, len(items)))
+    ctx.take_elements(count := min(count, len(items)))
     pop = items.popleft if left else items.pop
     return [pop() for _ in range(count)]
 
@@ -231,7 +225,7 @@ def lrange(ctx: Context, argv: Argv) -> Reply:
     if items is None:
         return []
     start, end = _bounds(start, stop, len(items))
-    require_elements(ctx, end - start)
+    ctx.require_elements(end - start)
     return items.slice(start, end)
 
 
@@ -333,7 +327,7 @@ def _matches(ctx: Context, walk: Iterable[bytes], element: bytes, most: int) -> 
             offset += indexOf(rest, element) + 1
             found.append(offset)
             if not len(found) % UNCHECKED_ELEMENTS_MAX:
-                require_elements(ctx, len(found))
+                ctx.require_elements(len(found))
     except ValueError:
         pass
     return found
@@ -387,7 +381,7 @@ def ltrim(ctx: Context, argv: Argv) -> Reply:
     if end == 0:
         ctx.db.delete(argv[1])
         return OK
-    hold(ctx, (len(items) - end + start) * ELEMENT_BYTES)
+    ctx.hold_memory((len(items) - end + start) * ELEMENT_BYTES)
     for _ in range(len(items) - end):
         items.pop()
     for _ in range(start):
@@ -425,7 +419,7 @@ def lrem(ctx: Context, argv: Argv) -> Reply:
     if not offsets:
         return 0
     if len(offsets) > 1:
-        take_elements(ctx, length)
+        ctx.take_elements(length)
     _delete_at(items, offsets if count >= 0 else [length - 1 - offset for offset in reversed(offsets)])
     ctx.db.touch_or_drop(argv[1], items)
     return len(offsets)

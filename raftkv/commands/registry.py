@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, Type
 
 from raftkv.commands.args import printable_arg
 from raftkv.commands.cluster_wide import guarded_handler
+from raftkv.commands.request_memory import ELEMENT_BYTES, UNCHECKED_ELEMENTS_MAX, RequestMemory, new_budget
 from raftkv.commands.routing import Route, Routing
 from raftkv.commands.traits import (
     Condition,
@@ -37,7 +38,6 @@ from raftkv.versions import LATEST, V1
 from raftkv.work import UNLIMITED, Limit, WorkBudget
 
 if TYPE_CHECKING:
-    from raftkv.commands.request_memory import RequestMemory
     from raftkv.fast.plain import Permit
     from raftkv.store.keyspace import Database, Keyspace
 
@@ -227,6 +227,30 @@ class Context:
     def db(self) -> Database:
         """The selected database."""
         return self.keyspace.databases[self.db_index]
+
+    def require_memory(self, size: int) -> None:
+        """Call this before a command allocates ``size`` bytes, and before it changes anything. Raises LimitError."""
+        if size > 0 and (self.memory or self.keyspace.job_limits) and (memory := self.memory or new_budget(self)):
+            memory.require(size)
+
+    def require_elements(self, count: int, each: int = ELEMENT_BYTES) -> None:
+        """Like :meth:`require_memory`, for ``count`` elements that a command unpacks from a collection."""
+        if count > UNCHECKED_ELEMENTS_MAX:
+            self.require_memory(count * each)
+
+    def take_elements(self, count: int, each: int = ELEMENT_BYTES) -> None:
+        """Like :meth:`require_elements`, for elements that the command removes, and that an undo log would keep."""
+        if self.memory is not None:
+            self.memory.hold(count * each)
+        elif count > UNCHECKED_ELEMENTS_MAX:
+            self.require_memory(count * each)
+
+    def hold_memory(self, size: int) -> None:
+        """Count bytes that stay in memory until the open savepoint ends, if there is one. Raises LimitError."""
+        if self.memory is not None:
+            self.memory.hold(size)
+        elif self.keyspace.savepoint is not None:
+            self.require_memory(size)
 
     @property
     def now_ms(self) -> int:

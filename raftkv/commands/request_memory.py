@@ -16,14 +16,15 @@ sizes are computed from lengths. Changing one needs a new cluster version.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.errors import LimitError
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import SMALL
+from raftkv.rules import versioned
 from raftkv.scripting.values import measure
 from raftkv.store.cold import KEY_BYTES_MAX, RECORD_BYTES_MAX, SPILL_BYTES_MIN
-from raftkv.store.keyspace import Database
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.sizes import direct_bytes, is_container
 from raftkv.store.value_types.registry import value_type_of
 
@@ -33,6 +34,8 @@ PAIR_BYTES: Final = 160
 """An element with its value or score, or with its entry in a hash table or the undo log."""
 WRITE_BYTES: Final = 96
 """What each write leaves behind for its undo and its notifications, besides the key's name."""
+UNCHECKED_ELEMENTS_MAX: Final = 16_384
+"""More than fit into a reply of the fast path, which asks no budget."""
 _PREPAID_SHARE: Final = 8
 _SPILLED_SHARE: Final = 2
 """A value is loaded and spilled whole, so one above this fraction of the budget counts even with tiering."""
@@ -124,6 +127,25 @@ class RequestMemory:
 
 
 _NOTHING: Final = _Written()
+
+
+class Request(Protocol):
+    """The part of a command's context from which its budget follows."""
+
+    keyspace: Keyspace
+    growth: Any
+    version: int
+    is_undo: bool
+
+
+@versioned
+def new_budget(ctx: Request) -> RequestMemory | None:
+    """Return the budget for a request that begins now, or None if memory is not limited."""
+    limits, growth = ctx.keyspace.job_limits, ctx.growth
+    if limits is None or not limits.request_bytes_max or ctx.is_undo:
+        return None
+    free = 0 if growth is None or growth.ceiling is None else growth.ceiling - growth.grown
+    return RequestMemory(limits.request_bytes_max, free, limits.command_bytes_max > 0)
 
 
 def _may_spill(key: bytes, value: Any) -> bool:

@@ -13,7 +13,6 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import require_elements, take_elements
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import SET, del_if_missing, emits_or_deletes
 from raftkv.commands.key_finders import counted_keys
@@ -130,7 +129,7 @@ def smismember(ctx: Context, argv: Argv) -> Reply:
 )
 def smembers(ctx: Context, argv: Argv) -> Reply:
     members = ctx.db.typed(argv[1], IndexedSet) or ()
-    require_elements(ctx, len(members))
+    ctx.require_elements(len(members))
     return SetReply(members)
 
 
@@ -213,7 +212,7 @@ def sscan(ctx: Context, argv: Argv) -> Reply:
     if members is None:
         return [b"0", []]
     options = parse_scan_options(ctx, argv[3:])
-    require_elements(ctx, min(options.count, len(members)))
+    ctx.require_elements(min(options.count, len(members)))
     cursor, page = scan(members, cursor, options.count)
     return [b"%d" % cursor, page if options.match is None else list(filter(options.match, page))]
 
@@ -247,7 +246,7 @@ def spop(ctx: Context, argv: Argv) -> Reply:
     members = db.typed(key, IndexedSet)
     if members is None or count == 0:
         return SetReply()
-    take_elements(ctx, min(count, len(members)))
+    ctx.take_elements(min(count, len(members)))
     if count >= len(members):
         db.delete(key)
         return SetReply(members)
@@ -278,7 +277,7 @@ def srandmember(ctx: Context, argv: Argv) -> Reply:
     members = ctx.db.typed(argv[1], IndexedSet)
     if members is None:
         return []
-    require_elements(ctx, min(count, len(members)), PAIR_BYTES)
+    ctx.require_elements(min(count, len(members)), PAIR_BYTES)
     picked = list(map(members.at, positions(ctx.rng, len(members), count)))
     check_repeated(count, picked)
     return picked
@@ -296,7 +295,7 @@ def _operands(ctx: Context, keys: list[bytes]) -> list[IndexedSet]:
 def _intersection(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the intersection, in the order of the smallest set (the first such set on a tie)."""
     smallest, *others = sorted(sets, key=len)
-    require_elements(ctx, len(smallest))
+    ctx.require_elements(len(smallest))
     common = list(smallest)
     for other in others:
         common = [member for member in common if member in other]
@@ -305,7 +304,7 @@ def _intersection(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
 
 def _union(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the union, in order of first appearance."""
-    require_elements(ctx, sum(map(len, sets)), 2 * ELEMENT_BYTES)
+    ctx.require_elements(sum(map(len, sets)), 2 * ELEMENT_BYTES)
     return list(unique(chain.from_iterable(sets)))
 
 
@@ -313,7 +312,7 @@ def _difference(ctx: Context, sets: list[IndexedSet]) -> list[bytes]:
     """Return the members found only in the first set, in that set's order. Each subtraction iterates over the smaller
     side.
     """
-    require_elements(ctx, len(sets[0]), PAIR_BYTES)
+    ctx.require_elements(len(sets[0]), PAIR_BYTES)
     rest = unique(sets[0])
     for other in sets[1:]:
         if len(other) < len(rest):

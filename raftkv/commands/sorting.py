@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from itertools import count, islice
 from typing import Any, Final
 
-from raftkv.commands.allocation import require, require_elements
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import LIST, emits_or_deletes
 from raftkv.commands.held_values import held_bytes_max
@@ -162,7 +161,7 @@ def _limited(ctx: Context, find: Lookup) -> Lookup:
 
 @versioned
 def _check_found_bytes(ctx: Context, size: int) -> None:
-    require(ctx, size)
+    ctx.require_memory(size)
 
 
 def _number(text: bytes) -> float:
@@ -200,7 +199,7 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
     kind, (start, stop) = type_name(value), options.span(len(value))
     by, alpha = options.by, options.alpha
     if options.unsorted:
-        require_elements(ctx, stop - start, PAIR_BYTES if kind == "zset" else ELEMENT_BYTES)
+        ctx.require_elements(stop - start, PAIR_BYTES if kind == "zset" else ELEMENT_BYTES)
         if kind == "zset":
             span = (len(value) - stop, len(value) - start) if options.descending else (start, stop)
             members = [member for member, _ in value.slice(*span)]
@@ -209,7 +208,7 @@ def _elements(ctx: Context, value: Any, options: _Options, *, orders_sets: bool)
             backwards = options.descending and kind == "list"
             return list(islice(reversed(value) if backwards else iter(value), start, stop))
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
-    require_elements(ctx, len(value), PAIR_BYTES + ELEMENT_BYTES)
+    ctx.require_elements(len(value), PAIR_BYTES + ELEMENT_BYTES)
     ordered = sorted_in_chunks(_sort_tuples(value, None if by is None else _lookup(ctx, by, value), alpha=alpha))
     if options.descending:
         ordered.reverse()
@@ -243,14 +242,14 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     found: Sequence[bytes | None] = elements
     if options.get:
         _check_lookups(ctx, len(elements), len(options.get))
-        require_elements(ctx, len(elements) * len(options.get))
+        ctx.require_elements(len(elements) * len(options.get))
         lookups = [_lookup(ctx, pattern, elements) for pattern in options.get]
         found = [find(element) for element in elements for find in lookups]
     if options.target is None:
         return list(found)
     if options.get:  # it may find one value many times
         _check_stored_bytes(ctx, found)
-        require(ctx, sum(map(len, filter(None, found))))
+        ctx.require_memory(sum(map(len, filter(None, found))))
     result = ListValue(item or b"" for item in found)
     check_writes(ctx, ctx.db_index, [KeyWrite(options.target, result or None)])
     ctx.db.store(options.target, result)

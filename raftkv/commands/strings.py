@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import require
 from raftkv.commands.args import STRING_BYTES_MAX, parse_expiry, parse_int, syntax_error, wrong_arity
 from raftkv.commands.comparisons import COMPARISON_SYNTAX, COMPARISONS, holds
 from raftkv.commands.events import GENERIC, STRING, emits
@@ -540,5 +539,5 @@ def setrange(ctx: Context, argv: Argv) -> Reply:
         return length
     _check_length(offset + len(patch))
     if offset > length:
-        require(ctx, offset - length)
+        ctx.require_memory(offset - length)
     return ctx.db.patch(key, offset + len(patch), [(offset, patch)])

@@ -17,6 +17,8 @@ from typing import Any, Final, NamedTuple
 from raftkv.errors import CommandError
 from raftkv.work import BYTES_PER_UNIT, WorkBudget
 
+PIECE_BYTES: Final = 120
+"""The memory of each piece of a reply until the pieces are joined, besides two copies of its text."""
 DEPTH_MAX: Final = 128
 """The maximum nesting depth of arrays and objects, as in RedisJSON."""
 INTEGERS: Final = range(-(2**63), 2**64)
@@ -92,6 +94,11 @@ def parse(text: bytes) -> Any:
     return value
 
 
+def parsed_bytes(text: bytes) -> int:
+    """Estimate the memory that parsing takes. It affects how the log replays."""
+    return 3 * len(text) + 40 * (text.count(b",") + text.count(b":")) + 100 * (text.count(b"{") + text.count(b"["))
+
+
 def read(text: bytes) -> Any:
     """Parse trusted JSON text that :func:`write` produced, without validation."""
     return _trusted(text.decode())[0]
@@ -116,14 +123,14 @@ class Layout(NamedTuple):
     def _pieces(self, value: Any, margin: bytes, work: WorkBudget) -> Iterator[bytes]:
         if type(value) not in (dict, list) or not value:
             text = write(value)
-            work.spend(1 + len(text) // BYTES_PER_UNIT)
+            work.produce(1 + len(text) // BYTES_PER_UNIT, PIECE_BYTES + 2 * len(text))
             yield text
             return
         inner, is_object = margin + self.indent, type(value) is dict
         yield b"{" if is_object else b"["
         for at, item in enumerate(value):
             head = (b"," if at else b"") + inner + (write(item) + b":" + self.space if is_object else b"")
-            work.spend(1 + len(head) // BYTES_PER_UNIT)
+            work.produce(1 + len(head) // BYTES_PER_UNIT, PIECE_BYTES + 2 * len(head))
             yield head
             yield from self._pieces(value[item] if is_object else item, inner, work)
         yield margin + (b"}" if is_object else b"]")

@@ -20,12 +20,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias, TypeVar
 
-from raftkv.commands.allocation import new_budget
 from raftkv.commands.held_values import held_bytes_max
 from raftkv.commands.index_costs import has_search_indexes
 from raftkv.commands.key_specs import key_flags_for_call
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
-from raftkv.commands.request_memory import RequestMemory
+from raftkv.commands.request_memory import RequestMemory, new_budget
 from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, LimitError
 from raftkv.machine.alarms import takes_space

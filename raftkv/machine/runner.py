@@ -15,10 +15,10 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftkv.commands import atomicity
-from raftkv.commands.allocation import new_budget
 from raftkv.commands.blocking import can_undo
 from raftkv.commands.held_values import admit_values
 from raftkv.commands.registry import TABLE, Argv, Context, Reactions, lookup, unknown_command_message
+from raftkv.commands.request_memory import new_budget
 from raftkv.errors import CommandError, InvariantError, LimitError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftkv.commands import costs, longdouble
-from raftkv.commands.allocation import require_elements
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, wrong_arity
 from raftkv.commands.events import emits
 from raftkv.commands.hash_scan import alternated, scan_cost, scan_page
@@ -222,7 +221,7 @@ def hgetall(ctx: Context, argv: Argv) -> Reply:
 
 def _all_fields(ctx: Context, key: bytes, each: int) -> HashValue | LiveFields:
     fields = fields_at(ctx, key)
-    require_elements(ctx, len(fields), each)
+    ctx.require_elements(len(fields), each)
     return fields
 
 
@@ -324,7 +323,7 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
     fields = fields_at(ctx, argv[1])
     if not fields or count == 0:
         return []
-    require_elements(ctx, min(count, len(fields)), PAIR_BYTES)
+    ctx.require_elements(min(count, len(fields)), PAIR_BYTES)
     picked = _random_fields(ctx, fields, count)
     check_repeated(count, picked)
     if not with_values:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any, Final
 
 from raftkv.commands.args import wrong_arity
 from raftkv.commands.registry import Argv, Context
+from raftkv.commands.request_memory import UNCHECKED_ELEMENTS_MAX
 from raftkv.documents import text
 from raftkv.documents.document import Document, Edit
 from raftkv.documents.evaluator import Location
@@ -54,12 +55,23 @@ def optional_path(ctx: Context, argv: Argv, *, at: int = 2, more: int = 0) -> Pa
     return parse_path(argv[at] if len(argv) > at else b".", ctx.version)
 
 
+def parse_values(ctx: Context, texts: Sequence[bytes]) -> Iterator[Any]:
+    """Parse JSON arguments one by one, if all of them fit into the request's memory. Raises CommandError."""
+    if sum(map(len, texts)) > UNCHECKED_ELEMENTS_MAX:
+        ctx.require_memory(sum(map(text.parsed_bytes, texts)))
+    return map(text.parse, texts)
+
+
+def parse_value(ctx: Context, raw: bytes) -> Any:
+    return text.parse(raw) if len(raw) <= UNCHECKED_ELEMENTS_MAX else next(parse_values(ctx, (raw,)))
+
+
 def serialize_metered(value: Any, work: WorkBudget) -> bytes:
     """Serialize a JSON value for a reply, and charge its size to the command's ``work`` budget. The charge is needed
     because a reply may repeat one large value many times.
     """
     found = text.write(value)
-    work.spend(2 + len(found) // BYTES_PER_UNIT)
+    work.produce(2 + len(found) // BYTES_PER_UNIT, text.PIECE_BYTES + 2 * len(found))
     return found
 
 
@@ -68,7 +80,8 @@ def check_insertion(values: Sequence[bytes], depths: Sequence[int], work: WorkBu
     command's ``work`` budget. ``depths`` has the nesting depth of each place where they are inserted.
     """
     if depths:
-        work.spend((len(depths) - 1) * (4 + sum(map(len, values)) // 2))
+        if copies := len(depths) - 1:
+            work.produce(copies * (4 + sum(map(len, values)) // 2), copies * sum(map(text.parsed_bytes, values)))
         deepest = max(depths)
         for value in values:
             text.check_depth(value, deepest)

@@ -17,6 +17,8 @@ from raftkv.commands.json.args import (
     check_insertion,
     missing_path_error,
     optional_path,
+    parse_value,
+    parse_values,
     refuse_format,
     replace_edit,
     serialize_metered,
@@ -75,7 +77,7 @@ def _change(
 
 # ------------------------------------------------------------------ numbers, strings, booleans
 def _calculate(ctx: Context, argv: Argv, operation: Callable[[Any, Any], Any], steps: int = 0) -> Reply:
-    path, operand = parse_path(argv[2], ctx.version), text.parse(argv[3])
+    path, operand = parse_path(argv[2], ctx.version), parse_value(ctx, argv[3])
     if type(operand) not in NUMBERS:
         raise CommandError("bad input number")
 
@@ -139,7 +141,7 @@ def json_numpowby(ctx: Context, argv: Argv) -> Reply:
     growth=Growth.AMPLIFYING,
 )
 def json_strappend(ctx: Context, argv: Argv) -> Reply:
-    path, tail = optional_path(ctx, argv[:-1]), text.parse(argv[-1])
+    path, tail = optional_path(ctx, argv[:-1]), parse_value(ctx, argv[-1])
     if type(tail) is not str:
         raise wrong_type_error("string", tail)
 
@@ -177,7 +179,7 @@ def _splice(location: Location, start: int, stop: int, values: Sequence[Any] = (
 
 
 def _insert(ctx: Context, argv: Argv, index: int | None, texts: list[bytes]) -> Reply:
-    values = list(map(text.parse, texts))
+    values = list(parse_values(ctx, texts))
 
     def plan(location: Location, _work: WorkBudget) -> Planned:
         size = len(location.value)

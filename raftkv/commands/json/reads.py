@@ -12,11 +12,13 @@ from raftkv.commands.json.args import (
     missing_key_error,
     missing_path_error,
     optional_path,
+    parse_value,
     refuse_format,
     serialize_metered,
     wrong_type_error,
 )
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import ELEMENT_BYTES
 from raftkv.commands.routing import ANY_SHARD, Merge, multi_shard
 from raftkv.documents import text
 from raftkv.documents.document import Document
@@ -51,7 +53,7 @@ def _expect(path: Path, values: list[Any], kind: type) -> None:
 
 
 def _utf8(string: str, work: WorkBudget) -> bytes:
-    work.spend(1 + len(string) // (4 * BYTES_PER_UNIT))
+    work.produce(1 + len(string) // (4 * BYTES_PER_UNIT), ELEMENT_BYTES + len(string))
     return string.encode()
 
 
@@ -65,6 +67,7 @@ def text_at(document: Document, path: Path, work: WorkBudget) -> bytes | None:
     if not path.segments:
         work.spend(1)
         whole = document.text()
+        work.produce(0, len(whole))
         work.charge(len(whole) // BYTES_PER_UNIT)  # so that a single document of any size can be read
         return whole if path.legacy else b"[%b]" % whole
     work.spend(document.parsed_bytes // BYTES_PER_UNIT)
@@ -152,7 +155,7 @@ def as_number(number: float | None) -> Reply:
 
 
 def _as_resp(value: Any, work: WorkBudget) -> Reply:
-    work.spend(1)
+    work.produce(1)
     if type(value) is dict:
         return ["{", *[_as_resp(part, work) for member in value.items() for part in member]]
     if type(value) is list:
@@ -290,7 +293,7 @@ def json_objkeys(ctx: Context, argv: Argv) -> Reply:
     summary="Find the first index of a value in the arrays at a path, or -1. stop is exclusive, and 0 means the end.",
 )
 def json_arrindex(ctx: Context, argv: Argv) -> Reply:
-    path, wanted, work = optional_path(ctx, argv, more=3), text.parse(argv[3]), WorkBudget(JSON_COMMAND, ctx)
+    path, wanted, work = optional_path(ctx, argv, more=3), parse_value(ctx, argv[3]), WorkBudget(JSON_COMMAND, ctx)
     start, stop, *_ = [*map(parse_int, argv[4:]), 0, 0]
     values = _values(ctx, argv[1], path, work)
     if values is None:

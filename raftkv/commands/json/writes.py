@@ -16,12 +16,13 @@ from raftkv.commands.json.args import (
     check_insertion,
     missing_path_error,
     optional_path,
+    parse_value,
+    parse_values,
     refuse_format,
     replace_edit,
 )
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth, NewOptions
-from raftkv.documents import text
 from raftkv.documents.document import ABSENT, Document, Edit
 from raftkv.documents.evaluator import PathEvaluator, is_definite, outermost
 from raftkv.documents.paths import Path, parse_path, parse_paths
@@ -105,7 +106,7 @@ def _replace(ctx: Context, argv: Argv) -> Reply:
         raise syntax_error()
     if parse_path(argv[2], ctx.version).segments:
         raise CommandError("REPLACE stores a whole document, so the path must be $")
-    ctx.db.set(argv[1], Document.of(text.parse(argv[3]), len(argv[3])))
+    ctx.db.set(argv[1], Document.of(parse_value(ctx, argv[3]), len(argv[3])))
     ctx.keyspace.mark_used(JSON)
     if at_ms is not None:
         ctx.db.set_expiry(argv[1], at_ms)
@@ -136,7 +137,7 @@ def json_set(ctx: Context, argv: Argv) -> Reply:
         return _replace(ctx, argv)
     if options not in ([], [b"NX"], [b"XX"]):
         raise syntax_error()
-    assignment = _Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], text.parse(argv[3]))
+    assignment = _Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], parse_value(ctx, argv[3]))
     return OK if _set(ctx, assignment, WorkBudget(JSON_COMMAND, ctx), *options) else None
 
 
@@ -185,7 +186,11 @@ def json_mset(ctx: Context, argv: Argv) -> Reply:
     work = WorkBudget(JSON_COMMAND, ctx)
     assignments = list(
         map(
-            _Assignment, argv[1::3], parse_paths(argv[2::3], work, ctx.version), argv[3::3], map(text.parse, argv[3::3])
+            _Assignment,
+            argv[1::3],
+            parse_paths(argv[2::3], work, ctx.version),
+            argv[3::3],
+            parse_values(ctx, argv[3::3]),
         )
     )
     _dry_run(ctx, assignments, work)
@@ -231,7 +236,7 @@ def _merge_edits(at: Edit) -> Iterator[Edit]:
 )
 @versioned
 def json_merge(ctx: Context, argv: Argv) -> Reply:
-    assignment = _Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], text.parse(argv[3]))
+    assignment = _Assignment(argv[1], parse_path(argv[2], ctx.version), argv[3], parse_value(ctx, argv[3]))
     if assignment.key not in ctx.db:
         _set(ctx, assignment, WorkBudget(JSON_COMMAND, ctx))
         return OK

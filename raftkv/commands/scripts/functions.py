@@ -9,14 +9,12 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    new_budget,
-)
 from raftkv.commands.args import parse_int
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.request_memory import new_budget
 from raftkv.commands.routing import ANY_SHARD, CATALOG
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries

@@ -10,17 +10,12 @@ from hashlib import sha1
 from typing import Any, Final
 
 from raftkv.commands import atomicity
-from raftkv.commands.allocation import (
-    hold,
-    new_budget,
-    require,
-)
 from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, PUBLISH_STEPS, counted_steps, no_cost, size_of
 from raftkv.commands.held_values import check_held_values
 from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import TABLE, Argv, Command, Context
-from raftkv.commands.request_memory import PAIR_BYTES
+from raftkv.commands.request_memory import PAIR_BYTES, new_budget
 from raftkv.commands.scripts.refusals import Refusals
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
@@ -123,7 +118,7 @@ class ScriptRuntime:
     def script(self, ctx: Context, text: bytes) -> Script:
         """Return the compiled form of a client's text. Raises CommandError."""
         if len(text) > _UNCHECKED_CODE_BYTES_MAX:  # whether it is cached differs between replicas
-            require(ctx, COMPILER_FACTOR * len(text))
+            ctx.require_memory(COMPILER_FACTOR * len(text))
         return self.scripts[text]
 
     def run(
@@ -516,7 +511,7 @@ def _echo(_ctx: Context, argv: Argv) -> Reply:
 def _publish(ctx: Context, argv: Argv) -> Reply:
     """Publish to this node's subscribers. The reply is always 0, because subscriber counts differ between replicas."""
     _check_arg_count(argv, 3, 3)
-    hold(ctx, PAIR_BYTES + len(argv[1]) + len(argv[2]))  # it waits for the commit
+    ctx.hold_memory(PAIR_BYTES + len(argv[1]) + len(argv[2]))  # it waits for the commit
     if ctx.publish is not None:
         ctx.publish(argv[0].upper(), argv[1], argv[2])
     return 0

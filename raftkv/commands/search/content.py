@@ -130,7 +130,7 @@ class Documents:
                     if found.text is not None:
                         row.texts[name] = found.text
                         size += len(found.text)
-                work.spend(1 + size // BYTES_PER_UNIT)
+                work.produce(1 + size // BYTES_PER_UNIT)
 
     def load_texts(self, rows: list[Row], content: Content, work: WorkBudget) -> None:
         """Give the rows their fields for the reply.
@@ -236,7 +236,7 @@ class Documents:
             texts = [self._write(item)]
             for other in items[1:]:
                 texts.append(self._write(other))
-                walk.work.spend(1 + len(texts[-1]) // BYTES_PER_UNIT)
+                walk.work.produce(1 + len(texts[-1]) // BYTES_PER_UNIT)
             return _Loaded(texts[0] if is_container else from_json(item), b"[%b]" % b",".join(texts))
 
         return read

@@ -140,7 +140,7 @@ class _Highlighter:
         if not matches:
             return _beginning(text, summary) if summary and not tags else text
         tags = tags or _UNMARKED
-        self._work.spend(len(matches) + len(matches) * (len(tags.opening) + len(tags.closing)) // BYTES_PER_UNIT)
+        self._work.produce(len(matches) + len(matches) * (len(tags.opening) + len(tags.closing)) // BYTES_PER_UNIT)
         if summary is None:
             return _marked(text, 0, len(text), matches, tags)
         fragments = _best_fragments(matches, words, summary.fragments)

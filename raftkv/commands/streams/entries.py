@@ -12,9 +12,6 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    require,
-)
 from raftkv.commands.args import parse_int, syntax_error, wrong_arity
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.request_memory import ELEMENT_BYTES, PAIR_BYTES
@@ -159,7 +156,7 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
         return []
     if count == 0:
         return NIL_ARRAY
-    require(ctx, entries_bytes(stream, low, high, count))
+    ctx.require_memory(entries_bytes(stream, low, high, count))
     return entries_reply(stream.between(low, high, count, reverse=reverse))
 
 

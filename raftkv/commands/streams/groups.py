@@ -13,11 +13,6 @@ from functools import partial
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    require,
-    require_elements,
-    take_elements,
-)
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.help import data_help
@@ -210,7 +205,7 @@ def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     _, group = _group_of(ctx, argv)
     if argv[4] not in group.consumers:
         return 0
-    take_elements(ctx, len(group.consumers[argv[4]].pending), PAIR_BYTES)
+    ctx.take_elements(len(group.consumers[argv[4]].pending), PAIR_BYTES)
     ctx.db.touch(argv[2])
     return group.drop(argv[4])
 
@@ -305,7 +300,7 @@ def xpending(ctx: Context, argv: Argv) -> Reply:
         if entry.claimable_at_ms(idle_ms) <= ctx.now_ms:
             count_reply = counter_reply(ctx, entry.delivery_count)
             found.append([id_text(entry.entry_id), entry.owner, _idle_ms(ctx, entry), count_reply])
-            require_elements(ctx, len(found), PAIR_BYTES + ELEMENT_BYTES)
+            ctx.require_elements(len(found), PAIR_BYTES + ELEMENT_BYTES)
     return found
 
 
@@ -437,7 +432,7 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     start = parse_start(argv[5])
     count, ids_only = _parse_autoclaim(argv[6:])
     stream, group = group_at(ctx, argv[1], argv[2])
-    require(ctx, entries_bytes(stream, start, ID_MAX, min(count, len(group) + 1)))
+    ctx.require_memory(entries_bytes(stream, start, ID_MAX, min(count, len(group) + 1)))
     ctx.db.touch(argv[1])
     _begin_claim(ctx, group, argv[3])
     seen, next_id = _candidates(ctx, stream, group, start, count, max(idle_ms, 0))

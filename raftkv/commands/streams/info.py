@@ -10,9 +10,6 @@ from itertools import islice
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    require,
-)
 from raftkv.commands.args import parse_int
 from raftkv.commands.help import data_help
 from raftkv.commands.registry import Argv, Context, command
@@ -96,7 +93,7 @@ def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     if options:
         limit = count or None
         pending = sum([min(len(group), count or len(group)) for group in stream.groups.values()])
-        require(ctx, entries_bytes(stream, ID_MIN, ID_MAX, limit) + 2 * pending * PAIR_BYTES)
+        ctx.require_memory(entries_bytes(stream, ID_MIN, ID_MAX, limit) + 2 * pending * PAIR_BYTES)
         groups: list[Reply] = [_full_group(ctx, stream, name, limit) for name in sorted(stream.groups)]
         return info | {b"entries": entries_reply(stream.between(ID_MIN, ID_MAX, limit)), b"groups": groups}
     edges = [entries_reply(stream.between(ID_MIN, ID_MAX, 1, reverse=reverse)) for reverse in (False, True)]

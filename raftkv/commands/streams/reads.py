@@ -13,9 +13,6 @@ from itertools import islice, takewhile
 from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    require,
-)
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Blocking, Context, command
@@ -256,7 +253,7 @@ def xread(ctx: Context, argv: Argv) -> Reply:
     found, size = NamedPairs(), 0
     for key, stream, after in wanted:
         if stream is not None and stream.last_entry_id > after:
-            require(ctx, size := size + entries_bytes(stream, after, ID_MAX, options.count))
+            ctx.require_memory(size := size + entries_bytes(stream, after, ID_MAX, options.count))
             entries = stream.between(id_after(after) or ID_MAX, ID_MAX, options.count)
             found.append((key, entries_reply(entries)))
     return found or NIL_ARRAY
@@ -302,7 +299,7 @@ def xreadgroup(ctx: Context, argv: Argv) -> Reply:
         wanted.append((key, stream, group, _NEW if raw == b">" else _history_after(ctx, raw)))
     _check_repeats(ctx, options.keys)
     if not 0 < (options.count or 0) <= BLOCK_ENTRIES:
-        require(ctx, sum([_delivery_bytes(*item[1:], options) for item in wanted]))
+        ctx.require_memory(sum([_delivery_bytes(*item[1:], options) for item in wanted]))
     found = NamedPairs()
     for key, stream, group, after in wanted:
         entries = _read_as_consumer(ctx, key, stream, group, after, options)

@@ -81,7 +81,7 @@ def _select(ctx: Context, argv: Argv) -> Reply:
             series = cold.load(key, series)
         labels = selection.labels_of(series.settings.labels)
         label_bytes = sum(len(name) + len(value or b"") for name, value in labels)
-        work.results.spend(1 + len(labels) + label_bytes // _LABEL_BYTES_PER_RESULT)
+        work.results.produce(1 + len(labels) + label_bytes // _LABEL_BYTES_PER_RESULT)
         if selection.query is None:
             rows = [newest_row(ctx, key, series, work, latest=selection.latest)]
         else:

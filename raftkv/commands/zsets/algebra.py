@@ -17,7 +17,6 @@ from itertools import repeat
 from typing import Any, Final, TypeAlias
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import require_elements
 from raftkv.commands.args import INT64_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.key_finders import counted_keys, stored_keys
@@ -214,7 +213,7 @@ Fold: TypeAlias = Callable[[Request], Folded]
 def _folded(ctx: Context, request: Request, fold: Fold) -> Folded:
     sizes = [*map(len, request.inputs)]
     most = sum(sizes) if fold is _union else min(sizes) if fold is _intersection else sizes[0]
-    require_elements(ctx, most, PAIR_BYTES + ELEMENT_BYTES)
+    ctx.require_elements(most, PAIR_BYTES + ELEMENT_BYTES)
     return fold(request)
 
 

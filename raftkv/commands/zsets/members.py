@@ -15,7 +15,6 @@ from operator import itemgetter
 from typing import Any, Final
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import require_elements, take_elements
 from raftkv.commands.args import format_float, parse_float, parse_int, parse_mpop, syntax_error, wrong_arity
 from raftkv.commands.events import ZSET, emits, multi_pop_events
 from raftkv.commands.hash_scan import SMALL_MAX, alternated, scan_cost, scan_page
@@ -346,7 +345,7 @@ def zlexcount(ctx: Context, argv: Argv) -> Reply:
 def pop_from(ctx: Context, key: bytes, zset: ZSet, count: int, *, lowest: bool) -> list[tuple[bytes, float]]:
     """Pop up to ``count`` of the lowest or highest members and return them with their scores, in pop order."""
     count = min(count, size := len(zset))
-    take_elements(ctx, count, PAIR_BYTES)
+    ctx.take_elements(count, PAIR_BYTES)
     popped = zset.pop_span(0, count) if lowest else zset.pop_span(size - count, size)[::-1]
     if popped:
         ctx.db.touch_or_drop(key, zset)
@@ -439,7 +438,7 @@ def zrandmember(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     if zset is None or count == 0:
         return []
-    require_elements(ctx, min(count, len(zset)), PAIR_BYTES)
+    ctx.require_elements(min(count, len(zset)), PAIR_BYTES)
     # A small sorted set is sorted anew for each query by rank.
     at = zset.slice(0, len(zset)).__getitem__ if len(zset) <= SMALL_MAX else zset.at
     entries = list(map(at, positions(ctx.rng, len(zset), count)))

@@ -11,15 +11,10 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
 from raftkv.commands import costs
-from raftkv.commands.allocation import (
-    UNCHECKED_ELEMENTS_MAX,
-    hold,
-    require_elements,
-)
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.request_memory import PAIR_BYTES
+from raftkv.commands.request_memory import PAIR_BYTES, UNCHECKED_ELEMENTS_MAX
 from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
 from raftkv.commands.zsets.members import members_reply, zset_at
@@ -114,7 +109,7 @@ class Query:
                     start, stop = (start, max(stop - skip, start)) if reverse else (min(start + skip, stop), stop)
             if 0 <= self.limit < stop - start:
                 start, stop = (stop - self.limit, stop) if reverse else (start, start + self.limit)
-        require_elements(ctx, stop - start, PAIR_BYTES)
+        ctx.require_elements(stop - start, PAIR_BYTES)
         found = zset.slice(start, stop)
         return found[::-1] if reverse else found
 
@@ -250,7 +245,7 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     if zset is None:
         return 0
     start, stop = span_of(zset, bounds)
-    hold(ctx, (removed := max(stop - start, 0)) * PAIR_BYTES)
+    ctx.hold_memory((removed := max(stop - start, 0)) * PAIR_BYTES)
     for left in range(removed, 0, -UNCHECKED_ELEMENTS_MAX):  # in parts, so that freeing memory needs little
         zset.pop_span(start, start + min(left, UNCHECKED_ELEMENTS_MAX))
     if removed:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftkv.commands import allocation, held_values, sorting
+from raftkv.commands import held_values, request_memory, sorting
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.commands.request_memory import RequestMemory
 from raftkv.commands.traits import Growth
@@ -24,7 +24,7 @@ class _Unlimited(RequestMemory):
     indexed_bytes = 0
 
 
-@replaces(allocation.new_budget)
+@replaces(request_memory.new_budget)
 def _new_budget(ctx: Context) -> RequestMemory | None:
     return _Unlimited(1 << 62, 0, tiers=True) if held_values.held_bytes_max(ctx) else None
 

@@ -10,7 +10,7 @@ import io
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.errors import RaftKVError
+from raftkv.errors import LimitError, RaftKVError
 from raftkv.store.rdb.footer import CRC64, VERSION
 from raftkv.store.rdb.reader import VALKEY_VERSION, RdbReader, Source, UnsupportedError
 from raftkv.store.value_types.base import PayloadError
@@ -20,6 +20,8 @@ _NEWER_VERSIONS: Final = frozenset({12, 13, 14, VALKEY_VERSION})
 """The RDB versions that RESTORE accepts. They must not change when the RDB importer learns a newer version, because a log
 in which RESTORE rejected a payload has to replay to the same state.
 """
+_CHECKED_ITEMS: Final = 1024
+_ITEM_BYTES: Final = 160
 ITEMS_MAX: Final = 250_000
 """The most samples or JSON values in a payload of Redis. Decoding that many takes up to a second."""
 _FOOTER_BYTES: Final = 10
@@ -50,7 +52,13 @@ def has_valid_footer(payload: bytes, *, newer: bool = False) -> bool:
     )
 
 
-def decode_payload(payload: bytes, *, newer: bool = False, charge: Callable[[int], None] | None = None) -> Any:
+def decode_payload(
+    payload: bytes,
+    *,
+    newer: bool = False,
+    charge: Callable[[int], None] | None = None,
+    require: Callable[[int], None] | None = None,
+) -> Any:
     """Decode a DUMP payload that passed :func:`has_valid_footer`. Raises PayloadError.
 
     Return the value. For a type that only command handlers can build, return a ``Replay``, which supplies the commands
@@ -60,10 +68,16 @@ def decode_payload(payload: bytes, *, newer: bool = False, charge: Callable[[int
     decoded. Then a payload that is merely unsupported raises UnsupportedError.
     """
     reader = RdbReader(Source(io.BytesIO(payload[:-_FOOTER_BYTES]), "the payload"), version=version_of(payload))
-    reader.items_max = ITEMS_MAX
+    reader.items_max, reader.on_expansion = ITEMS_MAX, require
     try:
         value_type, elements = reader.value(reader.source.take(1)[0], newer=newer, modules=charge is not None)
-        items = list(elements)
+        items: list[Any] = []
+        for item in elements:
+            items.append(item)
+            if require is not None and not len(items) % _CHECKED_ITEMS:
+                require(len(items) * _ITEM_BYTES)
+    except LimitError:
+        raise
     except RaftKVError as error:
         if charge is not None and isinstance(error, UnsupportedError):
             raise

@@ -12,14 +12,14 @@ Unsupported data (such as that of third-party modules) either raises an error or
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Protocol
 
 import anycrc
 
 from raftkv.errors import RaftKVError
-from raftkv.store.rdb.encodings import PackedError, lzf
+from raftkv.store.rdb.encodings import LZF_RATIO_MAX, PackedError, lzf
 from raftkv.store.rdb.modules import search
 from raftkv.store.rdb.modules.readers import MODULE_IMPORT_ENCODINGS
 from raftkv.store.rdb.modules.search import IndexDefinition
@@ -214,6 +214,9 @@ class RdbReader:
     items: int = 0
     """The samples and JSON values decoded so far. A few bytes can stand for very many."""
     items_max: int | None = None
+    on_expansion: Callable[[int], None] | None = None
+    """Called before a string is decompressed, with the size of all such strings so far."""
+    _expanded: int = 0
 
     def __iter__(self) -> Iterator[Piece | Skipped | Library | IndexDefinition]:
         source = self.source
@@ -295,7 +298,11 @@ class RdbReader:
         if length > 3:
             raise self.source.error_here(f"unknown string encoding {length}")
         packed, size = self._checked(self.length()), self._checked(self.length())
-        return lzf(take(packed), size)
+        raw = take(packed)
+        if self.on_expansion is not None:
+            self._expanded += min(size, LZF_RATIO_MAX * packed)
+            self.on_expansion(self._expanded)
+        return lzf(raw, size)
 
     def _checked(self, length: int) -> int:
         if length > STRING_BYTES_MAX:

@@ -76,14 +76,14 @@ def run_query(query: RangeQuery, series: TimeSeries, latest: Sample | None, work
             return [*islice(_buckets_with_neighbours(query, samples, first, starts, work), query.count)]
         return [*islice(_buckets(query, samples, first, work), query.count)]
     if query.count > SERIES_RESULTS.units:
-        work.results.spend(samples.count(first, query.last))
+        work.results.produce(samples.count(first, query.last))
     rows: list[Row] = []
     for times, values in samples.walk(first, query.last, reverse=query.reverse):
         rows += islice(zip(times, values, strict=True), query.count - len(rows))
         if len(rows) == query.count:
             break
     if query.count <= SERIES_RESULTS.units:
-        work.results.spend(len(rows))
+        work.results.produce(len(rows))
     return rows
 
 
@@ -140,7 +140,7 @@ def _buckets(query: RangeQuery, samples: Samples, first: int, work: QueryWork) -
     """Yield the rows of aggregators that look only at the values in a bucket."""
     names = query.aggregators
     for start, values in _values_by_bucket(query, samples, first):
-        work.results.spend(len(names))
+        work.results.produce(len(names))
         if query.count != TIMESTAMP_MAX:
             work.samples.spend(len(values) * len(names))
         results = [reduce_values(name, values) for name in names]
@@ -186,7 +186,7 @@ def _buckets_with_neighbours(
         end = start + query.duration
         bounds = max(start, first), min(end, query.last), min(end - 1, query.last)
         if not query.empty:
-            work.results.spend(_LOOKUP_WEIGHT * len(names))
+            work.results.produce(_LOOKUP_WEIGHT * len(names))
         if query.count != TIMESTAMP_MAX:
             work.samples.spend(samples.count(bounds[0], bounds[2]) * len(names))
         values = [aggregate(name, samples, *bounds) for name in names]
@@ -221,5 +221,5 @@ def _starts_between(query: RangeQuery, first: int, last: int, work: QueryWork, _
         return range(0)
     low, high = (bucket_start(timestamp, query.duration, query.alignment) for timestamp in (first, last))
     count = min(max((high - low) // query.duration + 1, 0), query.count)
-    work.results.spend(_LOOKUP_WEIGHT * count * len(query.aggregators))
+    work.results.produce(_LOOKUP_WEIGHT * count * len(query.aggregators))
     return range(high, low - 1, -query.duration) if query.reverse else range(low, high + 1, query.duration)

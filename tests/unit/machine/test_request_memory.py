@@ -16,6 +16,7 @@ from raftkv.store.jobs import JobLimits
 from raftkv.versions import V10
 from tests.unit.history.command_node import error_of
 from tests.unit.hooks.hook_node import Node, library
+from tests.unit.machine.test_command_memory import peak_of
 from tests.unit.machine.test_refusals import script
 
 KIB, MIB = 1024, 1024 * 1024
@@ -123,6 +124,17 @@ def test_what_a_script_leaves_for_its_rollback_or_commit_counts(call):
     assert error_of(node.write(loop(call))).startswith("OOM this request needs more than")
     assert node.machine.digest()[0] == before
     assert node.write(loop(call), version=V10) is None
+
+
+def test_a_loop_of_hooked_writes_keeps_one_copy_of_a_small_collection():
+    node = Node(
+        ["HSET", "h", *(part for number in range(60) for part in (number, "x" * 200))], "HOOK.ADD h h CHECK accept"
+    )
+    text = "for n = 1, 200 do redis.call('HINCRBY', 'h', 'n', 1) end redis.call('INFO')"
+    node.write(script(text))
+    reply, peak = peak_of(node, script(text))
+    assert (error_of(reply).endswith("rolled back."), node.read("HLEN h")) == (True, 60)
+    assert peak < MIB
 
 
 def test_with_tiering_one_value_cannot_outgrow_the_budget():

@@ -39,7 +39,7 @@ class Apply(NamedTuple):
         for row in batch.rows:
             row.values[self.name] = value = self.expression.evaluate(row.values, work)
             row.texts.pop(self.name, None)
-            work.spend(1 + (len(self.name) + size_of(value)) // BYTES_PER_UNIT)
+            work.produce(1 + (len(self.name) + size_of(value)) // BYTES_PER_UNIT)
         return batch
 
 
@@ -100,7 +100,7 @@ class Group(NamedTuple):
                 key = tuple([key_of(value, work) for value in chosen])
                 if key not in groups:
                     size = names + size_of([*chosen])
-                    work.spend(_REDUCER_STEPS * len(self.reducers) + size // BYTES_PER_UNIT)
+                    work.produce(_REDUCER_STEPS * len(self.reducers) + size // BYTES_PER_UNIT)
                     groups[key] = [*chosen], []
                 groups[key][1].append(row)
         return [(chosen, self._summaries(members, work)) for chosen, members in groups.values()]
@@ -109,7 +109,7 @@ class Group(NamedTuple):
         summaries = []
         for reducer in self.reducers.values():
             summaries.append(reducer.summarize(rows, work))
-            work.spend(size_of(summaries[-1]) // BYTES_PER_UNIT)
+            work.produce(size_of(summaries[-1]) // BYTES_PER_UNIT)
         return summaries
 
     def merge(self, summaries: Iterable[Summary], work: WorkBudget) -> Batch:

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final, cast
 
 from xxhash import xxh3_64_intdigest
 
-from raftkv.commands.allocation import new_budget
 from raftkv.commands.args import printable_arg
 from raftkv.commands.events import default_event, emits
 from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.request_memory import new_budget
 from raftkv.commands.scripts.script_slot import without_redirect
 from raftkv.commands.slots import HASH_TAG_ADVICE
 from raftkv.commands.traits import KeyRef, Write

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftkv.commands import allocation
+from raftkv.commands import request_memory
 from raftkv.commands.request_memory import RequestMemory
 from raftkv.commands.scripts.runtime import FAST_COMMANDS
 from raftkv.errors import ApplyFailedError, LimitError
@@ -271,7 +271,9 @@ def test_permissions_growth_and_events_are_the_same_in_c(pair: Pair, rules: str)
 @needs_extension
 def test_replicas_charge_the_memory_budget_alike(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
     budgets: list[RequestMemory] = []
-    monkeypatch.setattr(allocation, "RequestMemory", lambda *args: budgets.append(RequestMemory(*args)) or budgets[-1])
+    monkeypatch.setattr(
+        request_memory, "RequestMemory", lambda *args: budgets.append(RequestMemory(*args)) or budgets[-1]
+    )
     refused = 0
     for seed in range(120):
         for replica in pair.replicas:
